@@ -1,22 +1,32 @@
-"""Edges along the colours: GrabCut (Rother, Kolmogorov and Blake, SIGGRAPH 2004), in OpenCV's version.
+"""Edges along the colours, by a graph cut (Boykov and Jolly, ICCV 2001).
 
-Pixels of which the network is sure keep their side. Two mixtures of Gaussians learn the colours of the sure object and
-of the sure background in the same picture, and a graph cut between them decides about the pixels of which it is not.
-It gains as much where both have similar colours (210 frames of 42 videos), so nothing asks how much these differ.
+Pixels of which the network is sure keep their side. Three things decide about each of the others: the network's
+probability, how often its colour occurs in the object and in the background of the same picture, and its neighbours of
+like colour. GrabCut, which lacks the first and smooths more, cuts off legs and tails.
+
+Colours gain as much where both sides have similar ones (210 frames of 42 videos), so nothing asks how much they differ.
 """
 
 import cv2
 import numpy as np
-from jaxtyping import Float, UInt8
+from jaxtyping import Bool, Float, UInt8
 
-SURE, IMPOSSIBLE = 0.8, 0.2
-"""Probabilities above and below which a pixel keeps its side. Wider limits lose: J −1 with 0.9 and 0.1."""
+from gwm_model.graph_cut import Links, minimum_cut
+from gwm_model.images import guide_size, resize_image
+
+DOUBT = 0.15
+"""A pixel whose probability is nearer than this to 0 or 1 keeps its side."""
 SIDE_PX = 480
 """Longest side of the picture that is cut; half of it would cost a point of J."""
-LEARNED_FROM = 4
-"""The colours are learned from every so many-th pixel of every so many-th row: in a fraction of the time, the same."""
-FEWEST_PIXELS = 5
-"""As many colours as a mixture has."""
+NETWORK_WEIGHT = 2.0
+"""Of the network's log-odds, where those of the colours count once."""
+LINK_COST, CONTRAST = 20.0, 1.15
+"""To part neighbours of one colour costs the first; at the picture's mean contrast, it is e to minus the second of it."""
+NEIGHBOURS = [(down, right) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right]
+BINS, SPREAD, RAREST = 32, 0.1, 1e-6
+"""Of a histogram: bins for each channel, the share of a bin that goes to each beside it, and the least that one has."""
+SURE, FAINT = 0.8, 0.25
+"""A piece is faint if its share of pixels above the first is less than the second times that of the main piece."""
 SPECK, PINHOLE = 0.01, 0.005
 """Shares of the object below which nobody cuts out a separate piece, or a hole."""
 
@@ -28,32 +38,80 @@ def along_colours(
 
     It is the mean of the probability before and of the cut, 0 or 1.
     """
-    scale = min(1.0, SIDE_PX / max(probability.shape))
-    small = cv2.resize(picture, None, fx=scale, fy=scale, interpolation=cv2.INTER_AREA)
-    settled = cv2.resize(probability, small.shape[1::-1], interpolation=cv2.INTER_AREA)
-    sides = np.full(settled.shape, cv2.GC_PR_BGD, np.uint8)
-    sides[settled > 0.5] = cv2.GC_PR_FGD
-    sides[settled > SURE] = cv2.GC_FGD
-    sides[settled < IMPOSSIBLE] = cv2.GC_BGD
-    some = np.ascontiguousarray(sides[::LEARNED_FROM, ::LEARNED_FROM])
-    doubtful = sides >= cv2.GC_PR_BGD
-    if (
-        min(np.count_nonzero(some == side) for side in (cv2.GC_FGD, cv2.GC_BGD)) < FEWEST_PIXELS
-        or not doubtful.any()
-    ):
+    bounded = probability.clip(1e-3, 1 - 1e-3)  # or the mean would be one half in a pinhole that was filled
+    small = resize_image(picture, *guide_size(picture.shape[0], picture.shape[1], SIDE_PX))
+    settled = cv2.resize(bounded, small.shape[1::-1], interpolation=cv2.INTER_AREA)
+    if not settled.min() < 0.5 < settled.max():
         return probability
-    colours = np.zeros((1, 65)), np.zeros((1, 65))
-    cv2.setRNGSeed(0)  # equal pictures have equal masks
-    few = np.ascontiguousarray(small[::LEARNED_FROM, ::LEARNED_FROM])
-    cv2.grabCut(few, some, None, *colours, 0, cv2.GC_INIT_WITH_MASK)
-    rows, columns = (np.flatnonzero(doubtful.any(axis)) for axis in (1, 0))
-    part = np.s_[max(0, rows[0] - 1) : rows[-1] + 2, max(0, columns[0] - 1) : columns[-1] + 2]
-    inside = np.ascontiguousarray(sides[part])
-    cv2.grabCut(np.ascontiguousarray(small[part]), inside, None, *colours, 1, cv2.GC_EVAL_FREEZE_MODEL)
-    sides[part] = inside
-    cut = without_specks(np.isin(sides, (cv2.GC_FGD, cv2.GC_PR_FGD)).astype(np.uint8)).astype(np.float32)
-    is_object = cv2.resize(cut, probability.shape[::-1]) > 0.5
-    return np.asarray((probability.clip(0, 1) + is_object) / 2, np.float32)
+    cut = without_faint_pieces(without_specks(_cut(settled, small).astype(np.uint8)), settled)
+    is_object = cv2.resize(cut.astype(np.float32), probability.shape[::-1]) > 0.5
+    return np.asarray((bounded + is_object) / 2, np.float32)
+
+
+def _cut(
+    probability: Float[np.ndarray, "H W"], picture: UInt8[np.ndarray, "H W 3"]
+) -> Bool[np.ndarray, "H W"]:
+    """The object's pixels; the doubtful ones are the nodes of the graph."""
+    mask, doubtful = probability > 0.5, abs(probability - 0.5) < 0.5 - DOUBT
+    own = probability[doubtful]
+    links, pull = _links(picture, doubtful, mask)
+    gains = NETWORK_WEIGHT * np.log(own / (1 - own)) + _colour_odds(probability, picture)[doubtful] + pull
+    mask[doubtful] = minimum_cut(gains, links, own)
+    return mask
+
+
+def _colour_odds(
+    probability: Float[np.ndarray, "H W"], picture: UInt8[np.ndarray, "H W 3"]
+) -> Float[np.ndarray, "H W"]:
+    """The log ratio of each colour's shares of the object and of the background; surer pixels count more."""
+    red, green, blue = np.moveaxis(picture // (256 // BINS), 2, 0).astype(np.intp)
+    bins, shares = (red * BINS + green) * BINS + blue, []
+    for weights in (probability - 0.5, 0.5 - probability):
+        counts = np.bincount(bins.ravel(), weights.ravel().clip(0), BINS**3).reshape(BINS, BINS, BINS)
+        for axis in range(3):
+            beside = sum(counts.take(np.arange(BINS) + shift, axis, mode="clip") for shift in (-1, 1))
+            counts = (1 - 2 * SPREAD) * counts + SPREAD * beside
+        shares.append(counts / counts.sum() + RAREST)
+    return np.asarray(np.log(shares[0] / shares[1]).take(bins), np.float32)
+
+
+def _links(
+    picture: UInt8[np.ndarray, "H W 3"], doubtful: Bool[np.ndarray, "H W"], mask: Bool[np.ndarray, "H W"]
+) -> tuple[Links, Float[np.ndarray, " N"]]:
+    """The links between doubtful neighbours, and how much its sure neighbours pull each to the object."""
+    height, width = mask.shape
+    colours = picture.astype(np.float32)
+    usual = sum(float(np.square(np.diff(colours, axis=axis)).sum()) for axis in (0, 1)) / (2 * mask.size)
+    rows, columns = np.nonzero(doubtful)
+    own, nodes = colours[doubtful], np.arange(len(rows))
+    node_at = np.full(mask.shape, -1)
+    node_at[doubtful] = nodes
+    pairs, costs, pull = [], [], np.zeros(len(nodes), np.float32)
+    for down, right in NEIGHBOURS:
+        there = (rows + down).clip(0, height - 1) * width + (columns + right).clip(0, width - 1)
+        change, others = own - colours.reshape(-1, 3).take(there, 0), node_at.take(there)
+        contrast = np.einsum("ni,ni->n", change, change) / max(usual, 1.0)
+        # Bounded, as processors are slow with the tiniest numbers.
+        cost = LINK_COST / (down**2 + right**2) ** 0.5 * np.exp(-CONTRAST * contrast.clip(max=10))
+        pull += (others < 0) * np.where(mask.take(there), cost, -cost)
+        once = np.flatnonzero(others > nodes)
+        pairs.append(np.column_stack([once, others[once]]))
+        costs.append(cost[once])
+    return Links(np.concatenate(pairs), np.concatenate(costs)), pull
+
+
+def without_faint_pieces(
+    mask: UInt8[np.ndarray, "H W"], probability: Float[np.ndarray, "H W"]
+) -> Bool[np.ndarray, "H W"]:
+    """The mask without separate pieces of which the network is far less sure than of the main one, whatever their size."""
+    count, labels = cv2.connectedComponents(mask)
+    inside = mask > 0
+    if count > 2:  # the background is one
+        pieces, found = labels[inside] - 1, probability[inside]
+        sure = np.bincount(pieces, found > SURE) / np.bincount(pieces)
+        main = np.bincount(pieces, found - 0.5).argmax()
+        inside[mask > 0] = (sure >= FAINT * sure[main])[pieces]
+    return inside
 
 
 def without_specks(mask: UInt8[np.ndarray, "H W"]) -> UInt8[np.ndarray, "H W"]:

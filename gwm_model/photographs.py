@@ -8,7 +8,8 @@ other photographs. No label is used.
 2. A linear layer is fitted to all guesses. Photographs for which it does not confirm the guess are left out from here.
 3. The layer is fitted to the rest. Similar patches in other photographs also vote: a patch gets the share of them that
    belongs to objects (`votes_of_others`).
-4. The final layer is fitted to the mean of both. It needs neither the guesses nor the other photographs any more.
+4. The layer is fitted to the mean of both. It needs neither the guesses nor the other photographs any more.
+5. If its masks have a fringe of background, it is fitted to what the colours leave of them (`without_fringe`).
 
 All fits are least squares in closed form; logistic regression finds masks that are as good, in ten times the time.
 Choosing trustworthy guesses and comparing patches over a whole corpus follow FOUND (Simeoni et al., CVPR 2023) and RISE
@@ -18,6 +19,7 @@ Photographs are seen in their own shapes. So their maps and masks come in lists,
 """
 
 from collections.abc import Sequence
+from statistics import median
 
 import torch
 from jaxtyping import Bool, Float, Shaped
@@ -25,8 +27,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.appearance import affinity_of, unit_patches
+from gwm_model.config import RefineConfig
+from gwm_model.cores import on_all_cores
 from gwm_model.heads import PhotoLayer
+from gwm_model.images import Image
 from gwm_model.merge import choose_foreground
+from gwm_model.refine import object_at_image_size
 from gwm_model.stray_parts import split_in_two
 
 AGREEMENT = 0.8
@@ -41,6 +47,10 @@ REGULARISATION = 1e-3
 """Added to the features' covariance, as a share of their mean variance."""
 MOST_COMPARED = 100
 """Photographs that decide between feature maps."""
+PICTURE_PATCH_PX = 6
+"""Side of a patch in the small pictures whose colours show a fringe; 8 is no better."""
+FRINGE = 0.06
+"""Masks have a fringe if colours take more than this share from most of them."""
 
 Maps = Sequence[Float[Tensor, "C _ _"]]
 """One feature map for each photograph, float16 or float32."""
@@ -91,6 +101,30 @@ def learn_photo_layer(features: Maps, alike: Maps, guesses: Masks) -> PhotoLayer
         votes = votes_of_others(alike, guesses, trusted)
         targets = [(found + voted) / 2 for found, voted in zip(targets, votes, strict=True)]
     return fitted_layer(features, targets)
+
+
+@torch.no_grad()
+def without_fringe(layer: PhotoLayer, features: Maps, pictures: Sequence[Image]) -> PhotoLayer:
+    """The layer, fitted anew to its masks along the colours of the pictures, where these are clearly smaller.
+
+    To the published DINOv2, a patch that an object only touches looks like the object, so that all guesses are too wide.
+    Its features do tell how much of a patch is covered, once they are asked. A layer without a fringe stays as it is:
+    it would only lose thin parts.
+    """
+
+    def covered(number: int) -> Float[Tensor, "_ _"]:
+        picture, probability = (
+            pictures[number],
+            PhotoLayer.regions(logits[number][None, None]).softmax(1)[0, 1],
+        )
+        found = object_at_image_size(probability, picture.shape[:2], picture, RefineConfig()) > 0.5
+        return F.adaptive_avg_pool2d(found[None].to(probability), [*logits[number].shape])[0]
+
+    logits = object_logits(layer, features)
+    shares = [*on_all_cores(covered, range(len(pictures)))]
+    areas = (int((each > 0).sum()) for each in logits)
+    lost = [1 - float(left.sum()) / area for left, area in zip(shares, areas, strict=True) if area]
+    return fitted_layer(features, shares) if lost and median(lost) > FRINGE else layer
 
 
 def fitted_layer(features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]]) -> PhotoLayer:

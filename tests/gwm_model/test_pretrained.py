@@ -78,7 +78,9 @@ def test_models_and_backbones_come_from_the_hub_then_from_its_cache_and_else_are
     network = timm.create_model("vit_tiny_patch16_224", pretrained=False, num_classes=0)
     torch.nn.init.constant_(network.cls_token, 0.25)
     name = timm.get_pretrained_cfg("vit_tiny_patch16_224").hf_hub_id
-    dinov2 = {key: value.half() for key, value in DinoV2(SIZES["vit_small_patch14_dinov2"], 12).state_dict().items()}
+    dinov2 = {
+        key: value.half() for key, value in DinoV2(SIZES["vit_small_patch14_dinov2"], 12).state_dict().items()
+    }
     repositories = {
         "models/me/gwm": model | {"pytorch_model.bin": b"a pickle"},
         f"models/{name}": {"model.safetensors": save(network.state_dict())},

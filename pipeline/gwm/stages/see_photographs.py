@@ -17,9 +17,9 @@ from gwm.media.images import read_guide
 from gwm.media.sandbox import each_sandboxed
 from gwm.stage import Stage
 from gwm_model.heads import joined
-from gwm_model.images import decode_image, digest_of
+from gwm_model.images import Image, decode_image, digest_of, resize_image
 from gwm_model.object_finder import ObjectFinder, usual_batch_size
-from gwm_model.photographs import own_objects
+from gwm_model.photographs import PICTURE_PATCH_PX, own_objects
 from gwm_model.precision import autocast
 
 
@@ -33,16 +33,25 @@ class Photographs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SeenPhotograph:
+    """What a network sees in one of them, in its own shape."""
+
+    features: npt.NDArray[np.float16]
+    """[C, h, w]: all maps of the backbone."""
+    guesses: Sequence[npt.NDArray[np.bool_]]
+    """[h, w]: the model's mask; or before it has learned, what each of the maps says."""
+    picture: Image
+    """With a few pixels for each patch."""
+    digest: str
+    """At the input size."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SeenPhotographs:
-    """What a network sees in those of them that can be read, each in its own shape."""
+    """The same for all that can be read."""
 
     photographs: Photographs
-    features: Sequence[npt.NDArray[np.float16]]
-    """[C, h, w] of each: all maps of the backbone."""
-    guesses: Sequence[Sequence[npt.NDArray[np.bool_]]]
-    """[h, w] of each: the model's masks; or before it has learned, what each of the maps says."""
-    digests: Sequence[str]
-    """Of each, at the input size."""
+    readable: Sequence[SeenPhotograph]
 
 
 class SeePhotographs(Stage[Photographs, SeenPhotographs]):
@@ -78,16 +87,15 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         """What is seen in those that can be read; `gwm segment` says what is wrong with the others."""
         found = each_sandboxed(self._limits, read_guide, unit.urls, num_threads=torch.get_num_threads())
         guides = [decode_image(each[0]) for each in found if not isinstance(each, UnitError)]
-        seen = dict[int, tuple[npt.NDArray[np.float16], list[npt.NDArray[np.bool_]], str]]()
+        seen = dict[int, SeenPhotograph]()
         for numbers, images in self._finder.alike(guides):
             features, guesses = self._see(images)
+            size_px = [PICTURE_PATCH_PX * side for side in features.shape[2:]]
             for place, number in enumerate(numbers):
-                own = [guess[place].cpu().numpy() for guess in guesses]
-                seen[number] = features[place].cpu().numpy(), own, digest_of(images[place].numpy())
-        in_order = [seen[number] for number in range(len(guides))]
-        yield SeenPhotographs(
-            photographs=unit,
-            features=[maps for maps, _, _ in in_order],
-            guesses=[own for _, own, _ in in_order],
-            digests=[digest for _, _, digest in in_order],
-        )
+                seen[number] = SeenPhotograph(
+                    features=features[place].cpu().numpy(),
+                    guesses=[guess[place].cpu().numpy() for guess in guesses],
+                    picture=resize_image(guides[number], *size_px),
+                    digest=digest_of(images[place].numpy()),
+                )
+        yield SeenPhotographs(photographs=unit, readable=[seen[number] for number in range(len(guides))])

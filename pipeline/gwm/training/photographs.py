@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
-from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm.common import storage
@@ -15,8 +14,15 @@ from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
 from gwm.media.sources import Source
 from gwm.runtime.engine import in_rounds, run_stages
 from gwm.runtime.run import Run
-from gwm.stages.see_photographs import Photographs, SeePhotographs
-from gwm_model.photographs import agreement, choose_map, learn_photo_layer, object_logits, object_maps
+from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotographs
+from gwm_model.photographs import (
+    agreement,
+    choose_map,
+    learn_photo_layer,
+    object_logits,
+    object_maps,
+    without_fringe,
+)
 from gwm_model.segmenter import Segmenter
 
 BATCH_SIZE = 8
@@ -39,13 +45,17 @@ def learn_from_photographs(
         start = storage.join(run.job.output.url, "work", "start")
         # Ray's workers need not fetch the backbone's weights
         model = Model.of(fresh, start, write_segmenter(fresh, start) if is_running() else "")
-    features, guesses, digests = seen_photographs(run, model, photographs, has_learned=has_learned)
+    seen = seen_photographs(run, model, photographs, has_learned=has_learned)
+    features = [torch.from_numpy(each.features) for each in seen]
+    guesses = [[*map(torch.from_numpy, each.guesses)] for each in seen]
     segmenter = model.segmenter()
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     alike, best = choose_map([*maps], [*zip(*guesses, strict=True)])
-    layer = learn_photo_layer(features, alike, best)
-    known = dict(zip(digests, object_logits(layer, features), strict=True))
+    layer = without_fringe(
+        learn_photo_layer(features, alike, best), features, [each.picture for each in seen]
+    )
+    known = dict(zip((each.digest for each in seen), object_logits(layer, features), strict=True))
     if not has_learned:
         return segmenter.with_photo_layer(layer), {}, known
     masks = {"before": best, "after": [found > 0.5 for found in object_maps(layer, features)]}
@@ -57,19 +67,17 @@ def learn_from_photographs(
 
 def seen_photographs(
     run: Run, model: Model, photographs: Sequence[Source], *, has_learned: bool
-) -> tuple[list[Float[Tensor, "C _ _"]], list[list[Bool[Tensor, "_ _"]]], list[str]]:
-    """What the model's backbone sees in each photograph that can be read, guesses at its object, and its digest."""
+) -> list[SeenPhotograph]:
+    """What the model's backbone sees in each photograph that can be read: in their order, whichever worker is first."""
     urls = [photograph.url for photograph in photographs]
     starts = range(0, len(urls), BATCH_SIZE)
     left = {first: Photographs(first=first, urls=urls[first : first + BATCH_SIZE]) for first in starts}
     stage = SeePhotographs(run.job, model, has_learned=has_learned)
-    features, guesses, digests = list[Tensor](), list[list[Tensor]](), list[str]()
+    done = dict[int, Sequence[SeenPhotograph]]()
     for seen in in_rounds(lambda: run_stages([stage], [*left.values()], run.job.config.placement)):
         del left[seen.photographs.first]
         run.progress.advance(len(seen.photographs.urls))
-        features += map(torch.from_numpy, seen.features)
-        guesses += ([*map(torch.from_numpy, own)] for own in seen.guesses)
-        digests += seen.digests
-    if not features:
+        done[seen.photographs.first] = seen.readable
+    if not any(done.values()):
         raise GwmError(f"None of the photographs in {run.job.config.images} can be read.")
-    return features, guesses, digests
+    return [each for first in sorted(done) for each in done[first]]
