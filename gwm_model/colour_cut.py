@@ -21,7 +21,7 @@ SIDE_PX = 480
 NETWORK_WEIGHT = 2.0
 """Of the network's log-odds, where those of the colours count once."""
 LINK_COST, CONTRAST = 20.0, 1.15
-"""To part neighbours of one colour costs the first; at the picture's mean contrast, it is e to minus the second of it."""
+"""What it costs to part neighbours of one colour, and how fast this falls with the contrast between them."""
 NEIGHBOURS = [(down, right) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right]
 BINS, SPREAD, RAREST = 32, 0.1, 1e-6
 """Of a histogram: bins for each channel, the share of a bin that goes to each beside it, and the least that one has."""
@@ -103,7 +103,7 @@ def _links(
 def without_faint_pieces(
     mask: UInt8[np.ndarray, "H W"], probability: Float[np.ndarray, "H W"]
 ) -> Bool[np.ndarray, "H W"]:
-    """The mask without separate pieces of which the network is far less sure than of the main one, whatever their size."""
+    """The mask without separate pieces, of any size, of which the network is far less sure than of the main one."""
     count, labels = cv2.connectedComponents(mask)
     inside = mask > 0
     if count > 2:  # the background is one

@@ -65,7 +65,7 @@ class BackboneConfig:
     name: str = "vit_small_patch14_dinov2.lvd142m"
     """timm model name."""
     weights: str = "pretrained"
-    """`pretrained` (timm's hub), `none` (random), or a path or URL to a checkpoint."""
+    """`pretrained` (from the Hugging Face hub), `none` (random), or a path or URL to a checkpoint."""
     frozen: bool = True
     """Frozen features are computed once per frame and kept; otherwise the backbone is fine-tuned."""
     blocks: tuple[int, ...] = (7, 11)

@@ -3,8 +3,8 @@
 Photographs do not move, but many of them together tell what an object is: its patches look like those of objects in
 other photographs. No label is used.
 
-1. Each photograph gets a first guess: the mask of a model that has learned from motion, or else the smaller side of the
-   photograph's own normalised cut (`own_objects`), by the feature map that serves these photographs (`choose_map`).
+1. Each photograph gets a first guess: the mask of a model that has learned from motion, or else the inner side of a
+   normalised cut of its patches (`own_objects`), by the feature map that serves these photographs (`choose_map`).
 2. A linear layer is fitted to all guesses. Photographs for which it does not confirm the guess are left out from here.
 3. The layer is fitted to the rest. Similar patches in other photographs also vote: a patch gets the share of them that
    belongs to objects (`votes_of_others`).
@@ -13,7 +13,7 @@ other photographs. No label is used.
 
 All fits are least squares in closed form; logistic regression finds masks that are as good, in ten times the time.
 Choosing trustworthy guesses and comparing patches over a whole corpus follow FOUND (Simeoni et al., CVPR 2023) and RISE
-(ICCV 2025); the cut is that of TokenCut (Wang et al., CVPR 2022).
+(ICCV 2025); the graph of patches is that of TokenCut (Wang et al., CVPR 2022).
 
 Photographs are seen in their own shapes. So their maps and masks come in lists, one for each, and not as one tensor.
 """
@@ -31,10 +31,11 @@ from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.heads import PhotoLayer
 from gwm_model.images import Image
-from gwm_model.merge import choose_foreground
 from gwm_model.refine import object_at_image_size
-from gwm_model.stray_parts import split_in_two
+from gwm_model.stray_parts import cut_costs, sides_along
 
+BORDER_COST = 3.0
+"""What the whole border would add to the normalised cut of a guess; 1 is nearly as good."""
 AGREEMENT = 0.8
 """A guess is trusted if its intersection over union with the first layer's mask is at least this."""
 AREAS = (0.03, 0.7)
@@ -49,8 +50,11 @@ MOST_COMPARED = 100
 """Photographs that decide between feature maps."""
 PICTURE_PATCH_PX = 6
 """Side of a patch in the small pictures whose colours show a fringe; 8 is no better."""
-FRINGE = 0.06
-"""Masks have a fringe if colours take more than this share from most of them."""
+FRINGE = 0.08
+"""Masks have a fringe if colours take more than this share from most of them.
+
+They take 0.13 with the published DINOv2, where the new fit gains 4 points of J. With weights that were trained on masks
+they take 0.05, and it would lose 1.5. A second round gains nothing."""
 
 Maps = Sequence[Float[Tensor, "C _ _"]]
 """One feature map for each photograph, float16 or float32."""
@@ -59,13 +63,22 @@ Masks = Sequence[Bool[Tensor, "_ _"]]
 
 @torch.no_grad()
 def own_objects(features: Float[Tensor, "N C h w"]) -> Bool[Tensor, "N h w"]:
-    """A guess at the objects of photographs of one shape: the side of each one's cut that touches the border less."""
+    """A guess at the objects of photographs of one shape: what is distinct, and looks least like the border.
+
+    Patches are sorted by how rarely a walk of two steps, to patches that look alike, ends on the border. Of the splits
+    along this order, the one is taken whose normalised cut and share of the border are lowest together. The lowest cut
+    alone runs between sky and ground wherever the object is small.
+    """
     patches = unit_patches(features)
-    present = torch.ones(patches.shape[:2], dtype=torch.bool, device=features.device)
-    side = split_in_two(affinity_of(patches, patches), present).view(len(features), 1, *features.shape[2:])
-    sides = torch.cat([~side, side], 1)
-    labels = torch.tensor([[0, 1]], device=features.device).expand(len(features), -1)
-    return sides[torch.arange(len(features)), choose_foreground(sides.float(), labels)]
+    affinity = affinity_of(patches, patches)
+    border = patches.new_ones(features.shape[2:])
+    border[1:-1, 1:-1] = 0
+    border = border.view(-1, 1) / border.sum()
+    walk = F.normalize(affinity.square(), p=1, dim=2)
+    order = -(walk @ (walk @ border))[..., 0]
+    sides = sides_along(order, torch.ones_like(order, dtype=torch.bool))
+    best = (cut_costs(sides, affinity) + BORDER_COST * (sides.float() @ border)[..., 0]).argmin(1)
+    return sides[torch.arange(len(sides), device=sides.device), best].view(-1, *features.shape[2:])
 
 
 def choose_map(maps: Sequence[Maps], guesses: Sequence[Masks]) -> tuple[Maps, Masks]:
@@ -107,18 +120,16 @@ def learn_photo_layer(features: Maps, alike: Maps, guesses: Masks) -> PhotoLayer
 def without_fringe(layer: PhotoLayer, features: Maps, pictures: Sequence[Image]) -> PhotoLayer:
     """The layer, fitted anew to its masks along the colours of the pictures, where these are clearly smaller.
 
-    To the published DINOv2, a patch that an object only touches looks like the object, so that all guesses are too wide.
+    To the published DINOv2, a patch that an object only touches looks like the object, so that guesses are too wide.
     Its features do tell how much of a patch is covered, once they are asked. A layer without a fringe stays as it is:
     it would only lose thin parts.
     """
 
     def covered(number: int) -> Float[Tensor, "_ _"]:
-        picture, probability = (
-            pictures[number],
-            PhotoLayer.regions(logits[number][None, None]).softmax(1)[0, 1],
-        )
+        picture, own = pictures[number], logits[number]
+        probability = PhotoLayer.regions(own[None, None]).softmax(1)[0, 1]
         found = object_at_image_size(probability, picture.shape[:2], picture, RefineConfig()) > 0.5
-        return F.adaptive_avg_pool2d(found[None].to(probability), [*logits[number].shape])[0]
+        return F.adaptive_avg_pool2d(found[None].to(own), (own.shape[0], own.shape[1]))[0]
 
     logits = object_logits(layer, features)
     shares = [*on_all_cores(covered, range(len(pictures)))]

@@ -27,9 +27,6 @@ MAX_PATCHES = 4096
 FEWEST_PATCHES = 8
 """An object of fewer patches is not split."""
 MAX_SPLITS = 4
-EIGENVECTORS = 4
-ROUNDS, ITERATIONS = 6, 10
-"""Rounds of subspace iteration, and multiplications in each. Every round ends by making the vectors orthogonal."""
 EXCHANGES = 5
 """Rounds in which patches may change sides; after that, hardly one does."""
 STRAY_RATIO = 1.9
@@ -154,12 +151,6 @@ def _stray_half(patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"]) -> B
     return stray
 
 
-def split_in_two(affinity: Float[Tensor, "G N N"], present: Bool[Tensor, "G N"]) -> Bool[Tensor, "G N"]:
-    """One side of the approximate minimal normalised cut of each graph, by its second eigenvector."""
-    vector = second_eigenvector(affinity, affinity.sum(2).clamp_min(1e-6), present)
-    return lowest_cut(sides_along(vector, present), affinity)
-
-
 def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bool[Tensor, "G L N"]:
     """The nodes of each graph above the 5 %, 10 %, … 95 % quantiles of `order`.
 
@@ -168,12 +159,6 @@ def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bo
     levels = torch.linspace(0.05, 0.95, 19).to(order)
     thresholds = torch.nanquantile(order.where(present, torch.nan), levels, dim=1).T
     return (order[:, None] > thresholds[..., None]) & present[:, None]
-
-
-def lowest_cut(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) -> Bool[Tensor, "G N"]:
-    """The split with the lowest normalised cut among L of each graph; empty where none divides it."""
-    cost, best = cut_costs(sides, affinity).min(1)
-    return sides[torch.arange(len(sides), device=sides.device), best] & cost.isfinite()[:, None]
 
 
 def cut_costs(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) -> Float[Tensor, "G L"]:
@@ -201,26 +186,6 @@ def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]
     for _ in range(EXCHANGES):
         sides = nearness(sides) > nearness(~sides)
     return sides
-
-
-def second_eigenvector(
-    affinity: Float[Tensor, "G N N"], degree: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]
-) -> Float[Tensor, "G N"]:
-    """The second eigenvector of each graph's random walk.
-
-    It takes subspace iteration, because the next eigenvalues are often almost as large.
-    """
-    scale = torch.where(present, degree.rsqrt(), 0.0)[..., None]
-    first = F.normalize(torch.where(present, degree.sqrt(), 0.0), dim=1)[..., None]
-    start = torch.randn(MAX_PATCHES, EIGENVECTORS, generator=torch.Generator().manual_seed(0))
-    vectors = torch.where(present[..., None], start[: affinity.shape[1]].to(affinity), 0.0)
-    for _ in range(ROUNDS):
-        for _ in range(ITERATIONS):
-            vectors = vectors + scale * (affinity @ (scale * vectors))  # eigenvalues 0 to 2
-        vectors = torch.linalg.qr(vectors - first * (first.mT @ vectors)).Q
-    products = vectors.mT @ (scale * (affinity @ (scale * vectors)))
-    second: Tensor = vectors @ torch.linalg.eigh(products).eigenvectors[..., -1:]
-    return (scale * second)[..., 0]
 
 
 def _thinned(

@@ -31,6 +31,40 @@ def test_a_picture_without_a_sure_object_and_a_sure_background_keeps_its_mask(va
     assert np.array_equal(along_colours(probability, picture_of(probability > 0)), probability)
 
 
+def test_a_thin_tail_stays_on_a_background_of_nearly_its_colours() -> None:
+    mask = np.zeros((120, 160), bool)
+    mask[40:80, 30:70] = mask[58:63, 70:140] = True
+    probability = np.where(mask, 0.95, 0.05).astype(np.float32)
+    probability[58:63, 70:140] = 0.75
+    picture = (np.random.default_rng(0).normal(120, 12, (120, 160, 3)) + 24 * mask[..., None]).astype(
+        np.uint8
+    )
+    assert (along_colours(probability, picture)[58:63, 70:140] > 0.5).mean() > 0.9
+
+
+def test_a_faint_piece_goes_unless_it_is_alone_and_a_small_sure_one_stays() -> None:
+    probability = np.zeros((120, 160), np.float32)
+    probability[70:110, 100:140] = 0.65
+    assert np.array_equal(along_colours(probability, picture_of(probability > 0)) > 0.5, probability > 0)
+    probability[10:60, 10:60] = probability[90:100, 20:30] = 0.95
+    assert np.array_equal(along_colours(probability, picture_of(probability > 0)) > 0.5, probability > 0.9)
+
+
+def test_specks_and_pinholes_go_however_sure_the_network_is() -> None:
+    mask = np.zeros((100, 100), bool)
+    mask[20:70, 20:70] = True
+    probability = mask.astype(np.float32)
+    probability[40:42, 40:42], probability[5:7, 5:7] = 0, 1
+    assert np.array_equal(along_colours(probability, picture_of(mask)) > 0.5, mask)
+
+
+@pytest.mark.parametrize("size", [(1, 854), (854, 1), (2, 2)])
+def test_pictures_of_any_shape_are_cut(size: tuple[int, int]) -> None:
+    probability = np.linspace(0, 1, size[0] * size[1], dtype=np.float32).reshape(size)
+    mask = probability > 0.5
+    assert ((along_colours(probability, picture_of(mask)) > 0.5) == mask).mean() > 0.99
+
+
 def test_specks_and_pinholes_go_and_small_objects_stay() -> None:
     mask = np.zeros((100, 100), np.uint8)
     mask[20:70, 20:60] = 1

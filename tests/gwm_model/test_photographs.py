@@ -10,10 +10,12 @@ from torch.nn import functional as F
 from gwm_model.photographs import (
     agreement,
     choose_map,
+    fitted_layer,
     learn_photo_layer,
     object_maps,
     overlap,
     own_objects,
+    without_fringe,
 )
 
 KINDS = 3
@@ -40,6 +42,32 @@ def mean_overlap(masks: Iterable[torch.Tensor], others: Iterable[torch.Tensor]) 
 def test_the_features_of_one_photograph_tell_its_object_from_what_touches_the_border() -> None:
     features, objects = photographs(20)
     assert mean_overlap(own_objects(features), objects) > 0.85
+
+
+def test_a_small_object_is_guessed_where_sky_and_ground_differ_more() -> None:
+    sky, ground, own = torch.eye(3)[:, :, None, None]
+    features, wanted = ground.repeat(1, 12, 16), torch.zeros(12, 16, dtype=torch.bool)
+    features[:, :4] = sky
+    features[:, 6:10, 5:10], wanted[6:10, 5:10] = own + 0.5 * ground, True
+    assert overlap(own_objects(features[None] + 0.02 * torch.randn(1, 3, 12, 16))[0], wanted) > 0.9
+
+
+def test_a_plain_picture_has_no_guess() -> None:
+    assert not own_objects(torch.ones(1, 4, 8, 8)).any()
+
+
+def test_colours_teach_a_layer_to_leave_out_the_patches_around_objects() -> None:
+    """These look rather like the object, but have the background's colour."""
+    _, objects = photographs(12)
+    wide = F.max_pool2d(objects.float(), 3, stride=1, padding=1)
+    features = torch.stack([wide, objects.float()], 1) + 0.02 * torch.randn(12, 2, 12, 16)
+    pixels = objects.repeat_interleave(6, 1).repeat_interleave(6, 2)[..., None]
+    pictures = [*(100 * pixels + torch.randint(40, (12, 72, 96, 3))).byte().numpy()]
+    fringed = fitted_layer(features, 0.7 * wide + 0.3 * objects)
+    layer = without_fringe(fringed, features, pictures)
+    before, after = ([each > 0.5 for each in object_maps(one, features)] for one in (fringed, layer))
+    assert mean_overlap(after, objects) > 0.95 > 0.6 > mean_overlap(before, objects)
+    assert without_fringe(layer, features, pictures) is layer
 
 
 def test_many_photographs_correct_wrong_guesses() -> None:

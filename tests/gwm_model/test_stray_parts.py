@@ -1,16 +1,15 @@
 import pytest
 import torch
 
+from gwm_model import stray_parts
 from gwm_model.appearance import Appearance
 from gwm_model.stray_parts import (
     MAX_PATCHES,
     drop_stray_parts,
     find_stray_parts,
     improved_cuts,
-    lowest_cut,
     remove_stray_parts,
     sides_along,
-    split_in_two,
 )
 
 ROWS, COLUMNS = 12, 20
@@ -117,21 +116,12 @@ def is_lowest(side, affinity) -> bool:
     return bool(cut_costs(side[None].float(), affinity)[0] < 1.05 * cut_costs(ALL_SPLITS, affinity).min())
 
 
-def test_the_split_is_the_normalised_cut():
-    points = torch.cat([torch.randn(5, 2), torch.randn(7, 2) + 3])
-    affinity = torch.exp(-torch.cdist(points, points).square() / 4)
-    graphs = torch.zeros(2, 15, 15)  # another graph beside it is larger
-    graphs[0, :12, :12], graphs[1] = affinity, torch.rand(15, 15)
-    found = split_in_two(graphs, torch.arange(15) < torch.tensor([[12], [15]]))
-    assert not found[0, 12:].any()
-    assert is_lowest(found[0, :12], affinity)
-
-
 def test_a_rough_order_is_enough_to_find_the_lowest_cut():
     """Else a swan keeps half of its wave: the best threshold is not where the best split begins."""
     at = torch.tensor([0.0, 2.5, 6.0]).repeat_interleave(4)
     points = torch.randn(50, 12, 2) + torch.stack([at, torch.zeros(12)], 1)
     affinity = torch.exp(-torch.cdist(points, points).square() / 4)
     order = points[..., 0] + torch.randn(50, 12)
-    found = lowest_cut(improved_cuts(sides_along(order, torch.ones_like(order).bool()), affinity), affinity)
+    sides = improved_cuts(sides_along(order, torch.ones_like(order).bool()), affinity)
+    found = sides[torch.arange(50), stray_parts.cut_costs(sides, affinity).argmin(1)]
     assert sum(map(is_lowest, found, affinity)) >= 46  # 40 if only the best threshold's split is improved

@@ -23,7 +23,7 @@ from gwm.datasets.model import Model
 from gwm.media.scenes import render_scene, write_video
 from gwm.media.sources import Spread
 from gwm.runtime.run import resolve
-from gwm_model.backbone import Backbone
+from gwm_model.backbone import Backbone, published_dinov2
 from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig, ObjectiveConfig, SegmenterConfig
 from gwm_model.segmenter import Segmenter, build_segmenter, save_segmenter
 
@@ -74,6 +74,19 @@ def overlaps(folder: str, truths: Path) -> list[float]:
     )
     truth = (cv2.imread(str(path), cv2.IMREAD_GRAYSCALE) > 127 for path in sorted(truths.iterdir()))
     return [(one & other).sum() / (one | other).sum() for one, other in zip(found, truth, strict=False)]
+
+
+@pytest.mark.slow  # it downloads
+def test_the_published_weights_give_good_masks_of_a_few_photographs(
+    photos: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    try:
+        published_dinov2(BackboneConfig().name)
+    except OSError as error:
+        pytest.skip(f"the hub cannot be reached: {error}")
+    monkeypatch.delenv(BACKBONE_VARIABLE)
+    assert main(["segment", "photos/", "masks/"]) == 2  # one is broken
+    assert np.mean(overlaps("masks", photos)) > 0.8
 
 
 @pytest.mark.slow  # a rare fault
