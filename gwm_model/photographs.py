@@ -32,7 +32,7 @@ from gwm_model.cores import on_all_cores
 from gwm_model.heads import PhotoLayer
 from gwm_model.images import Image
 from gwm_model.refine import object_at_image_size
-from gwm_model.stray_parts import cut_costs, sides_along
+from gwm_model.stray_parts import border_of, cut_costs, sides_along
 
 BORDER_COST = 3.0
 """What the whole border would add to the normalised cut of a guess; 1 is nearly as good."""
@@ -71,9 +71,7 @@ def own_objects(features: Float[Tensor, "N C h w"]) -> Bool[Tensor, "N h w"]:
     """
     patches = unit_patches(features)
     affinity = affinity_of(patches, patches)
-    border = patches.new_ones(features.shape[2:])
-    border[1:-1, 1:-1] = 0
-    border = border.view(-1, 1) / border.sum()
+    border = F.normalize(border_of(features), p=1, dim=0)[:, None]
     walk = F.normalize(affinity.square(), p=1, dim=2)
     order = -(walk @ (walk @ border))[..., 0]
     sides = sides_along(order, torch.ones_like(order, dtype=torch.bool))

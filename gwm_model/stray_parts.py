@@ -29,11 +29,15 @@ FEWEST_PATCHES = 8
 MAX_SPLITS = 4
 EXCHANGES = 5
 """Rounds in which patches may change sides; after that, hardly one does."""
-STRAY_RATIO = 1.9
+STRAY_RATIO = 2.4
 """A half is stray if its likeness to the background is this many times the geometric mean of the other two pairs'.
 
-Chosen on 30 training videos, with one split for each object: twelve had a ratio of 2.3 or more, where removing the half
-helped, and the others had at most 1.5."""
+Chosen on 30 training videos: with 1.9, a skater and a sail lose parts of themselves."""
+BORDER_RATIO, OFF_BORDER = 0.8, 0.05
+"""The first is enough for a half that has more than its share of the picture's border, if the other one has less than
+the second of its own: a wave that fills a corner leaves little like it in the background.
+
+Chosen on the same videos and on the swan of the validation set; checked on crops through their objects."""
 LEAST_AFFINITY = 5e-4
 """Added to the affinity of those two pairs, so that a part that resembles nothing does not count as stray."""
 NEIGHBOURS = 64
@@ -56,10 +60,12 @@ def find_stray_parts(
 
     Returns None where the object has no stray parts.
     """
-    patches, in_mask = _thinned(
-        unit_patches(appearance(features)).flatten(0, 1)[None], _shares(masks, features).flatten()[None] > 0.5
+    patches, in_mask, border = _thinned(
+        unit_patches(appearance(features)).flatten(0, 1)[None],
+        _shares(masks, features).flatten()[None] > 0.5,
+        border_of(features).repeat(len(features)),
     )
-    stray = _stray(patches, in_mask)
+    stray = _stray(patches, in_mask, border)
     kept = in_mask & ~stray
     return StrayParts(patches[kept], patches[stray], appearance) if stray.any() else None
 
@@ -84,8 +90,8 @@ def drop_stray_parts(
 ) -> Float[Tensor, "B H W"]:
     """The object's probability in unrelated images, each without its own stray parts."""
     patches = unit_patches(appearance(features))
-    some, in_mask = _thinned(patches, _shares(masks, features) > 0.5)
-    stray = _stray(some, in_mask)
+    some, in_mask, border = _thinned(patches, _shares(masks, features) > 0.5, border_of(features))
+    stray = _stray(some, in_mask, border)
     of = stray.any(1).nonzero()[:, 0]
     if not len(of):
         return masks
@@ -109,18 +115,22 @@ def _less_likely(
     return masks * F.interpolate(on_patches, masks.shape[-2:], mode="bilinear")[:, 0]
 
 
-def _stray(patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"]) -> Bool[Tensor, "G P"]:
+def _stray(
+    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
+) -> Bool[Tensor, "G P"]:
     """The patches of each object that belong to its stray parts."""
     kept = in_mask.clone()
     for _ in range(MAX_SPLITS):
-        stray = _stray_half(patches, kept)
+        stray = _stray_half(patches, kept, border)
         if not stray.any():
             break
         kept &= ~stray
     return in_mask & ~kept
 
 
-def _stray_half(patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"]) -> Bool[Tensor, "G P"]:
+def _stray_half(
+    patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
+) -> Bool[Tensor, "G P"]:
     """The half of the kept patches that looks more like the background than like the rest of the object."""
     stray = torch.zeros_like(kept)
     count = kept.sum(1)
@@ -143,12 +153,22 @@ def _stray_half(patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"]) -> B
     between = ((member[0] @ affinity) * member[1]).sum(2) / size.prod(0)
     likeness = (member * to_background).sum(3) / size
     others = (between + LEAST_AFFINITY) * (likeness.amin(0) + LEAST_AFFINITY)
-    is_stray = likeness.amax(0) > STRAY_RATIO * others.sqrt()
+    on_border = (member * border[places][:, None]).sum(3) / size / border.mean()
+    of_rest, of_half = on_border.gather(0, likeness.argsort(0))
+    ratio = torch.where((of_half > 1) & (of_rest < OFF_BORDER), BORDER_RATIO, STRAY_RATIO)
+    is_stray = likeness.amax(0) > ratio * others.sqrt()
     cost, best = cut_costs(sides, affinity).where(is_stray, torch.inf).min(1)
     graph = torch.arange(len(graphs), device=graphs.device)
     chosen = halves[likeness.argmax(0)[graph, best], graph, best] & cost.isfinite()[:, None]
     stray[graphs] = torch.zeros_like(kept).scatter_(1, places, chosen)
     return stray
+
+
+def border_of(features: Float[Tensor, "B C h w"]) -> Float[Tensor, " P"]:
+    """1 for the outermost patches of a map, and 0 for the others."""
+    border = torch.ones(features.shape[2:], device=features.device)
+    border[1:-1, 1:-1] = 0
+    return border.flatten()
 
 
 def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bool[Tensor, "G L N"]:
@@ -189,10 +209,10 @@ def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]
 
 
 def _thinned(
-    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"]
-) -> tuple[Float[Tensor, "G N C"], Bool[Tensor, "G N"]]:
+    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
+) -> tuple[Float[Tensor, "G N C"], Bool[Tensor, "G N"], Float[Tensor, " N"]]:
     step = -(-patches.shape[1] // MAX_PATCHES)
-    return patches[:, ::step], in_mask[:, ::step]
+    return patches[:, ::step], in_mask[:, ::step], border[::step]
 
 
 def _shares(masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:

@@ -86,6 +86,17 @@ def test_an_object_without_stray_parts_is_left_as_it_is():
     assert find_stray_parts(with_rider, features, AS_THEY_ARE) is None
 
 
+@pytest.mark.parametrize(("like_water", "is_stray"), [(0.285, True), (0.2, False)])
+def test_little_likeness_is_enough_for_a_part_along_the_border(like_water: float, is_stray: bool) -> None:
+    """A wave that leaves the picture goes; a body that does, and is nothing like the background, stays."""
+    features, swan, with_wave = video(wave_like_water=like_water)
+    assert find_stray_parts(with_wave, features, AS_THEY_ARE) is None
+    features, swan, with_wave = (maps[..., 5:] for maps in (features, swan, with_wave))
+    parts = find_stray_parts(with_wave, features, AS_THEY_ARE)
+    left = with_wave if parts is None else remove_stray_parts(with_wave, features, parts)
+    assert torch.equal(left > 0.5, (swan if is_stray else with_wave) > 0.5)
+
+
 def test_images_lose_their_own_stray_parts_whatever_is_beside_them():
     features, swan, with_wave = video(wave_like_water=0.8)
     others, _, with_rider = video(wave_like_water=0.2)
