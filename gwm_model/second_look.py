@@ -22,7 +22,7 @@ Parts of a video's frames have all, or J would lose 0.6."""
 LARGEST_PART = 0.5
 """Surroundings that fill more of the picture are not looked at again: up to 0.8, J gains 0.2 for twice the time."""
 FIRST_COUNTS = 0.55
-"""The first answer's share of the mean. With 0.5, a surfer lost half of his sail to it; with 0.6, J loses 0.1."""
+"""The first answer's share of the mean. With 0.4, videos gain up to 0.8 of J on average, but single ones lose 6."""
 MOST_CELLS = 4
 """A cell of the first look is divided at most into so many in each direction."""
 
