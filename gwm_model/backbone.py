@@ -152,9 +152,8 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
     with torch.device("meta"):  # random weights would take time
         network = DinoV2(size, max(config.blocks) + 1)
     weights = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else config.weights
-    with suppress(
-        ValueError, OSError, RuntimeError, KeyError
-    ):  # timm converts others, or says what does not fit or is missing
+    # timm converts others, or says what does not fit or is missing
+    with suppress(ValueError, OSError, RuntimeError, KeyError):
         if _takes(network, read_weights(weights or published_dinov2(config.name))):
             return network
     _takes(network, create_network(config, is_transformer=True).state_dict())

@@ -25,8 +25,10 @@ LINK_COST, CONTRAST = 20.0, 1.15
 NEIGHBOURS = [(down, right) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right]
 BINS, SPREAD, RAREST = 32, 0.1, 1e-6
 """Of a histogram: bins for each channel, the share of a bin that goes to each beside it, and the least that one has."""
-SURE, FAINT = 0.8, 0.25
-"""A piece is faint if its share of pixels above the first is less than the second times that of the main piece."""
+SURE = 0.8
+"""Pieces are compared by their share of pixels with a higher probability."""
+FAINT = 0.25
+"""A piece is faint if that share is less than this many times the main piece's."""
 SPECK, PINHOLE = 0.01, 0.005
 """Shares of the object below which nobody cuts out a separate piece, or a hole."""
 

@@ -13,7 +13,7 @@ import numpy as np
 from jaxtyping import Bool, Float, Int
 
 STEPS = 80
-"""Masks then have the J of the exact cut; half as many cost half a point of F."""
+"""With 100, masks have the J of the exact cut; 40 cost half a point of F."""
 
 
 class Links(NamedTuple):

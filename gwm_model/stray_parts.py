@@ -33,9 +33,11 @@ STRAY_RATIO = 2.4
 """A half is stray if its likeness to the background is this many times the geometric mean of the other two pairs'.
 
 Chosen on 30 training videos: with 1.9, a skater and a sail lose parts of themselves."""
-BORDER_RATIO, OFF_BORDER = 0.8, 0.05
-"""The first is enough for a half that has more than its share of the picture's border, if the other one has less than
-the second of its own: a wave that fills a corner leaves little like it in the background.
+OFF_BORDER = 0.05
+"""A half is off the picture's border if its share of border patches is less than this many times the picture's."""
+BORDER_RATIO = 0.8
+"""The ratio for a half that has more than its share of the border while the other is off it: a wave that fills a corner
+leaves little like it in the background.
 
 Chosen on the same videos and on the swan of the validation set; checked on crops through their objects."""
 LEAST_AFFINITY = 5e-4
