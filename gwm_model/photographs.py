@@ -55,6 +55,8 @@ FRINGE = 0.08
 
 They take 0.13 with the published DINOv2, where the new fit gains 4 points of J. With weights that were trained on masks
 they take 0.05, and it would lose 1.5. A second round gains nothing."""
+MOST_MASKS = 0.8
+"""The share of an earlier model's masks that must be wide: 0.96 or more are with a fringe, and about half without."""
 
 Maps = Sequence[Float[Tensor, "C _ _"]]
 """One feature map for each photograph, float16 or float32."""
@@ -136,6 +138,15 @@ def without_fringe(layer: PhotoLayer, features: Maps, pictures: Sequence[Image])
     return fitted_layer(features, shares) if lost and median(lost) > FRINGE else layer
 
 
+def have_fringe(masks: Masks, wide: Masks, narrow: Masks) -> bool:
+    """Whether most masks are more like those of a layer with its fringe than like those without it."""
+    nearer = (
+        overlap(mask, one) > overlap(mask, other)
+        for mask, one, other in zip(masks, wide, narrow, strict=True)
+    )
+    return sum(nearer) > MOST_MASKS * len(masks)
+
+
 def fitted_layer(features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]]) -> PhotoLayer:
     """The layer whose output is nearest to the targets, 0 to 1, over all patches: regularised least squares."""
     channels, device = len(features[0]), features[0].device
@@ -201,7 +212,8 @@ def votes_of_others(features: Maps, objects: Masks, trusted: Sequence[int]) -> l
 def agreement(features: Maps, masks: Masks) -> float:
     """How well masks agree with each other, 0 to 1: a measure of their quality without labels.
 
-    The mean overlap of each photograph's mask with what the masks of the others say of it (`votes_of_others`).
+    The mean overlap of each photograph's mask with what the masks of the others say of it (`votes_of_others`). Votes
+    have a fringe where the features do, and then favour masks with one: compare two sets that both have it, or neither.
     """
     if len(masks) < 2:
         return 0.0

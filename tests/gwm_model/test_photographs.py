@@ -11,6 +11,7 @@ from gwm_model.photographs import (
     agreement,
     choose_map,
     fitted_layer,
+    have_fringe,
     learn_photo_layer,
     object_maps,
     overlap,
@@ -68,6 +69,9 @@ def test_colours_teach_a_layer_to_leave_out_the_patches_around_objects() -> None
     before, after = ([each > 0.5 for each in object_maps(one, features)] for one in (fringed, layer))
     assert mean_overlap(after, objects) > 0.95 > 0.6 > mean_overlap(before, objects)
     assert without_fringe(layer, features, pictures) is layer
+    assert have_fringe(wide > 0, before, after)
+    assert not have_fringe(objects, before, after)
+    assert not have_fringe(wide > 0, after, after)  # no fringe was found
 
 
 def test_many_photographs_correct_wrong_guesses() -> None:

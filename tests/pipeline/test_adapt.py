@@ -76,17 +76,37 @@ def overlaps(folder: str, truths: Path) -> list[float]:
     return [(one & other).sum() / (one | other).sum() for one, other in zip(found, truth, strict=False)]
 
 
-@pytest.mark.slow  # it downloads
-def test_the_published_weights_give_good_masks_of_a_few_photographs(
-    photos: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def published_weights(photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The photographs are seen by the DINOv2 that users get."""
     try:
         published_dinov2(BackboneConfig().name)
     except OSError as error:
         pytest.skip(f"the hub cannot be reached: {error}")
     monkeypatch.delenv(BACKBONE_VARIABLE)
+
+
+@pytest.mark.slow  # it downloads
+def test_the_published_weights_give_good_masks_of_a_few_photographs(
+    photos: Path, published_weights: None
+) -> None:
     assert main(["segment", "photos/", "masks/"]) == 2  # one is broken
     assert np.mean(overlaps("masks", photos)) > 0.8
+
+
+@pytest.mark.slow  # it downloads
+def test_an_earlier_model_loses_its_fringe_when_it_is_adapted(
+    photos: Path, published_weights: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Path("photos", "broken.jpg").unlink()
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("gwm_model.photographs.FRINGE", 1.0)
+        assert main(["adapt", "photos/", "earlier", "report.num_samples=0"]) == 0
+    assert main(["adapt", "photos/", "adapted", "model=earlier", "report.num_samples=0"]) == 0
+    for model in ("earlier", "adapted"):
+        assert main(["segment", "photos/", f"{model}-masks", f"model={model}"]) == 0
+    before, after = (np.mean(overlaps(f"{model}-masks", photos)) for model in ("earlier", "adapted"))
+    assert after > before + 0.01
 
 
 @pytest.mark.slow  # a rare fault

@@ -18,6 +18,7 @@ from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotograp
 from gwm_model.photographs import (
     agreement,
     choose_map,
+    have_fringe,
     learn_photo_layer,
     object_logits,
     object_maps,
@@ -52,15 +53,16 @@ def learn_from_photographs(
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     alike, best = choose_map([*maps], [*zip(*guesses, strict=True)])
-    layer = without_fringe(
-        learn_photo_layer(features, alike, best), features, [each.picture for each in seen]
-    )
+    pictures = [each.picture for each in seen]
+    first = learn_photo_layer(features, alike, best)
+    layer = without_fringe(first, features, pictures)
     known = dict(zip((each.digest for each in seen), object_logits(layer, features), strict=True))
     if not has_learned:
         return segmenter.with_photo_layer(layer), {}, known
-    masks = {"before": best, "after": [found > 0.5 for found in object_maps(layer, features)]}
-    found = {name: agreement(alike, mask) for name, mask in masks.items()}
-    if found["after"] > found["before"]:
+    wide, narrow = ([found > 0.5 for found in object_maps(each, features)] for each in (first, layer))
+    loses_fringe = have_fringe(best, wide, narrow)  # a gain that `agreement` would count as a loss
+    found = {"before": agreement(alike, best), "after": agreement(alike, wide if loses_fringe else narrow)}
+    if loses_fringe or found["after"] > found["before"]:
         return segmenter.with_photo_layer(layer), found, known
     return segmenter, found, {}
 
