@@ -166,8 +166,8 @@ class PhotoLayer(nn.Module):
 
     @staticmethod
     def regions(patches: Float[Tensor, "B 1 i j"]) -> Float[Tensor, "B 2 h w"]:
-        """The same from the object's logits in the patches."""
-        found = F.interpolate(patches, scale_factor=2.0, mode="bilinear")
+        """The same from the object's logits in the patches; bilinear interpolation would flatten thin parts."""
+        found = F.interpolate(patches, scale_factor=2.0, mode="bicubic")
         return torch.cat([torch.zeros_like(found), found], 1)
 
 

@@ -33,11 +33,11 @@ Naming = Literal["full", "stem", "released"]
 """Of files that people open: `full` as `names.file_url` says, `stem` without a photograph's suffix, and `released` in
 datasets that do not say it: there, `a.png` and `a.png.jpg` share a file."""
 
-MASK_METHOD = 5
+MASK_METHOD = 6
 """How masks are made, in the metadata of their shards and in dataset.json. Method 1, where none is stated, knew edges
 but no colours, and squeezed every image into one shape; with method 2, a second look could take away half an object,
 and with method 3 it was less exact in photographs. Up to method 4, colours cut off thin parts, and faint pieces
-stayed."""
+stayed; up to method 5, a photo layer's answer was enlarged bilinearly."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
