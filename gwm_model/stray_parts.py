@@ -65,7 +65,7 @@ def find_stray_parts(
     patches, in_mask, border = _thinned(
         unit_patches(appearance(features)).flatten(0, 1)[None],
         _shares(masks, features).flatten()[None] > 0.5,
-        border_of(features).repeat(len(features)),
+        features,
     )
     stray = _stray(patches, in_mask, border)
     kept = in_mask & ~stray
@@ -92,7 +92,7 @@ def drop_stray_parts(
 ) -> Float[Tensor, "B H W"]:
     """The object's probability in unrelated images, each without its own stray parts."""
     patches = unit_patches(appearance(features))
-    some, in_mask, border = _thinned(patches, _shares(masks, features) > 0.5, border_of(features))
+    some, in_mask, border = _thinned(patches, _shares(masks, features) > 0.5, features)
     stray = _stray(some, in_mask, border)
     of = stray.any(1).nonzero()[:, 0]
     if not len(of):
@@ -211,10 +211,13 @@ def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]
 
 
 def _thinned(
-    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
+    patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], features: Float[Tensor, "B C h w"]
 ) -> tuple[Float[Tensor, "G N C"], Bool[Tensor, "G N"], Float[Tensor, " N"]]:
-    step = -(-patches.shape[1] // MAX_PATCHES)
-    return patches[:, ::step], in_mask[:, ::step], border[::step]
+    """Some patches, and which are in the mask and on the border. They lie on diagonals: columns can miss a border."""
+    step, width = -(-patches.shape[1] // MAX_PATCHES), features.shape[3]
+    places = torch.arange(patches.shape[1], device=patches.device)
+    some, border = places[(places % width - places // width) % step == 0], border_of(features)
+    return patches[:, some], in_mask[:, some], border[some % len(border)]
 
 
 def _shares(masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:

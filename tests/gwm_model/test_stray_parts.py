@@ -97,6 +97,17 @@ def test_little_likeness_is_enough_for_a_part_along_the_border(like_water: float
     assert torch.equal(left > 0.5, (swan if is_stray else with_wave) > 0.5)
 
 
+@pytest.mark.parametrize("turns", range(4))
+def test_every_border_is_seen_where_patches_are_thinned_out(turns: int) -> None:
+    """Every third patch stays, and the width is a multiple of three, as in upright videos."""
+    features, swan, with_wave = (
+        torch.cat([maps[..., 6:18].rot90(turns, (-2, -1))] * 15) for maps in video(wave_like_water=0.285)
+    )
+    parts = find_stray_parts(with_wave, features, AS_THEY_ARE)
+    assert parts is not None
+    assert torch.equal(remove_stray_parts(with_wave, features, parts) > 0.5, swan > 0.5)
+
+
 def test_images_lose_their_own_stray_parts_whatever_is_beside_them():
     features, swan, with_wave = video(wave_like_water=0.8)
     others, _, with_rider = video(wave_like_water=0.2)
