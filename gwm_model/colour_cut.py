@@ -20,7 +20,7 @@ SIDE_PX = 480
 """Longest side of the picture that is cut; half of it would cost a point of J."""
 NETWORK_WEIGHT = 2.0
 """Of the network's log-odds, where those of the colours count once."""
-LINK_COST, CONTRAST = 20.0, 1.15
+LINK_COST, CONTRAST = 8.0, 1.15
 """What it costs to part neighbours of one colour, and how fast this falls with the contrast between them."""
 NEIGHBOURS = [(down, right) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right]
 BINS, SPREAD, RAREST = 32, 0.1, 1e-6

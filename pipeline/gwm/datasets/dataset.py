@@ -37,7 +37,7 @@ MASK_METHOD = 6
 """How masks are made, in the metadata of their shards and in dataset.json. Method 1, where none is stated, knew edges
 but no colours, and squeezed every image into one shape; with method 2, a second look could take away half an object,
 and with method 3 it was less exact in photographs. Up to method 4, colours cut off thin parts, and faint pieces
-stayed; up to method 5, a photo layer's answer was enlarged bilinearly."""
+stayed; up to method 5, a photo layer's answer was enlarged bilinearly, and the cut smoothed more."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
