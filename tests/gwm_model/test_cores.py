@@ -34,23 +34,23 @@ def test_few_share_all_cores():
 
 def test_memory_has_a_bound():
     before, at_work, most = torch.get_num_threads(), 0, 0
-    lock = threading.Lock()
+    lock, together = threading.Lock(), threading.Barrier(MOST_AT_ONCE, timeout=60)
 
     def compute(_: int) -> None:
         nonlocal at_work, most
         with lock:
             at_work += 1
             most = max(most, at_work)
-        torch.ones(1000).sum()
+        together.wait()  # on a busy machine, each could else end before the next begins
         with lock:
             at_work -= 1
 
     torch.set_num_threads(3 * MOST_AT_ONCE)
     try:
-        list(on_all_cores(compute, range(100)))
+        list(on_all_cores(compute, range(12 * MOST_AT_ONCE)))
     finally:
         torch.set_num_threads(before)
-    assert 1 < most <= MOST_AT_ONCE
+    assert most == MOST_AT_ONCE
 
 
 @pytest.mark.usefixtures("four_threads")
