@@ -56,7 +56,9 @@ FRINGE = 0.08
 They take 0.13 with the published DINOv2, where the new fit gains 4 points of J. With weights that were trained on masks
 they take 0.05, and it would lose 1.5. A second round gains nothing."""
 MOST_MASKS = 0.8
-"""The share of an earlier model's masks that must be wide: 0.96 or more are with a fringe, and about half without."""
+"""An earlier model has a fringe if more than this share of its masks is wide.
+
+The share is 0.96 or more with a fringe, and mostly half or less without one. Four or five photographs can mislead."""
 
 Maps = Sequence[Float[Tensor, "C _ _"]]
 """One feature map for each photograph, float16 or float32."""
