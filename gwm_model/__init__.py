@@ -12,16 +12,20 @@ right; component 1 is dy, positive downwards; both in pixels of the array that h
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from gwm_model.released import add_former_modules
+
 if TYPE_CHECKING:
-    from gwm_model.merge import choose_foreground, merge_regions
-    from gwm_model.motion import fit_motion
-    from gwm_model.object_finder import ObjectFinder, load_object_finder, read_image
-    from gwm_model.objective import motion_loss
-    from gwm_model.optical_flow import load_flow_estimator
-    from gwm_model.segmenter import Segmenter, load_segmenter, save_segmenter
+    from gwm_model.flow.estimator import load_flow_estimator
+    from gwm_model.flow.motion import fit_motion
+    from gwm_model.inference.merge import choose_foreground, merge_regions
+    from gwm_model.inference.object_finder import ObjectFinder, load_object_finder, read_image
+    from gwm_model.learning.objective import motion_loss
+    from gwm_model.networks.segmenter import Segmenter, load_segmenter, save_segmenter
+    from gwm_model.postprocessing.postprocess import Prediction, postprocess
 
 __all__ = [
     "ObjectFinder",
+    "Prediction",
     "Segmenter",
     "choose_foreground",
     "fit_motion",
@@ -30,17 +34,19 @@ __all__ = [
     "load_segmenter",
     "merge_regions",
     "motion_loss",
+    "postprocess",
     "read_image",
     "save_segmenter",
 ]
 
 _MODULES = {
-    "merge": ("choose_foreground", "merge_regions"),
-    "motion": ("fit_motion",),
-    "object_finder": ("ObjectFinder", "load_object_finder", "read_image"),
-    "objective": ("motion_loss",),
-    "optical_flow": ("load_flow_estimator",),
-    "segmenter": ("Segmenter", "load_segmenter", "save_segmenter"),
+    "inference.merge": ("choose_foreground", "merge_regions"),
+    "flow.motion": ("fit_motion",),
+    "inference.object_finder": ("ObjectFinder", "load_object_finder", "read_image"),
+    "learning.objective": ("motion_loss",),
+    "flow.estimator": ("load_flow_estimator",),
+    "networks.segmenter": ("Segmenter", "load_segmenter", "save_segmenter"),
+    "postprocessing.postprocess": ("Prediction", "postprocess"),
 }
 
 
@@ -49,3 +55,6 @@ def __getattr__(name: str) -> Any:
         if name in names:
             return getattr(import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+add_former_modules(__name__)

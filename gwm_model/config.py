@@ -1,4 +1,4 @@
-"""The algorithm's values: frozen dataclasses, importable without torch so that a command line can read them at once."""
+"""The method's configs: frozen dataclasses, importable without torch so that a command line can read them at once."""
 
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -8,7 +8,10 @@ Motion = Literal["constant", "affine", "quadratic"]
 Objective = Literal["expected", "composite"]
 MergeMethod = Literal["exact", "scikit_learn"]
 Precision = Literal["auto", "float32", "bfloat16"]
-"""The numbers of a network: `auto` is bfloat16 on GPUs that have it and on CPUs with AMX, and float32 elsewhere."""
+"""A network's numeric precision: `auto` is bfloat16 on GPUs that have it and on CPUs with AMX, else float32."""
+InferencePrecision = Literal[Precision, "int8"]
+"""A trained segmenter's precision; here `auto` also takes int8, on CPUs where that is faster than float32."""
+RefineStep = Literal["crop_refinement", "colour_cut", "remove_specks", "remove_faint_components"]
 
 NewerEstimator = Literal["neuflow2", "rpknet", "sea_raft_s", "dpflow", "waft_dav2_a2"]
 """Optical flow networks of the package ptlflow, under its names."""
@@ -24,7 +27,7 @@ RAFT_VARIABLE = "GWM_RAFT_WEIGHTS"
 
 
 def require(holds: bool, sentence: str) -> None:
-    """Raises ValueError with the sentence where a value is impossible."""
+    """Raises ValueError with this error message unless the condition holds."""
     if not holds:
         raise ValueError(sentence)
 
@@ -85,9 +88,9 @@ class SegmenterConfig:
     """An image segmentation network with K mask logits."""
 
     architecture: Literal["maskformer", "unet", "linear"] = "maskformer"
-    """`linear` is one layer on the backbone, as `gwm adapt` learns it from photographs."""
+    """`linear` is a linear probe on the backbone, as `gwm adapt` learns it from photographs."""
     photo_layer: bool = False
-    """A linear layer beside the head: it finds the object in photographs, and the head in frames of videos."""
+    """A linear probe beside the head: it finds the object in photographs, and the head in frames of videos."""
     num_masks: int = 2
     """K, the number of regions."""
     height_px: int = 252
@@ -191,6 +194,8 @@ class MergeConfig:
     backbone: BackboneConfig = BackboneConfig()
     drop_stray_parts: bool = True
     """Parts of the object that look far more like the background than like its rest are dropped (paper: no)."""
+    drop_full_masks: bool = True
+    """A mask that covers over 95 % of a photograph becomes empty: skies, walls and blur are no objects."""
     height_px: int = 252
     """Images that are smaller are enlarged to this height for a `backbone` that only merges (paper's code: 128)."""
     method: MergeMethod = "exact"
@@ -204,7 +209,7 @@ class MergeConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefineConfig:
-    """How an object's mask is enlarged from the network's grid to the image's size."""
+    """Postprocessing: from the network's grid to a mask at the image's size. A switch left at none follows `method`."""
 
     method: Literal["none", "guided_filter", "crf"] = "guided_filter"
     """`guided_filter` and `crf` let the mask follow the image's edges; `none` interpolates between the cells.
@@ -217,7 +222,26 @@ class RefineConfig:
     """The guided filter's regularisation: colours in [0, 1] that vary less than this in a window do not count."""
     use_flow: bool = False
     """First improve the masks of a video's frames by their optical flow, from the flow dataset `flow`."""
+    crop_refinement: bool | None = None
+    """A crop around a small object passes the network a second time; on unless method=none."""
+    colour_cut: bool | None = None
+    """A graph cut assigns uncertain pixels by their colours; on with method=guided_filter."""
+    remove_specks: bool | None = None
+    """Tiny components and holes are removed; on with method=guided_filter."""
+    remove_faint_components: bool | None = None
+    """Components with far less confidence than the main one are removed; on with method=guided_filter."""
 
     def __post_init__(self) -> None:
         at_least(1, radius_cells=self.radius_cells)
         require(self.epsilon > 0, f"epsilon must be positive, not {self.epsilon}")
+
+    def runs(self, step: RefineStep) -> bool:
+        """Whether a step runs: as its switch says, or else as `method` implies."""
+        switch: bool | None = getattr(self, step)
+        implied = self.method != "none" if step == "crop_refinement" else self.method == "guided_filter"
+        return implied if switch is None else switch
+
+    @property
+    def needs_image(self) -> bool:
+        """Whether any step reads the downscaled image."""
+        return self.method != "none" or any(map(self.runs, get_args(RefineStep)))

@@ -1,7 +1,8 @@
-"""Work on CPUs: each core has its own, because threads that share a small one mostly wait for each other."""
+"""Parallel work on CPUs: one item for each core, because threads that share a small item mostly wait."""
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from threading import Lock
 from typing import TypeVar
 
 import torch
@@ -12,15 +13,18 @@ Made = TypeVar("Made")
 MOST_AT_ONCE = 8
 """Batches that are in memory at a time; where there are more cores, each batch has some."""
 
+_dividing = Lock()
+"""Held while torch's threads are divided: a second caller would restore the divided number afterwards."""
+
 
 def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> Iterator[Made]:
-    """What `compute` makes of each, in order; several at a time, which share torch's threads.
+    """Maps `compute` over the items, in order; several at a time, which share torch's threads.
 
     The numbers are the same as one after another.
     """
     every, num_threads = [*given], torch.get_num_threads()
     at_once = min(len(every), num_threads, MOST_AT_ONCE)
-    if at_once < 2:
+    if at_once < 2 or not _dividing.acquire(blocking=False):
         yield from map(compute, every)
         return
     torch.set_num_threads(num_threads // at_once)  # new threads take it over
@@ -29,3 +33,4 @@ def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> It
             yield from threads.map(compute, every)
     finally:
         torch.set_num_threads(num_threads)
+        _dividing.release()

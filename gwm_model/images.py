@@ -1,19 +1,25 @@
-"""Images for the object finder: resized for the network, and as the guide whose edges the mask follows.
+"""Preprocessing: an image is downscaled to 854 px, at which its mask is refined, and resized for the network.
 
 This module needs NumPy and OpenCV alone, because `gwm segment` uses it in processes that decode images without torch.
 """
 
 import hashlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import cv2
 import numpy as np
 import numpy.typing as npt
 
+from gwm_model.released import add_former_names
+
 Image = npt.NDArray[np.uint8]
 """RGB [H, W, 3]."""
-GUIDE_SIDE_PX = 854
-"""Longest side of a guide, as in DAVIS 480p: the mask of a larger image is refined at this size and then enlarged."""
+Downscaled = Image | bytes
+"""A downscaled image, or its JPEG from `encode_downscaled`, which is decoded only if it is needed."""
+DOWNSCALED_SIDE_PX = 854
+"""Longest side of a downscaled image, as in DAVIS 480p: a larger mask is refined at this size and then enlarged."""
 JPEG_OPTIONS = [
     cv2.IMWRITE_JPEG_QUALITY,
     95,
@@ -40,6 +46,11 @@ class InputSize:
         own = scaled_size((self.size[0] * stretch, self.size[1] / stretch), 1.0, self.multiple_px)
         return self.size if own == scaled_size(self.size, 1.0, self.multiple_px) else own
 
+    def resize(self, image: Downscaled) -> npt.NDArray[np.uint8]:
+        """The network's input [3, h, w] for an image."""
+        pixels = as_pixels(image)
+        return resize_image(pixels, *self.for_image(*pixels.shape[:2])).transpose(2, 0, 1)
+
 
 def scaled_size(size: tuple[float, float], scale: float, multiple_px: int) -> tuple[int, int]:
     """Height and width times the scale, each the nearest multiple of `multiple_px`, but not 0."""
@@ -56,8 +67,17 @@ def resize_image(image: Image, height_px: int, width_px: int) -> Image:
     return np.asarray(cv2.resize(image, (width_px, height_px), interpolation=method), np.uint8)
 
 
+def batches_by_size(images: Mapping[int, npt.NDArray[np.uint8]], batch_size: int) -> Iterator[list[int]]:
+    """Yields the indices of images, in batches whose images have one size."""
+    by_size = defaultdict[tuple[int, ...], list[int]](list)
+    for index, image in images.items():
+        by_size[image.shape].append(index)
+    for indices in by_size.values():
+        yield from (indices[first : first + batch_size] for first in range(0, len(indices), batch_size))
+
+
 def digest_of(image: npt.NDArray[np.uint8]) -> str:
-    """What tells the pixels of images apart."""
+    """A hash of an image's pixels."""
     return hashlib.blake2b(np.ascontiguousarray(image).data, digest_size=16).hexdigest()
 
 
@@ -71,28 +91,36 @@ def encode_image(image: Image) -> bytes:
 
 def decode_image(encoded: bytes) -> Image:
     """The RGB image of a JPEG, PNG or WebP; ValueError for other bytes."""
-    image = cv2.imdecode(np.frombuffer(encoded, dtype=np.uint8), cv2.IMREAD_COLOR)
+    image = cv2.imdecode(np.frombuffer(encoded, dtype=np.uint8), cv2.IMREAD_COLOR_RGB)
     if image is None:
         raise ValueError("the bytes are not an image")
-    return np.asarray(cv2.cvtColor(image, cv2.COLOR_BGR2RGB), dtype=np.uint8)
+    return np.asarray(image, dtype=np.uint8)
 
 
-def guide_size(height_px: int, width_px: int, side_px: int = GUIDE_SIDE_PX) -> tuple[int, int]:
-    """Height and width of an image's guide: the image's own, scaled down so that no side is longer than `side_px`."""
+def as_pixels(image: Downscaled) -> Image:
+    """The pixels of an image that may still be encoded."""
+    return decode_image(image) if isinstance(image, bytes) else image
+
+
+def downscaled_size(height_px: int, width_px: int, side_px: int = DOWNSCALED_SIDE_PX) -> tuple[int, int]:
+    """An image's height and width, scaled down so that no side is longer than `side_px`."""
     scale = min(1.0, side_px / max(height_px, width_px))
     return max(1, round(height_px * scale)), max(1, round(width_px * scale))
 
 
-def encode_guide(image: Image) -> bytes:
-    """The guide of an image's mask, as JPEG, in which the decoding process sends it to the refining one.
+def encode_downscaled(image: Image) -> bytes:
+    """The downscaled image as a JPEG, the form in which it travels between processes.
 
-    The loss of quality changes single pixels along the edges. So the guide is a JPEG in every case: equal images have
+    The loss of quality changes single pixels along the edges. So every caller goes through it: equal images have
     equal masks.
     """
-    return encode_image(resize_image(image, *guide_size(*image.shape[:2])))
+    return encode_image(resize_image(image, *downscaled_size(*image.shape[:2])))
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:
-    """At most `anchor_frames` positions spread evenly over a video, each in the middle of its share."""
+    """At most `anchor_frames` positions spread evenly over a video, each in the middle of its span."""
     count = min(num_frames, anchor_frames)
-    return [(2 * share + 1) * num_frames // (2 * count) for share in range(count)]
+    return [(2 * span + 1) * num_frames // (2 * count) for span in range(count)]
+
+
+add_former_names(__name__)

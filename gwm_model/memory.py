@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def in_halves(batch: Batch, compute: Callable[[Batch], T]) -> Iterator[T]:
-    """What `compute` makes of a batch; where memory runs out, of its halves, down to single elements.
+    """Applies `compute` to a batch; where memory runs out, to its halves, down to single elements.
 
     Raises torch.OutOfMemoryError where one element alone is too large.
     """

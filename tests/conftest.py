@@ -105,6 +105,41 @@ def test_data() -> Path:
 
 
 @pytest.fixture(scope="session")
+def dinov2_weights() -> str:
+    """The path of the published DINOv2; tests that need it are skipped where it cannot be downloaded."""
+    from gwm_model.config import BackboneConfig
+    from gwm_model.networks.hub import published_dinov2
+
+    try:
+        return published_dinov2(BackboneConfig().name)
+    except OSError as error:
+        pytest.skip(f"the published DINOv2 cannot be downloaded: {error}")
+
+
+@pytest.fixture(scope="session")
+def photo_model(dinov2_weights: str, test_data: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The folder of a default model that `gwm adapt` has learned from eight real photographs."""
+    from gwm.cli.main import main
+
+    folder = str(tmp_path_factory.mktemp("photo") / "model")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ray", None)
+        assert (
+            main(
+                [
+                    "adapt",
+                    str(test_data / "ECSSD/images"),
+                    folder,
+                    "max_photographs=8",
+                    "report.num_samples=0",
+                ]
+            )
+            == 0
+        )
+    return folder
+
+
+@pytest.fixture(scope="session")
 def s3_environment() -> Iterator[str]:
     """The endpoint that the S3 server of this session will have, set in the environment with credentials."""
     values = {

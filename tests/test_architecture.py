@@ -25,7 +25,7 @@ COMMANDS = {
 
 MAX_MODULE_LINES = 500
 MAX_MODULES_OF_A_FOLDER = 12
-"""More than that, and a folder of gwm is an alphabetical list that nobody can take in."""
+"""More than that, and a folder is an alphabetical list that nobody can take in."""
 MAX_FUNCTION_LINES = 60
 MAX_PAGE_LINES = 80
 
@@ -53,10 +53,11 @@ def test_modules_and_functions_stay_short(path: Path) -> None:
 
 def test_folders_stay_small() -> None:
     modules = Counter(path.parent for path in SOURCES if path.name != "__init__.py")
-    del modules[PROJECT / "gwm_model"]  # one subject
     assert all(count <= MAX_MODULES_OF_A_FOLDER for count in modules.values()), modules
-    assert len(modules) <= 12  # gwm itself and eleven folders, all of one level
-    assert all(folder.parent == GWM for folder in modules if folder != GWM)
+    for package in (GWM, PROJECT / "gwm_model"):
+        folders = [folder for folder in modules if package in folder.parents]
+        assert len(folders) <= 11
+        assert all(folder.parent == package for folder in folders)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

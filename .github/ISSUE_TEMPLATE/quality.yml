@@ -13,7 +13,7 @@ body:
     id: values
     attributes:
       label: The model
-      description: Trained on which videos, with which values (`gwm train … --print-config`), and its `summary.json`.
+      description: Trained on which videos, with which config (`gwm train … --print-config`), and its `summary.json`.
     validations:
       required: true
   - type: textarea

@@ -17,4 +17,4 @@ body:
     id: proposal
     attributes:
       label: How it could look
-      description: A command, a value, a file; what it would answer.
+      description: A command, an option, a file; what it would answer.

@@ -3,7 +3,6 @@
 Photographs are those of ECSSD, and ten of them enlarged to the 12 megapixels of phones, some upright.
 """
 
-import os
 import shutil
 import subprocess
 import sys
@@ -15,7 +14,8 @@ import cv2
 import numpy as np
 from common import DATA, report, rounded
 
-from gwm_model.config import BACKBONE_VARIABLE
+from gwm_model.config import BackboneConfig
+from gwm_model.networks.hub import published_dinov2
 
 PHONE_PX = (4032, 3024)
 PEER = Path(__file__).with_name("rembg_way.py")
@@ -48,7 +48,7 @@ def main() -> None:
     """Prints a row for each command."""
     import u2net
 
-    os.environ.setdefault(BACKBONE_VARIABLE, str(DATA / "weights/dinov2_vits14_fp16.safetensors"))
+    published_dinov2(BackboneConfig().name)  # the download is not timed
     gwm = ("-m", "gwm")
     report("commands", "gwm --help", "seconds", seconds(*gwm, "--help"), at_most=0.5)
     with tempfile.TemporaryDirectory() as temporary:

@@ -5,8 +5,8 @@ from functools import partial
 import torch
 from common import DATA, davis_frames, read_frames, report, rounded, side_by_side
 
-from gwm_model.optical_flow import FlowEstimator, load_flow_estimator
-from gwm_model.raft_weights import load_raft_network
+from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
+from gwm_model.flow.raft_weights import load_raft_network
 
 WEIGHTS = {"raft_small": "raft-small.pth", "raft_large": "raft-sintel-fp16.pth"}
 FRAMES, UPDATES = 4, 12

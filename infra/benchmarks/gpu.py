@@ -1,4 +1,4 @@
-"""A GPU's speed: a training step, the network of `gwm segment` and its whole pipeline, and optical flow.
+"""A GPU's speed: a training step, the network of `gwm segment` and one of its workers, and optical flow.
 
 Images and networks are random, because speed does not depend on them, and nothing is downloaded. The pipeline needs the
 packages of `gwm`, but no Ray; the rest needs those of `gwm_model` alone. `--try-on-cpu` runs the same with a few small
@@ -19,9 +19,7 @@ from common import report, side_by_side
 
 from gwm_model import save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.precision import autocast
-from gwm_model.segmenter import build_segmenter
-from gwm_model.training import (
+from gwm_model.learning.training import (
     Backpropagation,
     GraphedBackpropagation,
     SegmenterLoss,
@@ -30,6 +28,8 @@ from gwm_model.training import (
     make_optimizer,
     train_step,
 )
+from gwm_model.networks.precision import autocast
+from gwm_model.networks.segmenter import build_segmenter
 
 RANDOM = BackboneConfig(weights="none")
 FRAMES, BATCH, ROUNDS, CHUNKS = 24, 64, 20, 48
@@ -91,8 +91,8 @@ def optical_flow(device: str, tell: Callable[..., None], rounds: int, num_frames
     """Both RAFT networks on a clip, with 12 iterations, in the precision that suits the device."""
     from torchvision.models import get_model
 
-    from gwm_model.optical_flow import FlowEstimator
-    from gwm_model.raft import Raft
+    from gwm_model.flow.estimator import FlowEstimator
+    from gwm_model.flow.raft import Raft
 
     frames = torch.randint(0, 256, (num_frames, 3, 240, 432), dtype=torch.uint8)
 
@@ -107,7 +107,7 @@ def optical_flow(device: str, tell: Callable[..., None], rounds: int, num_frames
 
 
 def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int) -> None:
-    """Files to shards by the stages of `gwm segment`; processes of joblib's read in the place of Ray's workers."""
+    """One GPU worker of `gwm segment`; processes of joblib's read in the place of Ray's workers."""
     from joblib import Parallel, delayed
 
     from gwm.commands.segment import open_job, stages_of
@@ -118,7 +118,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
     from gwm.media.scenes import render_scene
 
     cores = os.cpu_count() or 1
-    num_threads = max(1, min(4, cores // 2))  # as gwm gives a worker with a GPU
+    num_threads = 1  # as gwm gives a worker with a GPU
     num_readers = max(1, cores - num_threads)
     with tempfile.TemporaryDirectory() as temporary:
         folder, model, output = (Path(temporary) / name for name in ("images", "model", "masks"))
@@ -132,7 +132,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
         config = SegmentConfig(images=str(folder), model=str(model), output=str(output), chunk_images=batch)
         inputs = JobInputs(config)
         job = open_job(config, inputs).begin(inputs.root)
-        plan, load, segment, write = stages_of(job)
+        plan, load, segment, *_ = stages_of(job)
         segment.load(device, num_threads)
         chunks = [
             chunk for some in inputs.to_do(job.output, Ledger([])) for run in plan(some) for chunk in run
@@ -143,12 +143,11 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
                 list(segment(chunk))
             began, images = time.perf_counter(), 0
             for chunk in readers(map(loaded, chunks)):
-                for outcome in (outcome for made in segment(chunk) for outcome in write(made)):
-                    images += outcome.entry.num_rows
+                images += sum(len(made.names) for made in segment(chunk))
             seconds = time.perf_counter() - began
     assert images == num_chunks * batch
     case = f"gwm segment, {images} JPEG files of 480 x 854, {cores} cores"
-    tell(case, "images a second, from files to shards", images / seconds, at_least=800)
+    tell(case, "images a second that one GPU worker passes", images / seconds, at_least=200)
 
 
 def main() -> None:

@@ -17,7 +17,7 @@ import numpy as np
 import ray
 import torch
 import torch.nn.functional as F
-from common import DATA, davis_frames, report, report_pipeline, rounded, steady_rates
+from common import davis_frames, report, report_pipeline, rounded, steady_rates
 
 from gwm.commands.segment import open_job, stages_of
 from gwm.config import SegmentConfig
@@ -30,10 +30,10 @@ from gwm.runtime.engine import run_stages
 from gwm.runtime.ray_start import start_ray
 from gwm.stage import Stage
 from gwm_model import save_segmenter
-from gwm_model.backbone import load_backbone
 from gwm_model.config import BackboneConfig, SegmenterConfig
-from gwm_model.merge import choose_foreground, foreground_probability, merge_regions
-from gwm_model.segmenter import build_segmenter
+from gwm_model.inference.merge import choose_foreground, foreground_probability, merge_regions
+from gwm_model.networks.backbone import load_backbone
+from gwm_model.networks.segmenter import build_segmenter
 
 IMAGES, PUBLISHED_IMAGES, REGIONS = 320, 12, 4
 SIZES = [(480, 854), (854, 480), (360, 480)]
@@ -51,7 +51,7 @@ def write_images(folder: Path) -> None:
 def write_model(folder: Path) -> None:
     """An untrained segmenter of the default size: speed does not depend on what it learnt."""
     torch.manual_seed(0)
-    backbone = BackboneConfig(weights=str(DATA / "weights/dinov2_vits14_fp16.safetensors"))
+    backbone = BackboneConfig()
     config = SegmenterConfig(num_masks=REGIONS, hidden_channels=64, backbone=backbone)
     save_segmenter(build_segmenter(config), folder)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import torch
-from common import DATA, davis_frames, read_frames, report, rounded, side_by_side
+from common import davis_frames, read_frames, report, rounded, side_by_side
 from flow_data import Flow, write_flow_dataset
 
 from gwm.common import storage
@@ -22,8 +22,8 @@ from gwm.datasets.flow_reader import FlowDataset, FrameReader, open_flow_dataset
 from gwm.training.batches import READERS, BatchLoader, Share
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.segmenter import build_segmenter
-from gwm_model.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.networks.segmenter import build_segmenter
 
 FRAMES, BATCH, STEPS = 48, 8, 18
 HEIGHT_PX, WIDTH_PX = 240, 428
@@ -68,7 +68,7 @@ def main() -> None:
     torch.manual_seed(0)
     set_up_torch(torch.get_num_threads())  # as training does
     torch.set_flush_denormal(True)
-    weights = str(DATA / "weights/dinov2_vits14_fp16.safetensors")
+    weights = "pretrained"
     config = SegmenterConfig(num_masks=2, hidden_channels=64, backbone=BackboneConfig(weights=weights))
     module = SegmenterLoss(build_segmenter(config), ObjectiveConfig())
     optimizer = make_optimizer(module, OptimizerConfig())

@@ -1,4 +1,5 @@
 # Images or videos -> mask shards: eight GPUs, each with four workers, as one CPU cannot keep a GPU busy.
+# Decoding and postprocessing run on the group `cpu`, whose size sets the pace (infra/speed.md).
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-segment.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-segment
 apiVersion: ray.io/v1
@@ -15,6 +16,7 @@ spec:
   entrypoint: >-
     gwm segment images=s3://gwm/photos model=s3://gwm/model output=s3://gwm/masks
     placement.segment_images.num_gpus=0.25 placement.segment_images.num_actors=32
+    placement.refine_masks.num_cpus=1
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
   backoffLimit: 2  # a lost head is a new cluster, which goes on where the last one was
@@ -41,7 +43,7 @@ spec:
     workerGroupSpecs:
       - groupName: cpu
         minReplicas: 0
-        maxReplicas: 8
+        maxReplicas: 24
         replicas: 0
         rayStartParams: {}
         template:

@@ -1,4 +1,4 @@
-"""The commands' configurations: frozen dataclasses, composed from gwm_model's values and the pipeline's own.
+"""The commands' configurations: frozen dataclasses, composed from gwm_model's configs and the pipeline's own.
 
 Where stages run (`placement`) stands in `common/placement.py`.
 """
@@ -16,6 +16,7 @@ from gwm.common.placement import (
 )
 from gwm_model.config import (
     FlowEstimatorConfig,
+    InferencePrecision,
     MergeConfig,
     ObjectiveConfig,
     OptimizerConfig,
@@ -64,7 +65,7 @@ class ReportConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecodeLimits:
-    """What decoding may cost: a file that wants more is broken or hostile, or these are too low for it."""
+    """Limits on decoding: a file that wants more is broken or hostile, or these are too low for it."""
 
     timeout_s: float = 600.0
     """Longest time that one clip, run of frames or image may take to decode."""
@@ -105,7 +106,7 @@ class DecodeConfig(DecodeLimits):
     clip_frames: int = 32
     """Frames owned by one clip, the unit of work: bounds memory and the work lost in a kill."""
     max_clips: int | None = None
-    """Of a longer video only so many clips, spread evenly over it; none takes them all."""
+    """The most clips taken from one video, spread evenly over it; none takes them all."""
 
     def __post_init__(self) -> None:
         DecodeLimits.__post_init__(self)
@@ -164,7 +165,7 @@ class PrepareConfig:
     estimate_flow: EstimateFlowConfig = EstimateFlowConfig()
     store: StoreConfig = StoreConfig()
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None looks: a video's have one size, and come from no camera."""
+    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
     part: str | None = None
     """3/8 takes the third of eight parts of the videos: so eight jobs share the work."""
     prune: bool = False
@@ -228,8 +229,8 @@ class TrainConfig:
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
-    """Of the network: auto is bfloat16 on GPUs. CPUs train in float32, and with AMX pass only a frozen backbone in
-    bfloat16. The objective is always float32."""
+    """The network's precision: auto is bfloat16 on GPUs. CPUs train in float32, and with AMX pass only a frozen
+    backbone in bfloat16. The objective is always float32."""
     seed: int = 0
     num_workers: int = 1
     """DDP workers; without a cluster a single one trains in the command's own process."""
@@ -261,21 +262,23 @@ class AdaptConfig:
     model: str | None = None
     """A segmenter to start from, as in segment; none starts with what the backbone knows."""
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None looks: a video's have one size, and come from no camera."""
+    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
     device: Device = "auto"
     """Where it learns: auto takes GPUs where there are any; or cpu, or cuda."""
     max_photographs: int = 400
-    """Of more photographs so many are learned from, spread evenly over them; twice as many gain half a point of J."""
+    """The most photographs to learn from, sampled evenly; twice as many gain half a point of J."""
     max_frames: int = 320
-    """Of more frames of videos so many are learned from, in short clips spread evenly over them."""
+    """The most video frames to learn from, in short clips that are sampled evenly."""
     num_steps: int = 200
     """Training steps on the videos' motion. Videos of up to 64 frames in all take three fifths of them, in smaller
     batches."""
     estimator: Literal["auto", "raft_large", "raft_small", "dis"] = "auto"
-    """Of the videos' optical flow: auto is raft_large on a GPU, and on CPUs raft_small, which takes a third of the time
+    """The optical flow estimator: auto is raft_large on a GPU, and on CPUs raft_small, which takes a third of the time
     and finds worse masks; or the network whose weights GWM_RAFT_WEIGHTS names."""
     segmenter: SegmenterConfig = SegmenterConfig()
-    """Without `model`: what is trained."""
+    """The network to train, without `model`."""
+    precision: InferencePrecision = "auto"
+    """The precision in which photographs pass the network, as in segment."""
     decode: DecodeLimits = DecodeLimits()
     report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()
@@ -307,12 +310,12 @@ class SegmentConfig:
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
     """Images that pass the network together; none is 2 on CPUs and 64 on a GPU."""
-    precision: Precision = "auto"
-    """Of the network: auto is bfloat16 on GPUs and on CPUs with AMX, and else float32."""
+    precision: InferencePrecision = "auto"
+    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
     """Images of one chunk, the unit of work."""
     anchor_frames: int = 16
-    """Of up to 512 frames of a video, so many decide for all which regions are the object; at least 4 of a shot."""
+    """Frames that decide which regions are the object, for every 512 frames of a video; at least 4 for a shot."""
     decode: DecodeLimits = DecodeLimits()
     report: ReportConfig = ReportConfig()
     write_segments: bool = False
@@ -329,7 +332,7 @@ class SegmentConfig:
     names: Literal["stem"] | None = None
     """stem calls the mask of DSC_1.JPG DSC_1.png, and not DSC_1.JPG.png. Another DSC_1 keeps its whole name."""
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None looks: a video's have one size, and come from no camera."""
+    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
     part: str | None = None
     """3/8 takes the third of eight parts of the images and videos: so eight jobs share the work."""
     prune: bool = False
@@ -354,12 +357,12 @@ class SegmentConfig:
     @property
     def loads_pictures(self) -> bool:
         """Whether the images themselves are needed beside the network's input."""
-        return self.refine.method != "none"
+        return self.refine.needs_image or self.write_alpha
 
     @property
     def refines_apart(self) -> bool:
-        """Whether masks are refined by a stage of their own; objects are numbered by the stage that segments."""
-        return self.refine.method == "crf" and not self.write_objects
+        """Whether postprocessing is a stage of its own: beside a GPU, which must not wait for it, and for the CRF."""
+        return bool(self.placement.segment_images.num_gpus) or self.refine.method == "crf"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -389,8 +392,8 @@ class EvaluateConfig:
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
     """Images that pass the network together; none is 2 on CPUs and 64 on a GPU."""
-    precision: Precision = "auto"
-    """Of the network: auto is bfloat16 on GPUs and on CPUs with AMX, and else float32."""
+    precision: InferencePrecision = "auto"
+    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     anchor_frames: int = 16
     report: ReportConfig = ReportConfig()
     decode: DecodeLimits = DecodeLimits()
@@ -407,8 +410,8 @@ class ExportConfig:
     """gwm export: masks, flow or a segmenter -> a format of other tools."""
 
     format: str
-    """Of masks cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    label_studio, cvat; of flow flo, kitti; of models torch_export, onnx."""
+    """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
+    label_studio, cvat; for flow: flo, kitti; for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
     flow: str | None = None
@@ -423,11 +426,11 @@ class ExportConfig:
     min_quality: float = 0.0
     """Masks of a lower quality, 0 to 1, are left out."""
     crop: bool = False
-    """Of cutouts: only the part of the picture in which the object lies."""
+    """Crop cut-outs to the object's bounding box."""
     background: str | None = None
-    """Of cutouts: a colour, as white or #ffd700, or a picture's file; none leaves the background transparent."""
+    """The background of cut-outs: a colour, as white or #ffd700, or an image file; none is transparent."""
     polygons: bool = False
-    """Of coco and youtube_vis: outlines and not run lengths; holes are lost."""
+    """Write polygons instead of run lengths in coco and youtube_vis; holes are lost."""
     decode: DecodeLimits = DecodeLimits()
 
     def __post_init__(self) -> None:
@@ -445,12 +448,19 @@ class ServeConfig:
     port: int = 8000
     device: Device = "auto"
     """Where the segmenter computes: auto takes a GPU if there is one; or cpu, or cuda."""
+    merge: MergeConfig = MergeConfig()
+    refine: RefineConfig = RefineConfig()
+    input_scales: tuple[float, ...] = (1.0,)
+    """Input scales whose logits are averaged, as in segment."""
+    precision: InferencePrecision = "auto"
+    """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
+    decode: DecodeLimits = DecodeLimits()
     max_bytes: int = 2**26
-    """Of an upload."""
+    """The largest upload."""
     max_requests: int = 32
-    """Uploads at the same time; any more are told to come again."""
+    """The most concurrent uploads; more get status 503."""
     timeout_s: float = 60.0
-    """For an upload to arrive."""
+    """The longest time that an upload may take."""
 
     def __post_init__(self) -> None:
         at_least(1, max_bytes=self.max_bytes, max_requests=self.max_requests)

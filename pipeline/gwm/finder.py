@@ -7,7 +7,6 @@ found.cutout().save("object.png")
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cached_property
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
@@ -22,10 +21,11 @@ from PIL.ImageOps import exif_transpose
 
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, SegmentConfig, TrackingConfig
 from gwm.datasets.model import Model, open_object_finder
-from gwm.media.images import Image, Mask, decode_image_and_guide, read_image_and_guide
+from gwm.media.images import Image, Mask, decode_image_and_downscaled, read_image_and_downscaled
 from gwm.media.pictures import (
     around_object,
     covered_shares,
@@ -37,12 +37,12 @@ from gwm.media.pictures import (
 )
 from gwm.media.sandbox import sandboxed
 from gwm.runtime.registered_model import is_registered, model_folder
-from gwm.stages.segment_images import quality_of
-from gwm_model import ObjectFinder, load_object_finder
-from gwm_model.cut_out import cut_out
-from gwm_model.images import decode_image, encode_guide, resize_image
-from gwm_model.labels import separate_objects
-from gwm_model.refine import object_at_image_size
+from gwm_model import ObjectFinder
+from gwm_model.images import decode_image, encode_downscaled, resize_image
+from gwm_model.networks.segmenter import fetch_segmenter
+from gwm_model.postprocessing.matting import cut_out
+from gwm_model.postprocessing.postprocess import Prediction
+from gwm_model.released import add_former_names
 
 Picture = str | Path | bytes | PIL.Image.Image | npt.NDArray[Any] | torch.Tensor
 """A file's path or URL or its bytes; or an image of Pillow, an array [H, W, 3], or a tensor [3, H, W], RGB in uint8."""
@@ -50,25 +50,22 @@ ONE_IMAGE = (str, Path, bytes, PIL.Image.Image)
 PIXELS = (np.ndarray, torch.Tensor)
 WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 3] or a tensor [3, H, W], RGB in uint8"
 LIMITS = DecodeLimits()
+OPTIONS = ("merge", "refine", "input_scales", "precision", "batch_size", "decode")
+"""The options of `gwm segment` that apply to single images."""
 AT_ONCE = 8
-"""Of many images so many are read ahead, or as many as pass the network together."""
+"""Images that are read ahead, or a batch if that is larger."""
 
 
-@dataclass(frozen=True, slots=False, eq=False, repr=False)
-class Found:
-    """The object of an image."""
+@dataclass(frozen=True, eq=False, repr=False, init=False)
+class Found(Prediction):
+    """A `Prediction` with its image, from which it makes cut-outs."""
 
     image: Image
     """The image itself: RGB [H, W, 3], upright."""
-    mask: Mask
-    """[H, W]: where the object is."""
-    quality: float
-    """How good the mask probably is, 0 to 1; 0 where there is no object."""
 
-    @cached_property
-    def objects(self) -> list[Mask]:
-        """The masks of objects that do not touch, the largest first."""
-        return separate_objects(self.mask)
+    def __init__(self, image: Image, mask: Mask, quality: float, **others: Any) -> None:
+        super().__init__(mask, quality, **others)
+        object.__setattr__(self, "image", image)
 
     def cutout(self, *, crop: bool = False, background: Picture | None = None) -> PIL.Image.Image:
         """The object on a transparent background, or before a colour as "white" or another image.
@@ -84,12 +81,8 @@ class Found:
             found = put_before(found, behind)
         return PIL.Image.fromarray(found)
 
-    def __repr__(self) -> str:
-        height, width = self.mask.shape
-        return f"<object in {self.mask.mean():.0%} of {width} x {height} pixels, quality {self.quality:.2f}>"
-
     def _repr_jpeg_(self) -> bytes:
-        """What notebooks show: the object marked in the image."""
+        """The image with its object marked, for notebooks."""
         size = picture_size(*self.mask.shape)
         shown = np.ascontiguousarray(resize_image(self.image, *size))
         return encode_jpeg(overlay(shown, covered_shares(self.mask, *size)))
@@ -98,8 +91,8 @@ class Found:
 class Finder:
     """A trained model. Call it with an image, or with many."""
 
-    def __init__(self, finder: ObjectFinder, name: str) -> None:
-        self._finder, self._name = finder, name
+    def __init__(self, finder: ObjectFinder, name: str, limits: DecodeLimits = LIMITS) -> None:
+        self._finder, self._name, self._limits = finder, name, limits
 
     @overload
     def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]
@@ -110,7 +103,7 @@ class Finder:
     def __call__(self, images: Picture | Iterable[Picture]) -> Found | Iterator[Found]:
         """The object of an image; of several images one after another, as they are asked for.
 
-        GwmError: one cannot be read. TypeError: it is no image, and the sentence says what is.
+        GwmError: one cannot be read. TypeError: it is no image, and the message says what is.
         """
         if isinstance(images, ONE_IMAGE) or (isinstance(images, PIXELS) and images.ndim <= 3):
             return next(self._find([images]))
@@ -120,58 +113,64 @@ class Finder:
 
     def _find(self, images: Iterable[Picture]) -> Iterator[Found]:
         remaining = iter(images)
-        while some := [*map(with_guide, islice(remaining, max(AT_ONCE, self._finder.batch_size)))]:
-            for (image, guide), seen in zip(
-                some, self._finder.see([guide for _, guide in some]), strict=True
-            ):
-                size = image.shape[0], image.shape[1]
-                at_size = object_at_image_size(seen.probability, size, guide, self._finder.refine).numpy()
-                yield Found(image, at_size > 0.5, quality_of(at_size))
+        size = max(AT_ONCE, self._finder.batch_size)
+        while some := [with_downscaled(each, self._limits) for each in islice(remaining, size)]:
+            originals, downscaled = zip(*some, strict=True)
+            predictions = self._finder.segment(downscaled, [image.shape[:2] for image in originals])
+            for image, prediction in zip(originals, predictions, strict=True):
+                yield Found(image, **vars(prediction))
 
     def __repr__(self) -> str:
         return f"<gwm model {self._name}: call it with an image>"
 
 
-def load(model: str | Path, device: Literal["auto", "cpu", "cuda"] = "auto") -> Finder:
-    """A model that `gwm segment`, `adapt` or `train` has learned, ready to find objects.
+def load(model: str | Path, device: Literal["auto", "cpu", "cuda"] = "auto", **options: Any) -> Finder:
+    """Loads a model that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
 
-    `model` is its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
-    on the Hugging Face hub. A GPU is used where there is one. Raises GwmError where there is no model.
+    Args:
+        model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
+            on the Hugging Face hub.
+        device: `auto` uses a GPU if there is one.
+        options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
+            `refine={"colour_cut": False}`.
     """
+    if unknown := sorted(options.keys() - {*OPTIONS}):
+        raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
+    config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
     name = str(model)
     where = ("cuda" if usable_gpus() else "cpu") if device == "auto" else device
-    if not (is_registered(name) or "://" in name or storage.is_folder(name)):
-        try:
-            return Finder(load_object_finder(name, where), name)
-        except ValueError as error:
-            raise GwmError(str(error)) from error
     with TemporaryDirectory(prefix="gwm-") as copy:
-        folder = model_folder(name, TrackingConfig(), copy)
-        config = SegmentConfig(images="", output="", model=folder)
-        return Finder(open_object_finder(config, Model.open(folder), where), name)
+        if is_registered(name) or "://" in name or storage.is_folder(name):
+            folder = model_folder(name, TrackingConfig(), copy)
+        else:
+            try:
+                folder = str(fetch_segmenter(name))
+            except ValueError as error:
+                raise GwmError(str(error)) from error
+        return Finder(open_object_finder(config, Model.open(folder), where), name, config.decode)
 
 
-def with_guide(image: Picture) -> tuple[Image, Image]:
-    """As `pixels_of`, and the image's guide, which of a file is the one that `gwm segment` has."""
+def with_downscaled(image: Picture, limits: DecodeLimits = LIMITS) -> tuple[Image, Image]:
+    """An image's pixels at full size and downscaled; a file is downscaled exactly as by `gwm segment`."""
     if isinstance(image, str | Path | bytes):
-        pixels, guide = _opened(image if isinstance(image, bytes) else str(image))
+        pixels, downscaled = _opened(image if isinstance(image, bytes) else str(image), limits)
     else:
-        pixels = pixels_of(image)
-        guide = encode_guide(pixels)
-    return pixels, decode_image(guide)
+        pixels = pixels_of(image, limits)
+        downscaled = encode_downscaled(pixels)
+    return pixels, decode_image(downscaled)
 
 
-def pixels_of(image: Picture) -> Image:
+def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
     """RGB [H, W, 3], upright; GwmError if a file cannot be read, and TypeError for what is no image."""
     match image:
         case str() | Path():
-            return _opened(str(image))[0]
+            return _opened(str(image), limits)[0]
         case bytes():
-            return _opened(image)[0]
+            return _opened(image, limits)[0]
         case PIL.Image.Image() if image.mode[0] in "IF":  # more than 8 bits, which Pillow would cut off
             encoded = BytesIO()
             image.save(encoded, "TIFF")
-            return _opened(encoded.getvalue())[0]
+            return _opened(encoded.getvalue(), limits)[0]
         case PIL.Image.Image():
             return np.array(exif_transpose(image).convert("RGB"))
         case torch.Tensor() if image.ndim == 3:
@@ -189,14 +188,17 @@ def _checked(pixels: npt.NDArray[Any], given: npt.NDArray[Any] | torch.Tensor) -
     return np.ascontiguousarray(np.broadcast_to(pixels[..., :3], (*pixels.shape[:2], 3)))
 
 
-def _opened(image: str | bytes) -> tuple[Image, bytes]:
-    """The image of a place or of a file's bytes, and its guide."""
+def _opened(image: str | bytes, limits: DecodeLimits) -> tuple[Image, bytes]:
+    """Decodes a path, a URL or a file's bytes, at full size and downscaled."""
     if isinstance(image, str) and storage.is_folder(image):
         raise GwmError(f"{image} is a folder: gwm.segment does all of it, or name its files.")
     try:
         if isinstance(image, bytes):
-            return sandboxed(LIMITS, decode_image_and_guide, "the image", image)
-        return sandboxed(LIMITS, read_image_and_guide, storage.absolute(image))
+            return sandboxed(limits, decode_image_and_downscaled, "the image", image)
+        return sandboxed(limits, read_image_and_downscaled, storage.absolute(image))
     except UnitError as error:
         reason = str(error)
         raise GwmError(f"{reason[:1].upper()}{reason[1:]}.") from error
+
+
+add_former_names(__name__)

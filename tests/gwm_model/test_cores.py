@@ -61,3 +61,10 @@ def test_what_one_raises_ends_the_others_and_gives_the_threads_back():
     with pytest.raises(ZeroDivisionError):
         list(on_all_cores(compute, range(3)))
     assert torch.get_num_threads() == 4
+
+
+@pytest.mark.usefixtures("four_threads")
+def test_overlapping_callers_give_all_threads_back():
+    first, second = on_all_cores(str, range(2)), on_all_cores(str, range(2))
+    assert [next(first), next(second), *first, *second] == ["0", "0", "1", "1"]
+    assert torch.get_num_threads() == 4

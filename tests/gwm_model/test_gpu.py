@@ -11,12 +11,10 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model import load_flow_estimator, load_object_finder, save_segmenter
-from gwm_model.appearance import appearance_cut
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.export import export_program
-from gwm_model.objective import training_loss
-from gwm_model.segmenter import Segmenter, build_segmenter
-from gwm_model.training import (
+from gwm_model.inference.export import export_program
+from gwm_model.learning.objective import training_loss
+from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
     TrainBatch,
@@ -24,6 +22,8 @@ from gwm_model.training import (
     make_optimizer,
     train_step,
 )
+from gwm_model.networks.appearance import appearance_cut
+from gwm_model.networks.segmenter import Segmenter, build_segmenter
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 

@@ -9,11 +9,11 @@ from torch.nn import functional as F
 from torchvision.models.optical_flow import raft_small
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.object_finder import ObjectFinder
-from gwm_model.photographs import agreement, learn_photo_layer, own_objects
-from gwm_model.raft import Raft
-from gwm_model.segmenter import build_segmenter
-from gwm_model.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.flow.raft import Raft
+from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.learning.linear_probe import agreement, initial_pseudo_labels, learn_linear_probe
+from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
+from gwm_model.networks.segmenter import build_segmenter
 from tests.pretended_gpu import pretended_gpu
 
 MASKFORMER = SegmenterConfig(
@@ -79,8 +79,8 @@ def test_learning_from_photographs() -> None:
     """The layer lies where the features do."""
     with pretended_gpu():
         maps = [smooth(12, 8, 10).to("cuda") for _ in range(6)]
-        guesses = list(own_objects(torch.stack(maps)))
-        layer = learn_photo_layer(maps, maps, guesses)
+        guesses = list(initial_pseudo_labels(torch.stack(maps)))
+        layer = learn_linear_probe(maps, maps, guesses)
         assert {parameter.device.type for parameter in layer.parameters()} == {"cuda"}
         assert 0 <= agreement(maps, guesses) <= 1
 

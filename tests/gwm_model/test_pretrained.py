@@ -11,8 +11,8 @@ from safetensors.torch import save
 
 from gwm_model import Segmenter, save_segmenter
 from gwm_model.config import SegmenterConfig
-from gwm_model.dinov2 import SIZES, DinoV2
-from gwm_model.segmenter import build_segmenter
+from gwm_model.networks.dinov2 import SIZES, DinoV2
+from gwm_model.networks.segmenter import build_segmenter
 from tests.hub_server import hub_server
 
 
@@ -40,7 +40,7 @@ import torch, torchvision
 
 def fetch():
     from gwm_model import Segmenter
-    from gwm_model.backbone import load_backbone
+    from gwm_model.networks.backbone import load_backbone
     from gwm_model.config import BackboneConfig
 
     def segmenter():
@@ -114,5 +114,8 @@ def test_models_and_backbones_come_from_the_hub_then_from_its_cache_and_else_are
         "model.safetensors where there is a network, and name the file in GWM_BACKBONE_WEIGHTS."
     )
     assert no_dinov2.startswith("The weights of vit_small_patch14_dinov2.lvd142m are not in the cache")
+    pinned = "/facebook/dinov2-small/resolve/ed25f3a31f01632728cabb09d1542f84ab7b0056/model.safetensors"
+    assert pinned in no_dinov2
+    assert {path for path in asked if "dinov2" in path} == {pinned}
     assert fetched == [*expected, *expected]
     assert not [path for path in asked if "pytorch_model" in path]

@@ -11,8 +11,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, Precision, SegmenterConfig
-from gwm_model.segmenter import build_segmenter
-from gwm_model.training import GraphedBackpropagation, SegmenterLoss, TrainBatch, backpropagate
+from gwm_model.learning.training import GraphedBackpropagation, SegmenterLoss, TrainBatch, backpropagate
+from gwm_model.networks.segmenter import build_segmenter
 
 VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
 SIZE = {"height_px": 64, "width_px": 96, "hidden_channels": 8}

@@ -49,7 +49,7 @@ from gwm.training import loop
 from gwm.training.log import Event, Listener
 from gwm_model import save_segmenter
 from gwm_model.config import RefineConfig, SegmenterConfig
-from gwm_model.segmenter import build_segmenter
+from gwm_model.networks.segmenter import build_segmenter
 from tests import few_workers
 from tests.pipeline.tour import Tour, take
 

@@ -23,19 +23,17 @@ from gwm.datasets.model import Model
 from gwm.media.scenes import render_scene, write_video
 from gwm.media.sources import Spread
 from gwm.runtime.run import resolve
-from gwm_model.backbone import Backbone, published_dinov2
-from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig, ObjectiveConfig, SegmenterConfig
-from gwm_model.segmenter import Segmenter, build_segmenter, save_segmenter
+from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
+from gwm_model.networks.backbone import Backbone
+from gwm_model.networks.segmenter import Segmenter, build_segmenter, save_segmenter
 
 NUM_PHOTOGRAPHS = 10
 
 
 @pytest.fixture
-def photos(test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def photos(dinov2_weights: str, test_data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder of some real photographs, one of them broken; the working directory is the folder above."""
     monkeypatch.chdir(tmp_path)
-    weights = test_data / "weights" / "dinov2_vits14_fp16.safetensors"
-    monkeypatch.setenv(BACKBONE_VARIABLE, str(weights))
     Path("photos").mkdir()
     Path("more").mkdir()
     for number, path in enumerate(sorted((test_data / "ECSSD" / "images").iterdir())[: NUM_PHOTOGRAPHS + 2]):
@@ -49,13 +47,12 @@ def test_photographs_have_masks_without_a_model_and_what_they_taught_serves_othe
     photos: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["segment", "photos/", "masks/"]) == 2  # one is broken
-    assert np.mean(overlaps("masks", photos)) > 0.7
+    assert np.mean(overlaps("masks", photos)) > 0.8
     assert Path("masks/report.html").is_file()
     assert not Path("masks/model/work").exists()  # what is known of the photographs has served
 
     assert (
-        "masks of salient objects"
-        in json.loads(Path("masks/model/summary.json").read_text())["backbone"]["known"]
+        json.loads(Path("masks/model/summary.json").read_text())["backbone"]["weights"] == "b6648320fff2290b"
     )
 
     learned = Path("masks/model/segmenter.safetensors").stat().st_mtime_ns
@@ -76,31 +73,13 @@ def overlaps(folder: str, truths: Path) -> list[float]:
     return [(one & other).sum() / (one | other).sum() for one, other in zip(found, truth, strict=False)]
 
 
-@pytest.fixture
-def published_weights(photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The photographs are seen by the DINOv2 that users get."""
-    try:
-        published_dinov2(BackboneConfig().name)
-    except OSError as error:
-        pytest.skip(f"the hub cannot be reached: {error}")
-    monkeypatch.delenv(BACKBONE_VARIABLE)
-
-
-@pytest.mark.slow  # it downloads
-def test_the_published_weights_give_good_masks_of_a_few_photographs(
-    photos: Path, published_weights: None
-) -> None:
-    assert main(["segment", "photos/", "masks/"]) == 2  # one is broken
-    assert np.mean(overlaps("masks", photos)) > 0.8
-
-
-@pytest.mark.slow  # it downloads
-def test_an_earlier_model_loses_its_fringe_when_it_is_adapted(
-    photos: Path, published_weights: None, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.slow  # it learns twice
+def test_an_earlier_model_loses_its_halo_when_it_is_adapted(
+    photos: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("photos", "broken.jpg").unlink()
     with monkeypatch.context() as earlier_version:
-        earlier_version.setattr("gwm_model.photographs.FRINGE", 1.0)
+        earlier_version.setattr("gwm_model.learning.linear_probe.HALO", 1.0)
         assert main(["adapt", "photos/", "earlier", "report.num_samples=0"]) == 0
     assert main(["adapt", "photos/", "adapted", "model=earlier", "report.num_samples=0"]) == 0
     for model in ("earlier", "adapted"):
@@ -177,7 +156,7 @@ def test_photographs_and_videos_together_teach_a_model_with_a_part_for_each(
     learned = Model.open(config.output).segmenter()
     assert (learned.config.architecture, learned.config.photo_layer) == ("maskformer", True)
     frames = torch.randint(0, 255, (2, 3, 64, 96), dtype=torch.uint8)
-    as_photographs, as_frames = (learned.segment(frames, alone=alone)[0].shape for alone in (True, False))
+    as_photographs, as_frames = (learned.segment(frames, still=still)[0].shape for alone in (True, False))
     assert as_photographs != as_frames
 
 
@@ -206,7 +185,7 @@ def test_a_video_teaches_a_head_beside_what_photographs_have_taught(
     assert not learned.appearance.is_new
     images = torch.randint(0, 255, (2, 3, 64, 96), dtype=torch.uint8)
     with torch.no_grad():
-        assert torch.equal(learned.segment(images, alone=True)[0], taught.eval().segment(images)[0])
+        assert torch.equal(learned.segment(images, still=True)[0], taught.eval().segment(images)[0])
 
 
 def test_a_short_clip_is_learned_in_small_steps_unless_an_earlier_version_began_in_large_ones(

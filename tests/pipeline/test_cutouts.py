@@ -17,7 +17,7 @@ from gwm.export.export import export
 from gwm.media.frames import FrameList
 from gwm.media.sources import find_images
 from gwm.stages.write_overlay import WriteOverlay
-from gwm_model.cut_out import cut_out
+from gwm_model.postprocessing.matting import cut_out
 from tests.pipeline.conftest import StagesOfSegment
 
 

@@ -24,7 +24,7 @@ def no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("GWM_RAFT_WEIGHTS", "GWM_BACKBONE_WEIGHTS"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(torch.hub, "get_dir", tmp_path.joinpath("hub").as_posix)
-    monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_: None)
+    monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_, **__: None)
     return tmp_path / "hub" / "checkpoints"
 
 

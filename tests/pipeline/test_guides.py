@@ -109,7 +109,7 @@ def test_every_command_is_taken(
     monkeypatch.chdir(PROJECT)
     text = "".join(block.text for block in BLOCKS if (block.page, block.language) == (page.name, "bash"))
     for program, *words in commands(text):
-        given = [word for word in words if word not in ("submit", "--follow")]
+        given = [word for word in words if word.partition("=")[0] not in ("submit", "--follow", "--address")]
         if program == "gwm" and given[0] in ("prepare", "train", "adapt", "segment", "evaluate"):
             assert main([*given, "--print-config"]) == 0, capfd.readouterr().err
             shown = capfd.readouterr().out.replace("output: ???", "")  # without a name it gets one

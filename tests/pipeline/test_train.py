@@ -16,7 +16,7 @@ from gwm.config import TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.segmenter import build_segmenter
+from gwm_model.networks.segmenter import build_segmenter
 
 SMALL = SegmenterConfig(architecture="unet", height_px=48, width_px=80, hidden_channels=8)
 
@@ -106,3 +106,14 @@ def test_a_run_is_not_continued_with_another_configuration_model_or_flow(
     with pytest.raises(GwmError, match="was made from another model"):
         train(config)
     assert before == {path: path.read_bytes() for path in Path(config.output).rglob("*") if path.is_file()}
+
+
+def test_the_driver_alone_builds_the_segmenter(
+    train_config: TrainConfig, without_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So pretrained weights are downloaded once for a job."""
+    from gwm.training import loop
+
+    built, build = [], loop.fresh_segmenter
+    monkeypatch.setattr(loop, "fresh_segmenter", lambda config: built.append(config) or build(config))
+    assert train(replace(train_config, num_steps=1))["steps"] == len(built) == 1

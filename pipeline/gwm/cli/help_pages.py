@@ -1,6 +1,6 @@
-"""The help pages above the options: example commands, and the values that most people need.
+"""The help pages above the options: example commands, and the options that most people need.
 
-All values are in conf/README.md. A page has at most 80 columns, and 30 lines for gwm or 45 for a command.
+All options are in conf/README.md. A page has at most 80 columns, and 30 lines for gwm or 45 for a command.
 """
 
 from pathlib import Path
@@ -15,7 +15,7 @@ def values_page() -> Path:
 
 
 GWM = """
-gwm finds the objects in photographs and videos. It learns how, without labels.
+gwm segments the objects in images and videos, and learns that without labels.
 
   gwm segment photos/ masks/      a mask for each photograph
   gwm segment holiday.mp4 out/    the video again, with its object marked
@@ -28,15 +28,15 @@ Commands:
   evaluate  masks and ground truth -> scores
   export    masks, flow or a model -> files for other tools
   serve     a model -> a server, and a page for photographs
-  demo      a first look with videos that are made for it
-  status    how far a command is
+  demo      the whole pipeline on rendered videos
+  status    the progress of a command
   submit    a command as a job on a Ray cluster
   verify    check the files that a command has written
-  schema    a command's values, for editors
+  schema    the JSON Schema of a command's config
 """
 
 MORE = f"""
-gwm COMMAND --help has examples. All values, exit codes and variables are in
+gwm COMMAND --help has examples. All options, exit codes and variables are in
 {values_page()}
 """
 
@@ -51,18 +51,19 @@ Photographs or videos -> masks of their objects.
   gwm segment holiday.mp4 out/    the video again, with its object marked
 
 {IN}
-OUT   a folder for the results; not named, it is IN-masks
+OUT   a folder for the results; default: IN-masks
 
 Open OUT/report.html to see them. The same command again does what is missing.
 
-What you may add:
-  model=MODEL             what has learned already: a model of gwm train or gwm
-                          adapt, or masks/model. Without one, gwm first learns
+Common options:
+  model=MODEL             a trained model: the output of gwm train or gwm adapt,
+                          or masks/model. Without one, gwm first learns
                           from IN, which takes minutes, and keeps OUT/model
-  device=cpu              not the GPU, which is used where there is one
+  device=cpu              use CPUs even if there is a GPU
   cutouts=true            also the objects without their background
-  write_objects=true      also tell several objects apart
-  retry_quarantined=true  try again what has failed
+  write_objects=true      also separate the objects
+  precision=float32       not int8 or bfloat16, which are used where faster
+  retry_quarantined=true  retry the inputs that failed
 """
 
 ADAPT = f"""
@@ -72,11 +73,11 @@ Photographs or videos -> a model that has learned from them, without labels.
   gwm adapt holiday.mp4 holiday-model/ model=photos-model
 
 {IN}
-MODEL a folder for the model; not named, it is IN-model
+MODEL a folder for the model; default: IN-model
 
-What you may add:
+Common options:
   model=START             a model to start from
-  device=cpu              not the GPU, which is used where there is one
+  device=cpu              use CPUs even if there is a GPU
 """
 
 PREPARE = """
@@ -87,14 +88,14 @@ Videos -> their optical flow, from which gwm train learns.
 
 IN    a video, a folder or a bucket (s3://...) of them, a pattern in quotes
       ('videos/*.mp4'), or a list of paths (.txt, .csv)
-OUT   a folder or bucket for the flow; not named, it is IN-flow
+OUT   a folder or bucket for the flow; default: IN-flow
 
 This is the longest step: seconds a frame on a CPU, many frames a second on a
-GPU. The same command again goes on where it was stopped.
+GPU. The same command again resumes where it stopped.
 
-What you may add:
-  device=cpu              not the GPU, which is used where there is one
-  retry_quarantined=true  try again what has failed
+Common options:
+  device=cpu              use CPUs even if there is a GPU
+  retry_quarantined=true  retry the inputs that failed
 """
 
 TRAIN = """
@@ -103,14 +104,14 @@ Optical flow of videos -> a model that finds objects in single images.
   gwm train flow/ model/
   gwm train s3://bucket/flow s3://bucket/model
 
-FLOW   what gwm prepare has written
-MODEL  a folder or bucket for the model; not named, it is FLOW-model
+FLOW   the output of gwm prepare
+MODEL  a folder or bucket for the model; default: FLOW-model
 
-The same command again goes on where it was stopped.
+The same command again resumes where it stopped.
 
-What you may add:
-  num_steps=2000          learn longer
-  device=cpu              not the GPU, which is used where there is one
+Common options:
+  num_steps=2000          train longer
+  device=cpu              use CPUs even if there is a GPU
   initial_model=MODEL     start from this model
 """
 
@@ -120,14 +121,14 @@ Masks and ground truth -> scores.
   gwm evaluate masks/ DAVIS2016/
   gwm evaluate model/ ECSSD/
 
-MASKS  what gwm segment has written, a folder or zip of PNGs, or a model
+MASKS  the output of gwm segment, a folder or zip of PNGs, or a model
 TRUTH  photographs in TRUTH/images and their masks in TRUTH/masks, or videos as
        DAVIS 2016, SegTrack v2 or FBMS-59 have them
 
-What you may add:
-  output=SCORES           a folder for the scores; not named, it is MASKS-scores
+Common options:
+  output=SCORES           a folder for the scores; default: MASKS-scores
   protocol=official       score as DAVIS 2016 does
-  device=cpu              not the GPU, which is used where there is one
+  device=cpu              use CPUs even if there is a GPU
 """
 
 EXPORT = """
@@ -137,10 +138,10 @@ Masks, optical flow or a model -> files for other tools.
   gwm export masks/ masks.json    for COCO's tools
   gwm export model/ model.onnx
 
-IN   what gwm segment, prepare or train has written
-OUT  a file or a folder; not named, it lies beside IN
+IN   the output of gwm segment, prepare or train
+OUT  a file or a folder; default: beside IN
 
-What you may add:
+Common options:
   format=FORMAT           of masks cutouts, web_cutouts, coco (.json), cvat
                           (.xml), label_studio, yolo, youtube_vis, png, prompts
                           (.jsonl, for SAM 2), webdataset, davis or youtube_vos;
@@ -148,7 +149,7 @@ What you may add:
   background=white        a colour or a picture behind cut-outs
   images=PHOTOS           the images of the masks, for formats that need both
   polygons=true           outlines in COCO and YouTube-VIS files
-  min_quality=0.5         leaves out the masks that gwm itself doubts
+  min_quality=0.5         leaves out masks of a lower quality score
 """
 
 SERVE = """
@@ -162,15 +163,15 @@ image to /cutout or /mask there for a PNG, or to /object for JSON:
 
   curl --data-binary @photo.jpg http://127.0.0.1:8000/cutout > object.png
 
-What you may add:
+Common options:
   host=0.0.0.0            answers other machines too; there is no password
-  device=cpu              not the GPU, which is used where there is one
-  max_bytes=100000000     of an upload
-  max_requests=32         at the same time
+  device=cpu              use CPUs even if there is a GPU
+  max_bytes=100000000     the largest upload
+  max_requests=32         the most concurrent uploads
 """
 
 DEMO = """
-A first look: learns from a few videos, segments them, and shows how well.
+The whole pipeline in small: trains on a few videos, segments and scores them.
 
   gwm demo
   gwm demo --videos holiday.mp4 --output holiday
@@ -179,28 +180,28 @@ It takes some minutes and needs no network and no GPU.
 """
 
 VERIFY = """
-Reads all files of a dataset and compares them with its list.
+Reads all files of a dataset and compares them with its ledger.
 
   gwm verify masks/
   gwm verify s3://bucket/flow --repair
 """
 
 SCHEMA = """
-The JSON Schema of a command's values, with which editors check a YAML file.
+The JSON Schema of a command's config, with which editors check a YAML file.
 
   gwm schema train > train.schema.json
   gwm schema segment
 """
 
 SUBMIT = """
-A command as a job on a Ray cluster. What runs already is not started again.
+A command as a job on a Ray cluster. A running job is not started again.
 
   gwm submit prepare s3://bucket/videos s3://bucket/flow --follow
   gwm submit segment s3://bucket/photos s3://bucket/masks --env HF_TOKEN
 """
 
 STATUS = """
-How far outputs are; without any, the jobs of a cluster.
+The progress of outputs; without any, the jobs of a cluster.
 
   gwm status masks/ s3://bucket/flow
   gwm status --address http://HEAD:8265

@@ -29,9 +29,9 @@ GOES_ON = "gwm: interrupted; the same command goes on where this one stopped."
 
 Words = Annotated[list[str] | None, typer.Argument(hidden=True, autocompletion=complete_word)]
 ConfigFile = Annotated[
-    str | None, typer.Option("--config", metavar="FILE", help="Take values from a YAML file.")
+    str | None, typer.Option("--config", metavar="FILE", help="Read options from a YAML config.")
 ]
-PrintConfig = Annotated[bool, typer.Option("--print-config", help="Show all values, and do nothing.")]
+PrintConfig = Annotated[bool, typer.Option("--print-config", help="Show the whole config, and do nothing.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Say what would be done, and do nothing.")]
 Command = Annotated[str, typer.Argument(metavar="COMMAND", hidden=True, autocompletion=complete_command)]
 Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
@@ -222,7 +222,7 @@ def verify(
 
 @app.command(cls=_Page, help=help_pages.SCHEMA)
 def schema(command: Command, debug: Debug = False) -> int:
-    """The JSON Schema of a command's values."""
+    """The JSON Schema of a command's config."""
 
     def run() -> int:
         from gwm.cli.schema import schema_json
@@ -249,7 +249,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise
         value = getattr(error, "option_name", "").strip("-").replace("-", "_")
         if any(value in config.__dataclass_fields__ for config in CONFIGS.values()):
-            say(f"gwm: A value has no dashes: {value}=…")
+            say(f"gwm: Write {value}=…, not --{value}.")
         else:
             say(f"gwm: {str(message()).strip()} See gwm --help.")
         return FAILED

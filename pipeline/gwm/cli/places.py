@@ -53,8 +53,8 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
         )
     if len(places) > len(free):
         raise GwmError(
-            f"'{places[len(free)]}' is one word too many for gwm {command} {' '.join(PLACES[command])}: any other "
-            "value has its name, as model=photos-model."
+            f"'{places[len(free)]}' is one argument too many for gwm {command} {' '.join(PLACES[command])}: any other "
+            "option needs its key, as model=photos-model."
         )
     return [f"{_key(choice, place)}={_tidy(place)}" for choice, place in zip(free, places, strict=False)] + [
         f"{key}={_tidy(value)}" if key in PATHS and value else f"{key}={value}"
@@ -75,7 +75,7 @@ def beside(source: str, ending: str) -> str:
     elif protocol in READ_ONLY:
         source = posixpath.basename(rest)
     elif is_remote and "/" not in rest:
-        raise GwmError(f"Give an output too: there is no place beside {source}.")
+        raise GwmError(f"Give an output too: there is no path beside {source}.")
     elif posixpath.basename(source) in ("", ".", ".."):
         return os.path.relpath(f"{storage.absolute(source)}{ending}")
     if is_remote or Path(source).is_file():

@@ -1,8 +1,8 @@
 """gwm adapt: photographs or videos -> a segmenter that has learned from them, without labels.
 
-Videos teach by their motion, as in gwm train. Photographs teach by what they have in common (gwm_model/photographs.py):
-a linear layer of the segmenter, which finds the object in single images and leaves videos to the head. Where both are
-given, videos come first, and their segmenter makes the first guesses at the photographs.
+Videos teach by their motion, as in gwm train. Photographs teach by what they have in common: they train a linear
+probe, which finds the object in still images and leaves videos to the head. Where both are given, videos come first,
+and their segmenter makes the photographs' pseudo-labels.
 
 <output>/segmenter.json, segmenter.safetensors   the segmenter
 <output>/report.html                             some masks, before and after
@@ -40,7 +40,14 @@ from gwm.config import (
 )
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import FlowDataset, open_flow_dataset
-from gwm.datasets.model import Model, describe_backbone, fresh_segmenter, write_known, write_segmenter
+from gwm.datasets.model import (
+    Model,
+    check_precision,
+    describe_backbone,
+    fresh_segmenter,
+    write_cached_logits,
+    write_segmenter,
+)
 from gwm.job import Job
 from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images
 from gwm.report.adaptation import write_adaptation_report
@@ -50,12 +57,12 @@ from gwm.runtime.resources import flow_network, num_cpus_at, say_device, torch_d
 from gwm.runtime.run import resolve, start_run
 from gwm.stages.estimate_flow import load_estimator
 from gwm.training.batches import BatchLoader, Share
-from gwm.training.photographs import Known, Measured, learn_from_photographs
+from gwm.training.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.heads import PhotoLayer
-from gwm_model.segmenter import Segmenter
-from gwm_model.training import SegmenterLoss
+from gwm_model.learning.training import SegmenterLoss
+from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.segmenter import Segmenter
 
 CLIP_FRAMES = 16
 """Frames of one clip of a video."""
@@ -79,10 +86,10 @@ def adapt(config: AdaptConfig) -> dict[str, Any]:
 
 
 def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple[dict[str, Any], Model]:
-    """The same, with the model.
+    """Learns a segmenter from `images`; returns the summary and the model.
 
-    `sources` are those of `images`, where `gwm segment` has listed them and goes on with them: then `work` keeps what
-    is known of the photographs.
+    `sources` are those of `images`, where `gwm segment` has listed them and goes on with them: then `work` keeps the
+    photographs' logits.
     """
     config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
     start, objective = None, ObjectiveConfig()
@@ -106,7 +113,7 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     say_device(job.config)
     say(f"gwm: {forecast(job.config, len(photographs), len(videos))}")
     began, measured, learned = time.monotonic(), dict[str, Measured](), start
-    known: Known = {}
+    logits: CachedLogits = {}
     if videos:
         learned, measured["unexplained_flow"] = learn_from_videos(job, objective, videos)
     place = job.config.placement
@@ -114,7 +121,7 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     with start_run(job, unit="photographs", total=len(photographs), place=place, is_little=soon) as run:
         run.began = began
         if photographs:
-            segmenter, measured["agreement"], known = learn_from_photographs(run, learned, photographs)
+            segmenter, measured["agreement"], logits = learn_from_photographs(run, learned, photographs)
         else:
             segmenter = cast("Model", learned).segmenter()
         write_adaptation_report(job, segmenter, [*photographs, *videos], measured)
@@ -128,8 +135,8 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
             backbone=describe_backbone(segmenter),
         )
     storage.delete_folder(storage.join(job.output.url, "work"))
-    if known and sources is not None:
-        write_known(job.output.url, known)
+    if logits and sources is not None:
+        write_cached_logits(job.output.url, logits)
     return summary, Model.of(segmenter, job.output.url, sha256)
 
 
@@ -145,7 +152,8 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
 def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> None:
     """GwmError where weights cannot be had, or the model cannot learn from photographs."""
     if job.model is None:
-        fresh_segmenter(job.config.segmenter)
+        fresh = Model.of(fresh_segmenter(job.config.segmenter), "", "")
+        check_precision(job.config.precision, fresh, torch_device(job.config.placement.see_photographs))
     elif photographs and job.model.segmenter().backbone is None:
         raise GwmError(
             f"model={job.model.url} is a U-Net, which cannot learn from photographs: leave model= out, and gwm learns "
@@ -268,7 +276,7 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
     segmenter = fresh_segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
     segmenter.backbone, segmenter.config = taught.backbone, config
-    return segmenter.with_photo_layer(cast("PhotoLayer", taught.head))
+    return segmenter.with_linear_probe(cast("LinearProbe", taught.head))
 
 
 def objective_of(model: str) -> ObjectiveConfig:

@@ -44,9 +44,9 @@ from gwm.report.page import NAME, Report, write_report
 from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
 from gwm.report.scores import frame_scores, read_score_table, score_tables
 from gwm.runtime.resources import flow_network
-from gwm_model.backbone import cached_dinov2
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE, BackboneConfig
-from gwm_model.raft_weights import RaftName
+from gwm_model.flow.raft_weights import RaftName
+from gwm_model.networks.hub import cached_dinov2
 
 VALUES = "conf/demo"
 """The folder with the commands' values."""

@@ -10,10 +10,10 @@ from gwm.datasets.model import Model, check_finder
 from gwm.report.scores import write_evaluate_report
 from gwm.runtime.engine import FEW_PHOTOGRAPHS, in_rounds, needs_no_ray, run_stages
 from gwm.runtime.registered_model import model_folder
-from gwm.runtime.run import resolve, start_run
+from gwm.runtime.run import for_workers, resolve, start_run
 from gwm.runtime.tracking import link_scored
 from gwm.scoring.layouts import missing_sentence, read_layout
-from gwm.scoring.plan import ScoredFrames, check_inputs, plan_scores
+from gwm.scoring.plan import ScoredFrames, check_inputs, image_files, plan_scores
 from gwm.scoring.predictions import find_predictions
 from gwm.scoring.table import (
     doubts,
@@ -38,7 +38,13 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         check_finder(config)
         config = replace(config, model=model_folder(config.model, config.tracking, config.output))
         model = Model.open(str(config.model), config.input_scales)
-    job = resolve("evaluate", config, model=model, has_network=model is not None)
+    job = resolve(
+        "evaluate",
+        config,
+        model=model,
+        has_network=model is not None,
+        sources=image_files(planned) if model else (),
+    )
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 
@@ -46,7 +52,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     if predictions is None:
         from gwm.stages.score_model import ScoreModel  # needs torch, which takes seconds
 
-        stage = ScoreModel(job)
+        stage = ScoreModel(for_workers(job))
     else:
         stage = ScoreMasks(job, predictions)
     left = {(frames.sequence, frames.names[0]): frames for frames in planned}

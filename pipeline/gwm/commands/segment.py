@@ -18,7 +18,7 @@ from gwm.report.masks import write_segment_report
 from gwm.report.overlays import write_overlays
 from gwm.runtime.engine import run_stages
 from gwm.runtime.registered_model import model_folder
-from gwm.runtime.run import is_soon_done, resolve, start_run
+from gwm.runtime.run import for_workers, is_soon_done, resolve, start_run
 from gwm.stage import Stage
 from gwm.stages.write_mask_shard import WriteLostFiles, WriteMaskShard
 from gwm_model.config import CONFIG_FILE
@@ -38,7 +38,7 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
     with start_run(job, unit="chunks", place=job.config.placement, is_little=soon) as run:
         if job.model is not None:
             run.tracker.use_model(job.model.sha256)
-        for _ in run.units(lambda: stages_of(job), images):
+        for _ in run.units(lambda: stages_of(for_workers(job)), images):
             pass
         if run.totals.units["skipped"]:
             write_lost_files(job, images)
@@ -67,7 +67,7 @@ def stages_of(job: Job[SegmentConfig]) -> list[Stage[Any, Any]]:
         PlanChunks(job),  # photographs or a video -> chunks, in runs; reads packets
         LoadChunk(job),  # bound by the codec
         SegmentImages(job),  # bound by the network, which every worker of its pool holds
-        *refine,  # bound by CPUs, and spread over all of them
+        *refine,  # postprocessing: bound by CPUs, and spread over all of them
         WriteMaskShard(job),  # bound by storage
     ]
 
@@ -121,6 +121,7 @@ def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool)
             frames=config.frames,
             output=output,
             device=config.device,
+            precision=config.precision,
             decode=config.decode,
             tracking=config.tracking,
             report=ReportConfig(num_samples=0),  # that of the masks shows the same

@@ -1,12 +1,13 @@
 """gwm serve: a model behind HTTP, and a page on which photographs are dropped.
 
 POST /mask, /cutout or /object takes an image, as the body or as a form's file, and answers with a PNG, a PNG with a
-transparent background, or JSON. What cannot be answered gets a status and one sentence.
+transparent background, or JSON. What cannot be answered gets a status and an error message.
 """
 
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
 from pathlib import Path
 
 import cv2
@@ -17,9 +18,9 @@ from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import ServeConfig
 from gwm.datasets.masks import encode_mask
-from gwm.finder import Finder, Found, load
+from gwm.finder import OPTIONS, Finder, Found, load
 from gwm.media.pictures import encode_cutout, encode_mask_png
-from gwm_model.cut_out import cut_out
+from gwm_model.postprocessing.matting import cut_out
 
 PAGE = Path(__file__).with_name("serve.html")
 AT_ONCE = 2
@@ -27,18 +28,23 @@ AT_ONCE = 2
 
 
 def serve(config: ServeConfig) -> None:
-    """Answers until it is stopped; GwmError where it cannot have its port."""
-    app = make_app(load(config.model, config.device), config)
-    place = f"http://{config.host}:{config.port}"
+    """Answers until it is stopped; GwmError where it cannot listen on its port."""
+    options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
+    app = make_app(load(config.model, config.device, **options), config)
+    address = f"http://{config.host}:{config.port}"
 
     def say_ready(_: object) -> None:
-        say(f"gwm: {config.model} answers at {place}, which is also a page for photographs. Ctrl-C ends it.")
+        say(
+            f"gwm: {config.model} answers at {address}, which is also a page for photographs. Ctrl-C ends it."
+        )
 
     try:
         web.run_app(app, host=config.host, port=config.port, print=say_ready, access_log=None)
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
-        raise GwmError(f"{place} cannot be had ({reason}): choose another port, as port=8001.") from error
+        raise GwmError(
+            f"Cannot listen on {config.host}:{config.port} ({reason}): choose another port, as port=8001."
+        ) from error
 
 
 def make_app(find: Finder, config: ServeConfig) -> web.Application:
@@ -60,7 +66,7 @@ class _Service:
         self._num_requests = 0
 
     async def answer(self, request: web.Request) -> web.Response:
-        """What is in an image."""
+        """Segments an uploaded image."""
         if self._num_requests >= self._config.max_requests:
             return web.Response(
                 status=503, text="Too many uploads at once: try again.", headers={"Retry-After": "5"}

@@ -31,7 +31,8 @@ def train(config: TrainConfig) -> dict[str, Any]:
     if here and not is_trained:
         set_up_training(job.config.placement.train_worker)
     # Weights that do not fit are refused before anything is written.
-    backbone = describe_backbone(initial_segmenter(job.config, job.model))
+    segmenter = initial_segmenter(job.config, job.model)
+    backbone = describe_backbone(segmenter)
     job = job.begin()
     refuse_other_flow(job.output.url, flow)
     num_steps = config.num_steps or flow.steps_needed()
@@ -46,7 +47,7 @@ def train(config: TrainConfig) -> dict[str, Any]:
     with start_run(job, unit="steps", total=num_steps, place=None if here else cluster) as run:
         run.tracker.log_dataset(flow.dataset.url, flow.shards, context="training")
         log = TrainingLog(job.output.url, run.tracker, run.progress)
-        work = TrainJob(config=job.config, model=job.model, flow=flow, events=Listener(log.take))
+        work = TrainJob(config=job.config, segmenter=segmenter, flow=flow, events=Listener(log.take))
         if here:  # around a single worker, Ray Train would start six processes of its own, in 17 to 20 s
             train_worker(work, Ranks())
         else:

@@ -4,9 +4,10 @@ import dataclasses
 import hashlib
 import json
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, get_args
 
 from gwm.common.console import without_secrets
+from gwm_model.config import RefineStep
 
 Scalar = str | int | float | bool | None
 
@@ -34,7 +35,13 @@ NOT_PART_OF_A_RESULT = (
 )
 """Values that say where and how a job runs, what is drawn of its result, or which model it uses: a model counts by its
 content, not by its place."""
-ADDED: Mapping[str, Scalar] = {"decode.value_range": "[]", "names": None, "write_alpha": False}
+ADDED: Mapping[str, Scalar] = {
+    "decode.value_range": "[]",
+    "names": None,
+    "write_alpha": False,
+    "merge.drop_full_masks": True,
+    **{f"refine.{step}": None for step in get_args(RefineStep)},
+}
 """Values that older outputs do not know. They are left out where they change nothing, so that these outputs go on."""
 
 

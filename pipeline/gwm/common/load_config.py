@@ -13,7 +13,7 @@ import difflib
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from importlib.metadata import PackageNotFoundError, files
 from pathlib import Path
@@ -112,7 +112,9 @@ def _replace(values: dict[str, Any], layer: Mapping[str, Any], section: str = ""
             case dict(inner), dict():
                 _replace(inner, value, f"{key}.")
             case dict(inner), _:
-                raise GwmError(f"'{key}' is a section: name a value of it, as {key}.{next(iter(inner))}=.")
+                raise GwmError(
+                    f"'{key}' is a section: name one of its options, as {key}.{next(iter(inner))}=."
+                )
             case tuple() | list(), str():
                 values[name] = tuple(part for part in value.strip("[]").split(",") if part)
             case _:
@@ -188,3 +190,15 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # yaml has no types
         if twice:
             raise MarkedYAMLError(problem=f"{', '.join(twice)} is there twice", problem_mark=node.start_mark)
         return mapping
+
+
+def as_overrides(values: Mapping[str, Any], section: str = "") -> Iterator[str]:
+    """Nested options as the `key=value` arguments of a command line."""
+    for name, value in values.items():
+        match value:
+            case Mapping():
+                yield from as_overrides(value, f"{section}{name}.")
+            case list() | tuple():
+                yield f"{section}{name}=[{','.join(map(str, value))}]"
+            case _:
+                yield f"{section}{name}={'null' if value is None else value}"

@@ -18,7 +18,7 @@ class TaskPlacement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerPlacement:
-    """What each worker with a network gets; a value that is not given is found out from the machines."""
+    """Resources of each worker with a network; those not given are chosen to suit the machines."""
 
     num_cpus: float | None = None
     """CPUs reserved for each worker, and its threads; none takes as many as suit the machines."""
@@ -92,7 +92,7 @@ class SegmentPlacement(ClusterPlacement):
     load_chunk: TaskPlacement = TaskPlacement(num_cpus=0.5)
     segment_images: StagePlacement = StagePlacement()
     refine_masks: TaskPlacement = TaskPlacement(num_cpus=0.5)
-    """With refine.method=crf."""
+    """Postprocessing, beside GPUs and with refine.method=crf."""
     write_mask_shard: TaskPlacement = TaskPlacement(num_cpus=0.25)
     write_overlay: TaskPlacement = TaskPlacement()
 

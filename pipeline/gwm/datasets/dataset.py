@@ -85,6 +85,8 @@ class Dataset:
     """The folder from which the names of all inputs count: that of the first ones."""
     naming: Naming = "full"
     """How the files of masks are called that people open."""
+    auto_int8: bool = True
+    """Whether precision=auto may mean int8: not in masks that a version without it began, so that they stay alike."""
 
     @staticmethod
     def found(url: str) -> "Dataset | None":
@@ -119,7 +121,7 @@ class Dataset:
             "names": naming,
         }
         if kind == "masks":
-            description["method"] = MASK_METHOD
+            description |= {"method": MASK_METHOD, "auto_int8": True}
         text = json.dumps(description, indent=1, sort_keys=True) + "\n"
         if storage.create_bytes(dataset._description_url, text.encode()):
             return dataset
@@ -145,7 +147,12 @@ class Dataset:
         return dataset
 
     def _as_described(self, found: Mapping[str, Any]) -> "Dataset":
-        return Dataset(url=self.url, root=str(found.get("root", "")), naming=found.get("names", "released"))
+        return Dataset(
+            url=self.url,
+            root=str(found.get("root", "")),
+            naming=found.get("names", "released"),
+            auto_int8=bool(found.get("auto_int8", found["kind"] != "masks")),
+        )
 
     def description(self) -> dict[str, Any]:
         """The content of dataset.json."""

@@ -1,6 +1,7 @@
 """Trained segmenters in their folders: what a command must know of them, and how workers load them."""
 
 import hashlib
+import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,16 +13,25 @@ from gwm.common import storage
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, SegmentConfig
-from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, MergeConfig, RefineConfig, SegmenterConfig
+from gwm_model.config import (
+    BACKBONE_VARIABLE,
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    InferencePrecision,
+    MergeConfig,
+    RefineConfig,
+    SegmenterConfig,
+)
 from gwm_model.images import InputSize
+from gwm_model.released import add_former_names
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from gwm_model import ObjectFinder, Segmenter
-    from gwm_model.backbone import Backbone
+    from gwm_model.networks.backbone import Backbone
 
-KNOWN = "work/known.safetensors"
+CACHED_LOGITS = "work/known.safetensors"
 """In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
 
 
@@ -31,9 +41,9 @@ class Model:
 
     url: str
     sha256: str
-    """Of its files: another model under the same name makes other masks."""
+    """The hash of its files: another model under the same name makes other masks."""
     scale: float = 1.0
-    """Of the largest size at which images are seen."""
+    """The largest input scale."""
     _inputs: InputSize | None = field(default=None, compare=False, repr=False)
     _opened: "Segmenter | None" = field(default=None, compare=False, repr=False)
 
@@ -43,11 +53,11 @@ class Model:
 
         One that `has_served` is only read when it is needed: a rerun may have nothing to do.
         """
-        place, scale = storage.absolute(url), max(scales)  # workers have other folders
-        if has_served and all(Path(place, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
-            return Model(url=place, sha256=_sha256(Path(place)), scale=scale)
+        path, scale = storage.absolute(url), max(scales)  # workers have other folders
+        if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
+            return Model(url=path, sha256=_sha256(Path(path)), scale=scale)
         segmenter, sha256 = _load(url)
-        return Model(url=place, sha256=sha256, scale=scale, _opened=segmenter)
+        return Model(url=path, sha256=sha256, scale=scale, _opened=segmenter)
 
     @staticmethod
     def of(segmenter: "Segmenter", url: str, sha256: str) -> "Model":
@@ -100,7 +110,7 @@ def _fetched(url: str, to: Path) -> Path:
 
 def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
     """A segmenter with a fresh head; the backbone's weights may lie in a bucket."""
-    from gwm_model.segmenter import build_segmenter
+    from gwm_model.networks.segmenter import build_segmenter
 
     with storage.local_weights(config.backbone.weights) as weights:
         backbone = replace(config.backbone, weights=weights)
@@ -114,7 +124,7 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     """Which weights give a segmenter its features, for the summary; what is known of them is said, too."""
     if segmenter.backbone is None:
         return {}
-    from gwm_model.backbone import KNOWN_WEIGHTS, weights_digest
+    from gwm_model.networks.backbone import KNOWN_WEIGHTS, weights_digest
 
     digest = weights_digest(segmenter.backbone)
     known = KNOWN_WEIGHTS.get(digest, "")
@@ -123,19 +133,21 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
 
 
-def write_known(url: str, known: "Mapping[str, Tensor]") -> None:
-    """Keeps beside a model what it knows of the photographs that it has learned from (`ObjectFinder.known`)."""
+def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
+    """Stores beside a model its logits of the photographs that it has learned from (`ObjectFinder.cached_logits`)."""
     from safetensors.torch import save
 
-    storage.write_bytes(storage.join(url, KNOWN), save({name: each.half() for name, each in known.items()}))
+    storage.write_bytes(
+        storage.join(url, CACHED_LOGITS), save({name: each.half() for name, each in logits.items()})
+    )
 
 
-def read_known(url: str) -> "dict[str, Tensor]":
-    """The same; nothing where there is none."""
+def read_cached_logits(url: str) -> "dict[str, Tensor]":
+    """The logits that are stored beside a model; empty if there are none."""
     from safetensors.torch import load
 
-    place = storage.join(url, KNOWN)
-    return load(storage.read_bytes(place)) if storage.exists(place) else {}
+    path = storage.join(url, CACHED_LOGITS)
+    return load(storage.read_bytes(path)) if storage.exists(path) else {}
 
 
 def write_segmenter(segmenter: "Segmenter", url: str) -> str:
@@ -154,21 +166,48 @@ def write_segmenter(segmenter: "Segmenter", url: str) -> str:
 
 def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
     """The configured object finder on a device; GwmError if something it needs is missing."""
-    from gwm_model.object_finder import ObjectFinder, usual_batch_size
+    from gwm_model.inference.object_finder import ObjectFinder, default_batch_size
 
     check_refinement(config.refine)
-    # Photographs were learned from like this.
-    is_usual = tuple(config.input_scales) == (1.0,) and config.precision == "auto"
+    check_precision(config.precision, model, device)
     return ObjectFinder(
         segmenter=model.segmenter(device),
         merge=config.merge,
         refine=config.refine,
         merger=_open_merger(config.merge, device),
         input_scales=config.input_scales,
-        batch_size=config.batch_size or usual_batch_size(device),
+        batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
-        known=read_known(model.url) if is_usual else {},
     )
+
+
+def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:
+    """GwmError if the model cannot compute with this precision on the device."""
+    if precision == "int8":
+        from gwm_model.networks.precision import int8_obstacle
+
+        if obstacle := int8_obstacle(model.segmenter(), device):
+            raise GwmError(obstacle)
+
+
+def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
+    """Copies a merging DINOv2's weights into the output, so that a cluster's machines need not download them."""
+    if (
+        merge.features != "backbone"
+        or merge.backbone.weights != "pretrained"
+        or os.environ.get(BACKBONE_VARIABLE)
+    ):
+        return merge
+    from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
+    from gwm_model.networks.hub import published_dinov2
+
+    name = merge.backbone.name.removesuffix(TRAINED_ON)
+    if name not in SIZES:
+        return merge
+    copy = storage.join(output, "models", f"{name}.safetensors")
+    if not storage.exists(copy):
+        storage.write_bytes(copy, Path(published_dinov2(name)).read_bytes())
+    return replace(merge, backbone=replace(merge.backbone, weights=copy))
 
 
 def check_finder(config: SegmentConfig | EvaluateConfig) -> None:
@@ -186,7 +225,7 @@ def check_refinement(refine: RefineConfig) -> None:
 def _open_merger(merge: MergeConfig, device: str) -> "Backbone | None":
     if merge.features == "segmenter":
         return None
-    from gwm_model.backbone import load_backbone  # timm takes seconds to import
+    from gwm_model.networks.backbone import load_backbone
 
     config = merge.backbone
     try:
@@ -200,5 +239,9 @@ def _sha256(folder: Path) -> str:
     digest = hashlib.sha256()
     for name in (CONFIG_FILE, WEIGHTS_FILE):
         digest.update(name.encode())
-        digest.update(hashlib.sha256((folder / name).read_bytes()).digest())
+        with (folder / name).open("rb") as file:
+            digest.update(hashlib.file_digest(file, "sha256").digest())
     return digest.hexdigest()
+
+
+add_former_names(__name__)

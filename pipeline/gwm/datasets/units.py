@@ -132,7 +132,7 @@ class Chunk(Unit):
     """A run of photographs, or of a video's frames."""
 
     names: Sequence[str]
-    """Of the photographs, or of the video."""
+    """The names of the photographs, or of the video."""
     files: FrameList
     """Where the images lie; of a video those of its whole window, some chunks that are decoded at once."""
     frame_index: Sequence[int] = ()
@@ -162,33 +162,42 @@ class LoadedImages:
     """A chunk's images, and what decides which object they show."""
 
     images: Frames | None = None
-    """Of a video: uint8 [N, 3, h, w], the frames that can be read at the network's input size."""
+    """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
     sizes_px: Sequence[tuple[int, int]]
     """Displayed height and width of every image; an image is turned as its EXIF data asks."""
     errors: Sequence[str]
     """For every image why it cannot be read, or an empty text."""
     pictures: Sequence[bytes] = ()
-    """The images that can be read as JPEGs, along whose edges masks are refined; photographs are segmented by them."""
+    """The readable images, downscaled, as JPEGs."""
+    decoded: Sequence[npt.NDArray[np.uint8]] = ()
+    """The pixels of `pictures`, if they were decoded for a GPU's crop refinement."""
+    resized: Sequence[npt.NDArray[np.uint8]] | None = None
+    """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
     shots: Sequence[int] = ()
-    """Of a video: the number of each image's shot."""
+    """The number of each frame's shot."""
     anchors: Frames | None = None
-    """Of a video: the frames that decide what the object is in these shots."""
+    """The frames that decide what the object is in these shots."""
     anchor_shots: Sequence[int] = ()
     """The shot of each anchor."""
     flow: VideoFlow | None = None
-    """That of the images, where masks are refined by it."""
+    """The frames' optical flow, where masks are refined by it."""
+
+    @property
+    def frames(self) -> list[npt.NDArray[np.uint8]]:
+        """A video's `images`, one by one."""
+        return [] if self.images is None else [*self.images]
 
     def readable(self, values: Iterable[T]) -> list[T]:
-        """Of these values, one for every image, those of the images that can be read."""
+        """Filters values, one for each image, to those of the readable images."""
         return [value for value, error in zip(values, self.errors, strict=True) if not error]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Regions:
-    """What the network sees in a chunk's images, on its own grid."""
+    """The network's outputs for a chunk, as arrays that travel to the postprocessing stage."""
 
     masks: Sequence[npt.NDArray[np.float32]]
-    """[K, h, w] of each image: the regions' probabilities."""
+    """[K, h, w] of each image: the regions' probabilities; K is 0 unless they are written."""
     object_probability: Sequence[npt.NDArray[np.float32]]
     """[h, w] of each image."""
 

@@ -28,7 +28,7 @@ def write_network(config: ExportConfig) -> Counter[str]:
     import torch
 
     from gwm.datasets.model import Model
-    from gwm_model.export import export_onnx, export_program
+    from gwm_model.inference.export import export_onnx, export_program
 
     segmenter = Model.open(str(config.model)).segmenter()
     if config.format == "torch_export":

@@ -24,9 +24,10 @@ from gwm.common import storage
 from gwm.common.console import Progress
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.masks import MaskRow
-from gwm.export.shards import OBJECT_COLUMNS, WRITERS, mask_dataset, mask_of, read_masks
+from gwm.export.objects import object_columns
+from gwm.export.shards import WRITERS, mask_dataset, mask_of, read_masks
 from gwm.media.images import Mask
-from gwm_model.labels import separate_objects, split_components
+from gwm_model.postprocessing.components import separate_objects, split_components
 
 NUM_POINTS = 3
 GRID = 256
@@ -36,7 +37,7 @@ GRID = 256
 def write_prompts(config: ExportConfig) -> Counter[str]:
     """One file for all masks; an image without an object has no line."""
     dataset = mask_dataset(config)
-    columns = OBJECT_COLUMNS if dataset.description()["config"].get("write_objects") else ()
+    columns = object_columns(dataset)
     counts: Counter[str] = Counter()
     with (
         storage.open_write(config.output) as file,

@@ -13,7 +13,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.media.images import read_image
 from gwm.media.sandbox import sandboxed
-from gwm_model.images import guide_size, resize_image
+from gwm_model.images import downscaled_size, resize_image
 
 REGION_COLOURS = np.array(
     [
@@ -28,7 +28,7 @@ REGION_COLOURS = np.array(
     ],
     np.uint8,
 )
-picture_size = guide_size
+picture_size = downscaled_size
 """Height and width of the picture by which a page shows an image; by default no side is longer than 854 px."""
 OBJECT_COLOUR = np.array([255, 64, 96], np.uint8)
 TINT = 0.38

@@ -15,10 +15,11 @@ from gwm.common import storage
 from gwm.common.console import printable, say_once, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.media.images import HEIF_MARK, are_unlike, look_at_image, present, used_values
+from gwm.media.images import are_unlike, look_at_image, present, used_values
 from gwm.media.sandbox import sandboxed
 from gwm.media.tables import LIST_SUFFIXES as LIST_SUFFIXES
 from gwm.media.tables import read_list
+from gwm_model.decoding import HEIF_MARK
 from gwm_model.images import anchor_positions
 
 VIDEO_SUFFIXES = frozenset(

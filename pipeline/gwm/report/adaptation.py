@@ -11,7 +11,7 @@ from gwm.config import AdaptConfig, DecodeLimits
 from gwm.datasets.samples import Sample
 from gwm.job import Job
 from gwm.media.frames import all_frames
-from gwm.media.images import Image, read_guide
+from gwm.media.images import Image, read_downscaled
 from gwm.media.pictures import encode_jpeg, overlay, picture_size
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source
@@ -93,7 +93,7 @@ def _samples(
 def _images(source: Source, num_frames: int, limits: DecodeLimits) -> tuple[Image, list[int | None]]:
     """RGB [N, H, W, 3] at a report's size, and the number of each frame; a photograph has none."""
     if source.kind == "image":
-        picture, _ = sandboxed(limits, read_guide, source.url)
+        picture, _ = sandboxed(limits, read_downscaled, source.url)
         return np.ascontiguousarray(decode_image(picture))[None], [None]
     index = sandboxed(limits, probe, source)
     frames = all_frames(source, index)

@@ -24,7 +24,7 @@ from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
 """The input's only column: encoded images, as bytes."""
-SERVED = ("merge", "refine", "input_scales", "decode")
+SERVED = ("merge", "refine", "input_scales", "precision", "decode")
 """Those of segment's values that hold for single images."""
 REQUIREMENTS = (
     "av",
@@ -33,6 +33,7 @@ REQUIREMENTS = (
     "jaxtyping",
     "numpy",
     "opencv-python-headless",
+    "pi-heif",
     "pyarrow",
     "pycocotools",
     "pydantic",

@@ -99,4 +99,4 @@ def _explained(model: str, server: str) -> Iterator[None]:
         raise
     except Exception as error:
         name, place, reason = map(without_secrets, (model, server, first_line(error)))
-        raise GwmError(f"{name} cannot be had from MLflow at {place}: {reason}.") from error
+        raise GwmError(f"{name} cannot be fetched from MLflow at {place}: {reason}.") from error

@@ -12,11 +12,11 @@ from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.common.torch_setup import usable_gpus
-from gwm.config import Device, TrainConfig
+from gwm.config import Device, SegmentConfig, TrainConfig
 from gwm_model.config import RAFT_VARIABLE
 
 if TYPE_CHECKING:
-    from gwm_model.raft_weights import RaftName
+    from gwm_model.flow.raft_weights import RaftName
 
 Machines = Sequence[Mapping[str, float]]
 """CPU and GPU of each, as Ray names and counts them."""
@@ -26,10 +26,11 @@ Config = TypeVar("Config")
 MAX_TRAINING_CPUS = 8
 """For each training worker."""
 MAX_CPUS_BESIDE_A_GPU = 4
-"""For the threads that read pictures and write run lengths beside a network; never more than half of those there."""
+"""For the threads that decode and encode beside a network; never more than half of the machine's. A worker of
+`segment_images` has one, because other stages do that for it, unless it tracks objects."""
 WORKERS_OF_A_GPU = {"estimate_flow": 2, "see_photographs": 4, "segment_images": 4, "score_sequence": 4}
-"""At most, by stage: while one works on its CPUs, another one computes. Masks take longer to encode than to find, and
-flow a third of the time. Counted on a CPU, the tensors of a worker take 1 GB for masks and 2 GB for flow."""
+"""At most, by stage: while one works on its CPUs, another one computes. Flow takes a third as long to encode as to
+compute. Counted on a CPU, the tensors of a worker take 1 GB for masks and 2 GB for flow."""
 CPUS_OF_A_WORKER = 2
 """At least, where several workers share a GPU."""
 
@@ -50,7 +51,8 @@ def with_devices(config: Config) -> Config:
     if num_cpus is None and isinstance(config, TrainConfig):
         num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines)
     elif num_cpus is None:
-        num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus else 1.0
+        only_predicts = isinstance(config, SegmentConfig) and not config.write_objects
+        num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus and not only_predicts else 1.0
     place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
     if is_alone and isinstance(place, StagePlacement):
         _refuse_to_fill(place, machines)
@@ -86,7 +88,7 @@ def flow_network(on_gpu: bool) -> "RaftName":
     weights = os.environ.get(RAFT_VARIABLE)
     if not weights:
         return "raft_large" if on_gpu else "raft_small"
-    from gwm_model.raft_weights import WeightsError, network_of  # torchvision takes seconds to import
+    from gwm_model.flow.raft_weights import WeightsError, network_of  # torchvision takes seconds to import
 
     try:
         return network_of(weights)

@@ -14,13 +14,13 @@ from gwm.common import storage
 from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar, result_values
-from gwm.common.local_ray import can_start
+from gwm.common.local_ray import can_start, is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import PartWriter
 from gwm.datasets.ledger import totals as sums_of
-from gwm.datasets.model import Model
+from gwm.datasets.model import Model, check_precision, with_shared_weights
 from gwm.datasets.to_do import MOST_KEPT, JobInputs
 from gwm.datasets.units import Input, Outcome
 from gwm.job import Job
@@ -28,10 +28,11 @@ from gwm.media.sources import Source, value_range
 from gwm.runtime.engine import Stages, in_rounds, is_little, needs_no_ray, run_stages
 from gwm.runtime.failures import unwrap
 from gwm.runtime.progress import JobProgress, UnitTotals, write_summary
-from gwm.runtime.resources import say_device, with_devices
+from gwm.runtime.resources import network_stage, say_device, torch_device, with_devices
 from gwm.runtime.tracking import Tracker
 
 Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
+Inference = TypeVar("Inference", SegmentConfig, EvaluateConfig)
 
 SECONDS_BETWEEN_SUMS = 5.0
 """MLflow takes no value for each of a million units."""
@@ -53,16 +54,31 @@ def resolve(
     """
     config = with_value_range(config, sources)
     values = {**result_values(config), **(contents or {})}
+    if isinstance(
+        config, AdaptConfig
+    ):  # photographs are learned in one piece, so no model mixes two precisions
+        del values["precision"]
     placed = with_devices(config) if has_network else config
+    if model is not None and isinstance(placed, AdaptConfig | SegmentConfig | EvaluateConfig):
+        check_precision(placed.precision, model, torch_device(network_stage(placed)[1]))
     output = Dataset(url=storage.absolute(config.output))
     return Job(
         command=command, config=storage.with_absolute_paths(placed), output=output, values=values, model=model
     )
 
 
+def for_workers(job: Job[Inference]) -> Job[Inference]:
+    """The job as workers get it: on a cluster, with the driver's copy of weights that the model does not contain."""
+    if is_one_machine(job.config.placement):
+        return job
+    return replace(
+        job, config=replace(job.config, merge=with_shared_weights(job.config.merge, job.output.url))
+    )
+
+
 def with_value_range(config: Config, sources: Iterable[Source]) -> Config:
     """The configuration with what is black and white in images with more than 8 bits: as in the output's first run."""
-    if isinstance(config, TrainConfig | EvaluateConfig) or config.decode.value_range:
+    if isinstance(config, TrainConfig) or config.decode.value_range:
         return config
     if storage.exists(storage.join(config.output, "dataset.json")):
         values = Dataset(url=storage.absolute(config.output)).description()["config"]

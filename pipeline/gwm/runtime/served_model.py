@@ -1,34 +1,32 @@
-"""A trained segmenter as MLflow loads and serves it: encoded images in, masks out, by the stages of `gwm segment`.
+"""A trained segmenter as MLflow loads and serves it: encoded images in, masks out, equal to those of `gwm segment`.
 
 This is the model's loader module: MLflow imports it from the copy of the two packages that lies in the model, and calls
 `_load_pyfunc`. It needs neither MLflow nor Ray, and nothing of a model is unpickled.
 """
 
 import base64
-import tempfile
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
+from gwm.common.console import printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import Scalar
 from gwm.common.load_config import load_config
+from gwm.common.torch_setup import set_up_torch, usable_gpus
 from gwm.config import SegmentConfig
-from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import MaskRow, decode_mask
-from gwm.datasets.model import Model
-from gwm.datasets.units import Chunk
-from gwm.job import Job
-from gwm.media.frames import FrameList
+from gwm.datasets.model import Model, open_object_finder
+from gwm.media.images import decode_downscaled
 from gwm.media.pictures import encode_mask_png
+from gwm.media.sandbox import sandboxed
 from gwm.runtime.mlflow_models import IMAGE, served_values
-from gwm.stage import Stage
-from gwm.stages.load_chunk import LoadChunk
-from gwm.stages.segment_images import RefineMasks, SegmentImages
+from gwm.stages.segment_images import mask_columns
 
 Answer = dict[str, Any]
+AT_ONCE = 8
+"""Images of a request whose masks are in memory together, or a batch if that is larger."""
 
 
 class ServedModel:
@@ -36,38 +34,39 @@ class ServedModel:
 
     def __init__(self, config: SegmentConfig) -> None:
         model = Model.open(str(config.model), config.input_scales)
-        job = Job(command="segment", config=config, output=Dataset(url=""), values={}, model=model)
-        self._stages: list[Stage[Chunk, Chunk]] = [LoadChunk(job), SegmentImages(job)]
-        if config.refines_apart:
-            self._stages.append(RefineMasks(job))
-        for stage in self._stages:
-            stage.load("cuda" if torch.cuda.is_available() else "cpu", torch.get_num_threads())
+        device = "cuda" if usable_gpus() else "cpu"
+        set_up_torch(torch.get_num_threads(), device)
+        self._finder, self._limits = open_object_finder(config, model, device), config.decode
 
     def predict(self, table: Mapping[str, Any], params: object = None) -> list[Answer]:  # noqa: ARG002  MLflow gives it
         """One answer for each encoded image of the column `image`, in their order (see `answer`).
 
-        GwmError: the network failed on all of them.
+        GwmError: the network's output is not finite.
         """
-        with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
-            files = [Path(folder, f"image {number}") for number in range(len(table[IMAGE]))]
-            for file, encoded in zip(files, table[IMAGE], strict=True):
-                file.write_bytes(encoded)
-            masks = self._masks([str(file) for file in files])
-        return [answer(mask, folder) for mask in masks]
+        encoded, size = [*table[IMAGE]], max(AT_ONCE, self._finder.batch_size)
+        batches = (self._rows(encoded[first : first + size], first) for first in range(0, len(encoded), size))
+        return [answer(row) for rows in batches for row in rows]
 
-    def _masks(self, urls: list[str]) -> list[MaskRow]:
-        files = FrameList(kind="files", urls=tuple(urls))
-        chunk = Chunk(unit="", source="images", names=[Path(url).name for url in urls], files=files)
-        for stage in self._stages:
+    def _rows(self, files: Sequence[bytes], first: int) -> list[MaskRow]:
+        images, sizes_px, columns = {}, {}, dict[str, dict[str, Any]]()
+        names = [f"image {first + number}" for number in range(len(files))]
+        for name, encoded in zip(names, files, strict=True):
             try:
-                (chunk,) = stage.work(chunk)
+                images[name], sizes_px[name] = sandboxed(
+                    self._limits, decode_downscaled, name, bytes(encoded), is_single=True
+                )
             except UnitError as error:
-                raise GwmError(str(error)) from error
-        return chunk.masks or []
+                columns[name] = {"error": printable(str(error))}
+        try:
+            predictions = self._finder.segment([*images.values()], [*sizes_px.values()])
+        except FloatingPointError as error:
+            raise GwmError(str(error)) from error
+        columns |= zip(images, map(mask_columns, predictions), strict=True)
+        return [MaskRow(source=name, frame_index=None, **columns[name]) for name in names]
 
 
-def answer(mask: MaskRow, folder: str) -> Answer:
-    """The columns of the mask record that JSON can hold, and the mask as a PNG in base64; or all none but `error`."""
+def answer(mask: MaskRow, folder: str = "") -> Answer:
+    """A row as JSON, with its mask as a PNG in base64; or all none but `error`, from which `folder` is left out."""
     has_mask = mask.mask_rle is not None
     return {
         "height_px": mask.height_px,
@@ -76,7 +75,7 @@ def answer(mask: MaskRow, folder: str) -> Answer:
         "mask_rle": mask.mask_rle.decode() if mask.mask_rle is not None else None,
         "area_fraction": mask.area_fraction,
         "quality": mask.quality,
-        "error": mask.error and mask.error.replace(f"{folder}/", ""),
+        "error": mask.error.replace(f"{folder}/", "") if mask.error and folder else mask.error,
     }
 
 
@@ -88,6 +87,6 @@ def _png(mask: MaskRow) -> str:
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
     """The model whose files are in `data_path`; MLflow gives the values that were logged, or given at its start."""
     values = served_values() | dict(model_config or {})
-    words = [f"{key}={'null' if value is None else value}" for key, value in values.items()]
-    places = [f"model={data_path}", "images=-", "output=-"]  # images arrive and masks leave by `predict`
-    return ServedModel(load_config(SegmentConfig, None, [*words, *places]))
+    overrides = [f"{key}={'null' if value is None else value}" for key, value in values.items()]
+    paths = [f"model={data_path}", "images=-", "output=-"]  # images arrive and masks leave by `predict`
+    return ServedModel(load_config(SegmentConfig, None, [*overrides, *paths]))

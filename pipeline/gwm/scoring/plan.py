@@ -1,6 +1,6 @@
 """What evaluate scores: the frames of each sequence, with their ground truth and where their masks or images lie."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from gwm.common.errors import GwmError, UnitError
@@ -107,6 +107,14 @@ def plan_scores(
         size = len(positions) if sequence.is_video else IMAGES_AT_ONCE
         planned += [frames.part(first, first + size) for first in range(0, len(positions), size)]
     return planned
+
+
+def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:
+    """The files that tell the value range of deep images, as in `gwm segment`: still images and first frames."""
+    for frames in planned:
+        if frames.images.kind == "files":
+            for url in frames.images.pick([0] if frames.is_video else frames.frame_index).urls:
+                yield Source(url=url, name=url, kind="image")
 
 
 def _frame_finder(config: EvaluateConfig) -> FindFrames:

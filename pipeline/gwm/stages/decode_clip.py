@@ -8,7 +8,7 @@ from gwm.config import PrepareConfig
 from gwm.datasets.units import Clip
 from gwm.job import Job
 from gwm.stage import Stage
-from gwm_model.cuts import find_cuts
+from gwm_model.flow.shots import find_cuts
 
 
 class DecodeClip(Stage[Clip, Clip]):

@@ -18,7 +18,7 @@ from gwm.datasets.units import Clip, ClipFlow
 from gwm.job import Job
 from gwm.media.video import fitted_size
 from gwm.stage import Stage
-from gwm_model.optical_flow import FlowEstimator, load_flow_estimator
+from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 
 
 def load_estimator(config: EstimateFlowConfig, device: str) -> FlowEstimator:

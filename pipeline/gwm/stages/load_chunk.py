@@ -1,6 +1,6 @@
 """A chunk's photographs; or its frames at the segmenter's input size, and those that decide which object they show."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -8,19 +8,19 @@ import numpy as np
 
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
-from gwm.config import SegmentConfig
+from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
 from gwm.datasets.units import Chunk, LoadedImages
 from gwm.job import Job
 from gwm.media.frames import FrameList
-from gwm.media.images import Image, encode_image, read_guide, read_guide_and_resized
-from gwm.media.pictures import picture_size
+from gwm.media.images import Image, encode_image, read_downscaled, read_downscaled_and_resized
 from gwm.media.sandbox import each_sandboxed, sandboxed
 from gwm.media.video import close_video
 from gwm.stage import Stage
 from gwm.stages.plan_chunks import window_spans
 from gwm.stages.plan_clips import clip_spans
-from gwm_model.cuts import find_shots
+from gwm_model.flow.shots import find_shots
+from gwm_model.images import InputSize, decode_image, downscaled_size
 
 
 class LoadChunk(Stage[Chunk, Chunk]):
@@ -40,6 +40,8 @@ class LoadChunk(Stage[Chunk, Chunk]):
         """The chunk with `loaded`."""
         if not is_followed(unit, self._config):
             unit.loaded = self._loader.load(unit)
+            if self._config.placement.segment_images.num_gpus:
+                unit.loaded = self._loader.for_gpu(unit.loaded)
         yield unit
 
 
@@ -67,7 +69,7 @@ class ChunkLoader:
     def load(self, chunk: Chunk) -> LoadedImages:
         """The images of a chunk. UnitError if frames of a video cannot be decoded."""
         if not chunk.is_video:
-            return self._read_files(chunk.files, read_guide)[0]
+            return load_stills(chunk.files, self._config.decode, self.num_threads)
         if self._held != (chunk.video, chunk.window_start):
             self._held = chunk.video, chunk.window_start
             self._chunks = self._load_window(chunk)
@@ -82,6 +84,15 @@ class ChunkLoader:
             positions = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], positions)
         return loaded
+
+    def for_gpu(self, loaded: LoadedImages) -> LoadedImages:
+        """Decodes and resizes here what a GPU's worker would otherwise have to: one JPEG takes it 3 to 5 ms."""
+        decoded, resized = [*map(decode_image, loaded.pictures)], None
+        if loaded.images is None:
+            resized = [np.ascontiguousarray(self._model.inputs.resize(each)) for each in decoded]
+        return replace(
+            loaded, resized=resized, decoded=decoded if self._config.refine.runs("crop_refinement") else ()
+        )
 
     def load_parts(self, chunk: Chunk) -> Iterator[tuple[Chunk, LoadedImages]]:
         """A whole video in parts of about `chunk_images` frames, one after another. UnitError as `load`."""
@@ -116,42 +127,69 @@ class ChunkLoader:
 
     def _load_frames(self, chunk: Chunk, positions: range) -> LoadedImages:
         """Some frames of a window; its video stays open for the next ones."""
-        files = chunk.files.pick(positions)
-        size_px = chunk.height_px, chunk.width_px
-        input_px = self._model.inputs.for_image(*size_px)
-        if files.kind == "files":
-            loaded, frames = self._read_files(files, read_guide_and_resized, *input_px)
-            loaded.images = np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8)
-            return loaded
-        wanted = (input_px, picture_size(*size_px))
-        sizes_px = wanted[: 1 + self._config.loads_pictures]
-        images, *pictures = files.decode(sizes_px, self._config.decode, keep_open=True)
-        return LoadedImages(
-            images=images,
-            sizes_px=[size_px] * len(images),
-            errors=[""] * len(images),
-            pictures=[encode_image(frame.transpose(1, 2, 0)) for size in pictures for frame in size],
+        return load_frames(
+            chunk.files.pick(positions),
+            (chunk.height_px, chunk.width_px),
+            self._model.inputs,
+            self._config.decode,
+            with_pictures=self._config.loads_pictures,
+            keep_open=True,
+            num_threads=self.num_threads,
         )
 
-    def _read_files(
-        self, files: FrameList, read: Callable[..., tuple[Any, ...]], *size_px: int
-    ) -> tuple[LoadedImages, list[Image]]:
-        """Image files; one that cannot be read has its error. `read` gives guide and size, and then maybe the image."""
-        sizes, errors = list[tuple[int, int]](), list[str]()
-        pictures, images = list[bytes](), list[Image]()
-        for found in each_sandboxed(
-            self._config.decode, read, files.urls, *size_px, num_threads=self.num_threads
-        ):
-            if isinstance(found, UnitError):
-                sizes.append((0, 0))
-                errors.append(printable(str(found)))
-                continue
-            picture, size, *image = found
-            sizes.append(size)
-            errors.append("")
-            pictures.append(picture)
-            images += image
-        return LoadedImages(sizes_px=sizes, errors=errors, pictures=pictures), images
+
+def load_stills(files: FrameList, limits: DecodeLimits, num_threads: int = 1) -> LoadedImages:
+    """Reads still images, downscaled; one that cannot be read has its error."""
+    return _collected(each_sandboxed(limits, read_downscaled, files.urls, num_threads=num_threads))[0]
+
+
+def load_frames(
+    files: FrameList,
+    size_px: tuple[int, int],
+    inputs: InputSize,
+    limits: DecodeLimits,
+    *,
+    with_pictures: bool = True,
+    keep_open: bool = False,
+    num_threads: int = 1,
+) -> LoadedImages:
+    """Reads frames of a video of this size, at the input size and downscaled. UnitError if a video file fails."""
+    input_px = inputs.for_image(*size_px)
+    if files.kind == "files":
+        read = each_sandboxed(
+            limits, read_downscaled_and_resized, files.urls, *input_px, num_threads=num_threads
+        )
+        loaded, frames = _collected(read)
+        loaded.images = np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8)
+        return loaded
+    sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
+    if files.kind == "video":
+        images, *pictures = files.decode(sizes_px, limits, keep_open=keep_open)
+    else:
+        images, *pictures = (files.read(*size, limits) for size in sizes_px)
+    return LoadedImages(
+        images=images,
+        sizes_px=[size_px] * len(images),
+        errors=[""] * len(images),
+        pictures=[encode_image(frame.transpose(1, 2, 0)) for size in pictures for frame in size],
+    )
+
+
+def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[Image]]:
+    """Gathers the results of reading files: each an error, or the JPEG, the size and maybe the resized image."""
+    sizes, errors = list[tuple[int, int]](), list[str]()
+    pictures, images = list[bytes](), list[Image]()
+    for result in results:
+        if isinstance(result, UnitError):
+            sizes.append((0, 0))
+            errors.append(printable(str(result)))
+            continue
+        picture, size, *image = result
+        sizes.append(size)
+        errors.append("")
+        pictures.append(picture)
+        images += image
+    return LoadedImages(sizes_px=sizes, errors=errors, pictures=pictures), images
 
 
 def _add_shots(

@@ -1,7 +1,6 @@
 """Scores of a segmenter: of every frame of a sequence, or of single images, against their ground truth."""
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby
 
 import numpy as np
 import torch
@@ -10,21 +9,22 @@ from torch import Tensor
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.torch_setup import set_up_torch
-from gwm.config import EvaluateConfig
+from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.datasets.flow_reader import VideoFlow, read_video_flow
 from gwm.datasets.model import open_object_finder
 from gwm.datasets.samples import Sample
+from gwm.datasets.units import LoadedImages
 from gwm.job import Job
-from gwm.media.frames import FrameList
-from gwm.media.images import Image, Mask
+from gwm.media.images import Mask
 from gwm.scoring.metrics import Scores, image_scores, mask_scores, truth_checks
 from gwm.scoring.plan import FramesToScore, ScoredFrames
 from gwm.scoring.predictions import read_truth
+from gwm.stages.load_chunk import load_frames, load_stills
+from gwm.stages.plan_chunks import window_spans
 from gwm.stages.score_sequence import ScoreSequence, extremes, sample_of
-from gwm_model.images import decode_image, encode_image, guide_size
-from gwm_model.merge import bipartitions, merge_regions
-from gwm_model.object_finder import VideoDecision
-from gwm_model.refine import at_image_size, object_at_image_size
+from gwm_model.inference.merge import bipartitions, merge_regions
+from gwm_model.inference.object_finder import VideoDecision
+from gwm_model.postprocessing.postprocess import postprocess
 
 FRAMES_AT_ONCE = 8
 """At least so many are read together."""
@@ -68,24 +68,23 @@ class ScoreModel(ScoreSequence):
         positions = list(unit.frame_index)
         for part, decision in self._batches(unit):
             truths = [read_truth(url, self._config.decode) for url in unit.truth_urls[part]]
-            guides = self._guides(unit.images, positions[part], [truth for truth, _ in truths])
-            if decision is None:
-                seen = self._finder.see(guides)
-            else:
-                images = self._frames(unit, positions[part], truths[0][0])
-                seen = self._finder.see_frames(images, guides, decision, self._flow(unit, positions[part]))
-            for number, (each, (truth, void), guide) in enumerate(zip(seen, truths, guides, strict=True)):
-                found = object_at_image_size(
-                    each.probability, truth.shape, guide, self._config.refine
-                ).numpy()
-                regions = each.regions[None]
-                own_labels = merge_regions(regions, each.features[None], method=self._config.merge.method)
-                at_truth = at_image_size(regions, truth.shape, [guide], self._config.refine)[0]
-                counted = at_truth * torch.from_numpy(~void).to(at_truth.device)
-                scores = protocol_scores(score(found, truth, void), counted, own_labels[0], truth)
+            loaded = self._load(unit, positions[part], truths[0][0])
+            flow = self._flow(unit, positions[part]) if unit.is_video else None
+            outputs = self._finder.predict(
+                loaded.pictures, loaded.frames or None, decision=decision, flow=flow, features="compared"
+            )
+            each = zip(outputs, loaded.pictures, truths, strict=True)
+            for number, (output, image, (truth, void)) in enumerate(each, part.start):
+                prediction = postprocess(output, truth.shape, image, self._config.refine, with_regions=True)
+                regions = torch.as_tensor(prediction.regions)
+                (labels,) = merge_regions(
+                    output.regions[None], output.features[None].cpu(), method=self._config.merge.method
+                )
+                label_free = score(prediction.probability, truth, void)
+                scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
                 if self._config.report.num_samples:
-                    samples.append(sample_of(unit, part.start + number, found > 0.5, regions_of(at_truth)))
-                yield _inside(scores, unit, part.start + number) | truth_checks(found > 0.5, truth, void)
+                    samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
+                yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
 
     def _flow(self, unit: FramesToScore, positions: Sequence[int]) -> VideoFlow | None:
         uses_flow = self._config.refine.use_flow
@@ -97,26 +96,26 @@ class ScoreModel(ScoreSequence):
         if not unit.is_video:
             yield from ((part, None) for part in _slices(0, len(positions), size))
             return
-        images = self._frames(
-            unit, range(len(unit.images)), read_truth(unit.truth_urls[0], self._config.decode)[0]
-        )
-        for shot, decision in self._finder.decide_shots(images, self._config.anchor_frames):
-            start, stop = np.searchsorted(positions, [shot.start, shot.stop]).tolist()
-            yield from ((part, decision) for part in _slices(start, stop, size))
+        truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
+        input_px = self._finder.inputs.for_image(*truth.shape)
+        for first, last in window_spans(len(unit.images), SegmentConfig(images="", output="")):
+            window = torch.from_numpy(
+                unit.images.pick(range(first, last)).read(*input_px, self._config.decode)
+            )
+            for shot, decision in self._finder.decide_shots(window, self._config.anchor_frames):
+                start, stop = np.searchsorted(positions, [first + shot.start, first + shot.stop]).tolist()
+                yield from ((part, decision) for part in _slices(start, stop, size))
 
-    def _guides(self, frames: FrameList, positions: Sequence[int], truths: Sequence[Mask]) -> list[Image]:
-        """The images as `gwm segment` sees them, at the sizes of their ground truth."""
-        guides = list[Image]()
-        numbered = zip(positions, truths, strict=True)
-        for size_px, run in groupby(numbered, key=lambda one: guide_size(*one[1].shape)):
-            images = frames.pick([position for position, _ in run]).read(*size_px, self._config.decode)
-            guides += (decode_image(encode_image(image)) for image in images.transpose(0, 2, 3, 1))
-        return guides
-
-    def _frames(self, unit: FramesToScore, positions: Sequence[int], truth: Mask) -> Tensor:
-        """Frames of a video at their input size; they have the shape of their ground truth."""
-        size_px = self._finder.inputs.for_image(*truth.shape)
-        return torch.from_numpy(unit.images.pick(positions).read(*size_px, self._config.decode))
+    def _load(self, unit: FramesToScore, positions: Sequence[int], truth: Mask) -> LoadedImages:
+        """Reads images as `gwm segment` does; a video has the shape of its ground truth. UnitError if one fails."""
+        files, limits = unit.images.pick(positions), self._config.decode
+        if unit.is_video or files.kind != "files":
+            loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
+        else:
+            loaded = load_stills(files, limits)
+        if error := next(filter(None, loaded.errors), None):
+            raise UnitError(error)
+        return loaded
 
 
 def _slices(start: int, stop: int, size: int) -> Iterator[slice]:

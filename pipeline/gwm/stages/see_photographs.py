@@ -1,4 +1,4 @@
-"""What photographs teach from: their features and a first guess at their objects. `gwm adapt` collects both."""
+"""Extracts the features and pseudo-labels of photographs, to which `gwm adapt` fits a linear probe."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -8,24 +8,25 @@ import numpy.typing as npt
 import torch
 from torch.nn import functional as F
 
-from gwm.common.errors import UnitError
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import AdaptConfig
 from gwm.datasets.model import Model
 from gwm.job import Job
-from gwm.media.images import read_guide
-from gwm.media.sandbox import each_sandboxed
+from gwm.media.frames import FrameList
 from gwm.stage import Stage
-from gwm_model.heads import joined
+from gwm.stages.load_chunk import load_stills
+from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.images import Image, decode_image, digest_of, resize_image
-from gwm_model.object_finder import ObjectFinder, usual_batch_size
-from gwm_model.photographs import PICTURE_PATCH_PX, own_objects
-from gwm_model.precision import autocast
+from gwm_model.inference.object_finder import ObjectFinder, Resized, default_batch_size
+from gwm_model.learning.linear_probe import PICTURE_PATCH_PX, initial_pseudo_labels
+from gwm_model.networks.heads import joined
+from gwm_model.postprocessing.postprocess import NetworkOutput
+from gwm_model.released import add_former_names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Photographs:
-    """Photographs that a worker sees together."""
+    """Photographs that a worker processes together."""
 
     first: int
     """Number of the first among all."""
@@ -34,21 +35,21 @@ class Photographs:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenPhotograph:
-    """What a network sees in one of them, in its own shape."""
+    """Features and pseudo-labels of one photograph, with its aspect ratio."""
 
     features: npt.NDArray[np.float16]
     """[C, h, w]: all maps of the backbone."""
-    guesses: Sequence[npt.NDArray[np.bool_]]
-    """[h, w]: the model's mask; or before it has learned, what each of the maps says."""
+    pseudo_labels: Sequence[npt.NDArray[np.bool_]]
+    """[h, w]: the model's mask; or before it has learned, one from each feature map."""
     picture: Image
-    """With a few pixels for each patch."""
+    """The photograph with a few pixels for each patch."""
     digest: str
-    """At the input size."""
+    """The hash of its pixels at the input size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenPhotographs:
-    """The same for all that can be read."""
+    """Features and pseudo-labels of the readable photographs of one unit."""
 
     photographs: Photographs
     readable: Sequence[SeenPhotograph]
@@ -60,42 +61,43 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
     has_network = is_shared = True
 
     def __init__(self, job: Job[AdaptConfig], model: Model, *, has_learned: bool) -> None:
-        self._limits, self._model, self._has_learned = job.config.decode, model, has_learned
+        self._config, self._model, self._has_learned = job.config, model, has_learned
 
     def load(self, device: str, num_threads: int) -> None:
-        """The model."""
+        """Loads the model; pseudo-labels come from its first pass."""
         set_up_torch(num_threads)
         self._finder = ObjectFinder(
-            segmenter=self._model.segmenter(device), batch_size=usual_batch_size(device)
+            segmenter=self._model.segmenter(device),
+            merge=MergeConfig(drop_full_masks=False),
+            refine=RefineConfig(method="none"),
+            batch_size=default_batch_size(device),
+            precision=self._config.precision,
         )
 
-    @torch.inference_mode()
-    def _see(self, images: torch.Tensor) -> tuple[torch.Tensor, list[torch.Tensor]]:
-        """Features and guesses, for images of one size."""
-        segmenter = self._finder.segmenter
-        with autocast(self._finder.device, self._finder.precision):
-            logits, maps = segmenter.see(images.to(self._finder.device), alone=True)
-        grid = maps[0].shape[2:]
-        if self._has_learned:
-            compared = maps[segmenter.compared_map].float()
-            found = self._finder.object_probability(logits.softmax(1), compared)
-            return joined(maps).half(), [F.adaptive_avg_pool2d(found, (grid[0], grid[1])) > 0.5]
-        own = (own_objects(features).float()[:, None] for features in maps)
-        return joined(maps).half(), [F.interpolate(found, grid)[:, 0] > 0.5 for found in own]
-
     def work(self, unit: Photographs) -> Iterator[SeenPhotographs]:
-        """What is seen in those that can be read; `gwm segment` says what is wrong with the others."""
-        found = each_sandboxed(self._limits, read_guide, unit.urls, num_threads=torch.get_num_threads())
-        guides = [decode_image(each[0]) for each in found if not isinstance(each, UnitError)]
-        seen = dict[int, SeenPhotograph]()
-        for numbers, images in self._finder.alike(guides):
-            features, guesses = self._see(images)
-            size_px = [PICTURE_PATCH_PX * side for side in features.shape[2:]]
-            for place, number in enumerate(numbers):
-                seen[number] = SeenPhotograph(
-                    features=features[place].cpu().numpy(),
-                    guesses=[guess[place].cpu().numpy() for guess in guesses],
-                    picture=resize_image(guides[number], *size_px),
-                    digest=digest_of(images[place].numpy()),
-                )
-        yield SeenPhotographs(photographs=unit, readable=[seen[number] for number in range(len(guides))])
+        """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
+        files = FrameList(kind="files", urls=tuple(unit.urls))
+        images = [
+            *map(decode_image, load_stills(files, self._config.decode, torch.get_num_threads()).pictures)
+        ]
+        resized = [*map(self._finder.inputs.resize, images)]
+        outputs = self._finder.predict(images, resized, features="all")
+        yield SeenPhotographs(photographs=unit, readable=[*map(self._described, outputs, images, resized)])
+
+    @torch.inference_mode()
+    def _described(self, output: NetworkOutput, image: Image, resized: Resized) -> SeenPhotograph:
+        maps = [each[None] for each in output.maps]
+        grid = maps[0].shape[2], maps[0].shape[3]
+        if self._has_learned:
+            labels = [F.adaptive_avg_pool2d(output.probability[None], grid)]
+        else:
+            labels = [F.interpolate(initial_pseudo_labels(each).float()[None], grid)[0] for each in maps]
+        return SeenPhotograph(
+            features=joined(maps)[0].half().cpu().numpy(),
+            pseudo_labels=[each[0].cpu().numpy() > 0.5 for each in labels],
+            picture=resize_image(image, *(PICTURE_PATCH_PX * side for side in grid)),
+            digest=digest_of(resized),
+        )
+
+
+add_former_names(__name__)

@@ -19,7 +19,7 @@ from gwm.media.pictures import encode_cutout
 from gwm.media.sandbox import sandboxed
 from gwm.stage import LastStage, Stage
 from gwm.stages.write_overlay import read_masks
-from gwm_model.cut_out import cut_out
+from gwm_model.postprocessing.matting import cut_out
 
 
 class WriteMaskShard(LastStage[Chunk]):

@@ -46,7 +46,7 @@ from gwm.media.video_writer import (
 )
 from gwm.stage import Stage
 from gwm.stages.plan_chunks import chunk_units, input_unit
-from gwm_model.cut_out import cut_out
+from gwm_model.postprocessing.matting import cut_out
 
 FRAMES_AT_ONCE = 32
 """Decoded frames that are held at a time."""

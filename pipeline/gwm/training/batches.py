@@ -18,9 +18,9 @@ from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.config import ObjectiveConfig
-from gwm_model.precision import autocast
-from gwm_model.segmenter import Segmenter
-from gwm_model.training import TrainBatch
+from gwm_model.learning.training import TrainBatch
+from gwm_model.networks.precision import autocast
+from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
 """Threads that read frames ahead: as many requests to a bucket are under way at once."""

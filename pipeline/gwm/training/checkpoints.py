@@ -19,7 +19,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from gwm.common import storage
-from gwm_model.segmenter import Segmenter
+from gwm_model.networks.segmenter import Segmenter
 
 CHECKPOINTS_KEPT = 2
 NAME = re.compile(r"step_(\d{9})-([0-9a-f]{64})\.safetensors")

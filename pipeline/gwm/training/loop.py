@@ -27,8 +27,7 @@ from gwm.training.batches import BatchLoader, Share
 from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm.training.log import Outbox
 from gwm.training.sample_cache import SampleCache, nameless_file
-from gwm_model.segmenter import Segmenter
-from gwm_model.training import (
+from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
     TrainBatch,
@@ -37,6 +36,7 @@ from gwm_model.training import (
     make_optimizer,
     train_step,
 )
+from gwm_model.networks.segmenter import Segmenter
 
 NUM_PICTURES = 6
 HEIGHT_PX = 120
@@ -84,6 +84,8 @@ class TrainJob:
     events: Outbox
     model: Model | None = None
     """The model that training starts from."""
+    segmenter: Segmenter | None = None
+    """The initial segmenter, if the driver has built it: then no worker downloads weights."""
 
 
 class Ranks:
@@ -135,9 +137,8 @@ class Rank:
     def __init__(self, job: TrainJob, ranks: Ranks):
         config, place = job.config, job.config.placement.train_worker
         set_up_training(place)
-        torch.manual_seed(config.seed)
         self.job, self.config, self.ranks, self.share = job, config, ranks, ranks.share
-        self.segmenter = initial_segmenter(config, job.model).to(torch_device(place))
+        self.segmenter = (job.segmenter or initial_segmenter(config, job.model)).to(torch_device(place))
         if torch_device(place) == "cpu":  # 7 % less time; on GPUs it was not measured
             self.segmenter.head.to(memory_format=torch.channels_last)
         module = SegmenterLoss(self.segmenter, config.objective)
@@ -286,14 +287,16 @@ def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
 def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
     """The segmenter before its first step: a copy of the model's, or a fresh one. GwmError if it differs."""
     if model is None:
-        return fresh_segmenter(config.segmenter)
+        with torch.random.fork_rng([]):
+            torch.manual_seed(config.seed)
+            return fresh_segmenter(config.segmenter)
     segmenter = copy.deepcopy(model.segmenter())
     found, wanted = flatten(segmenter.config), flatten(config.segmenter)
     differing = [key for key in wanted if found[key] != wanted[key] and key != "backbone.weights"]
     if differing:
         values = "; ".join(f"{key}: there {found[key]}, here {wanted[key]}" for key in differing)
         raise GwmError(
-            f"initial_model={model.url} is another segmenter ({values}): give its values under segmenter."
+            f"initial_model={model.url} is another segmenter ({values}): give its config under segmenter."
         )
     return segmenter
 

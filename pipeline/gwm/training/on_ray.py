@@ -23,6 +23,7 @@ from gwm.training.batches import Share
 from gwm.training.log import Event
 from gwm.training.loop import CHECKPOINTS, Ranks, TrainJob, train_worker
 from gwm.training.sample_cache import shared_by_machine
+from gwm_model.networks.segmenter import Segmenter
 
 SECONDS_BETWEEN_LOOKS = 0.5
 
@@ -72,8 +73,10 @@ class RayRanks(Ranks):
         return ray.train.get_preemption_info()
 
 
-def train_rank(job: TrainJob) -> None:
-    """What each worker does."""
+def train_rank(job: TrainJob, segmenter: "ray.ObjectRef[Segmenter | None] | None" = None) -> None:
+    """Trains one rank; the initial segmenter comes through Ray's object store, once for each machine."""
+    if segmenter is not None:
+        job = replace(job, segmenter=ray.get(segmenter))
     train_worker(job, RayRanks())
 
 
@@ -93,7 +96,7 @@ def trainer(job: TrainJob) -> TorchTrainer:
     gpus = {"GPU": place.num_gpus} if place.num_gpus else {}
     filesystem, path = storage.arrow_filesystem(config.output)
     return TorchTrainer(
-        partial(train_rank, job),
+        partial(train_rank, replace(job, segmenter=None), ray.put(job.segmenter)),
         scaling_config=ScalingConfig(
             num_workers=config.num_workers,
             use_gpu=bool(place.num_gpus),

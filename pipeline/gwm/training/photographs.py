@@ -1,4 +1,4 @@
-"""Photographs teach a layer of the segmenter by what they have in common: the method is `gwm_model/photographs.py`."""
+"""Fits a linear probe to photographs: the method is `gwm_model/learning/linear_probe.py`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,30 +15,31 @@ from gwm.media.sources import Source
 from gwm.runtime.engine import in_rounds, run_stages
 from gwm.runtime.run import Run
 from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotographs
-from gwm_model.photographs import (
+from gwm_model.learning.linear_probe import (
     agreement,
     choose_map,
-    have_fringe,
-    learn_photo_layer,
+    have_halo,
+    learn_linear_probe,
     object_logits,
     object_maps,
-    without_fringe,
+    without_halo,
 )
-from gwm_model.segmenter import Segmenter
+from gwm_model.networks.segmenter import Segmenter
+from gwm_model.released import add_former_names
 
 BATCH_SIZE = 8
 """Photographs that a worker sees together."""
 
 Measured = dict[str, float]
 """A measure without labels, `before` and `after`."""
-Known = dict[str, Tensor]
-"""As `ObjectFinder.known`."""
+CachedLogits = dict[str, Tensor]
+"""Patch logits by image digest, as `ObjectFinder.cached_logits`."""
 
 
 def learn_from_photographs(
     run: Run, model: Model | None, photographs: Sequence[Source]
-) -> tuple[Segmenter, Measured, Known]:
-    """The model, or a fresh segmenter, with a layer that photographs teach, if that is better; and what this knows."""
+) -> tuple[Segmenter, Measured, CachedLogits]:
+    """The model, or a fresh segmenter, with a new linear probe if that is better; the measure; and its logits."""
     config: AdaptConfig = run.job.config
     has_learned = model is not None
     if model is None:
@@ -48,29 +49,32 @@ def learn_from_photographs(
         model = Model.of(fresh, start, write_segmenter(fresh, start) if is_running() else "")
     seen = seen_photographs(run, model, photographs, has_learned=has_learned)
     features = [torch.from_numpy(each.features) for each in seen]
-    guesses = [[*map(torch.from_numpy, each.guesses)] for each in seen]
+    pseudo_labels = [[*map(torch.from_numpy, each.pseudo_labels)] for each in seen]
     segmenter = model.segmenter()
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
-    alike, best = choose_map([*maps], [*zip(*guesses, strict=True)])
+    compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
     pictures = [each.picture for each in seen]
-    first = learn_photo_layer(features, alike, best)
-    layer = without_fringe(first, features, pictures)
-    known = dict(zip((each.digest for each in seen), object_logits(layer, features), strict=True))
+    first = learn_linear_probe(features, compared, best)
+    probe = without_halo(first, features, pictures)
+    logits = dict(zip((each.digest for each in seen), object_logits(probe, features), strict=True))
     if not has_learned:
-        return segmenter.with_photo_layer(layer), {}, known
-    wide, narrow = ([found > 0.5 for found in object_maps(each, features)] for each in (first, layer))
-    loses_fringe = have_fringe(best, wide, narrow)  # a gain that `agreement` would count as a loss
-    found = {"before": agreement(alike, best), "after": agreement(alike, wide if loses_fringe else narrow)}
-    if loses_fringe or found["after"] > found["before"]:
-        return segmenter.with_photo_layer(layer), found, known
-    return segmenter, found, {}
+        return segmenter.with_linear_probe(probe), {}, logits
+    wide, narrow = ([one > 0.5 for one in object_maps(each, features)] for each in (first, probe))
+    loses_halo = have_halo(best, wide, narrow)  # a gain that `agreement` would count as a loss
+    measured = {
+        "before": agreement(compared, best),
+        "after": agreement(compared, wide if loses_halo else narrow),
+    }
+    if loses_halo or measured["after"] > measured["before"]:
+        return segmenter.with_linear_probe(probe), measured, logits
+    return segmenter, measured, {}
 
 
 def seen_photographs(
     run: Run, model: Model, photographs: Sequence[Source], *, has_learned: bool
 ) -> list[SeenPhotograph]:
-    """What the model's backbone sees in each photograph that can be read: in their order, whichever worker is first."""
+    """Features and pseudo-labels of the readable photographs, in their order whichever worker is first."""
     urls = [photograph.url for photograph in photographs]
     starts = range(0, len(urls), BATCH_SIZE)
     left = {first: Photographs(first=first, urls=urls[first : first + BATCH_SIZE]) for first in starts}
@@ -83,3 +87,6 @@ def seen_photographs(
     if not any(done.values()):
         raise GwmError(f"None of the photographs in {run.job.config.images} can be read.")
     return [each for first in sorted(done) for each in done[first]]
+
+
+add_former_names(__name__)

@@ -117,20 +117,20 @@ def test_words_without_a_key_are_places(typed: Any, line: str, values: dict[str,
         ),
         (
             "segment photos masks model",
-            "'model' is one word too many for gwm segment IN OUT: any other value has its name",
+            "'model' is one argument too many for gwm segment IN OUT: any other option needs its key",
         ),
         (
             "segment cat.mp4 notes.txt out",
             "gwm segment takes one input: put a pattern in quotes, as 'photos/*.jpg', or",
         ),
         ("segment photos masks modle=model", "Unknown key 'modle': did you mean 'model'?"),
-        ("segment photos masks --model model", "A value has no dashes: model=…"),
+        ("segment photos masks --model model", "Write model=…, not --model."),
         ("segmnet photos masks", "No such command 'segmnet'. Did you mean 'segment'?"),
         (
             "export old masks.tar",
             "format= is missing, and masks.tar does not tell it: gwm export --help",
         ),
-        ("segment s3://bucket", "Give an output too: there is no place beside s3://bucket."),
+        ("segment s3://bucket", "Give an output too: there is no path beside s3://bucket."),
     ],
 )
 def test_a_mistake_ends_in_one_sentence_and_nothing_is_written(typed: Any, line: str, sentence: str) -> None:

@@ -7,8 +7,9 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
-from gwm.datasets.model import Model, open_object_finder
+from gwm.datasets.model import Model, open_object_finder, with_shared_weights
 from gwm_model.config import BackboneConfig, MergeConfig
+from gwm_model.networks.backbone import weights_digest
 
 
 def config(**values):
@@ -88,3 +89,12 @@ def test_models_that_are_missing_or_wrong_are_one_sentence(tiny_model, tmp_path)
 def test_scales_that_mean_nothing_are_refused(scales):
     with pytest.raises(ValueError, match=r"input_scales must be numbers above 0 and up to 4, not \["):
         config(input_scales=scales)
+
+
+def test_a_cluster_reads_a_merging_backbone_from_the_output(dinov2_weights, tiny_model, s3, monkeypatch):
+    merge = with_shared_weights(MergeConfig(features="backbone"), s3.url)
+    monkeypatch.setattr("gwm_model.networks.backbone.published_dinov2", pytest.fail)
+    finder = open_object_finder(
+        SegmentConfig(images="", output="", merge=merge), Model.open(tiny_model), "cpu"
+    )
+    assert weights_digest(finder.merger) == "b6648320fff2290b"

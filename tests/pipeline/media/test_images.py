@@ -11,7 +11,7 @@ import pytest
 from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
-from gwm.media.images import decode_image, encode_guide, read_guide, read_image
+from gwm.media.images import decode_image, encode_downscaled, read_downscaled, read_image
 from gwm.stages.load_chunk import LoadChunk
 
 PHONE = (
@@ -106,10 +106,10 @@ def test_a_large_jpeg_is_decoded_small_and_gives_the_same_guide(
     exif = PIL.Image.Exif()
     exif[Base.Orientation] = orientation
     PIL.Image.fromarray(stored).save(tmp_path / "a.jpg", exif=exif, quality=95, subsampling=0)
-    guide, size = read_guide(str(tmp_path / "a.jpg"))
+    guide, size = read_downscaled(str(tmp_path / "a.jpg"))
     image = read_image(str(tmp_path / "a.jpg"))
     assert size == image.shape[:2]
-    expected = decode_image(encode_guide(image))
+    expected = decode_image(encode_downscaled(image))
     assert decode_image(guide).shape == expected.shape
     assert np.abs(decode_image(guide).astype(int) - expected).mean() < 1
 

@@ -82,7 +82,7 @@ def test_mlflow_loads_the_model_and_it_segments(
     (answer,) = model.predict([{"image": image}])
     assert answer["error"] is None
     files = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
-    assert {"data/segmenter/segmenter.json", "code/gwm_model/motion.py"} <= files
+    assert {"data/segmenter/segmenter.json", "code/gwm_model/flow/motion.py"} <= files
     assert not [name for name in files if name.endswith((".pkl", ".pickle", ".pt", ".bin"))]
     pins = dict(line.split("==") for line in (tmp_path / "requirements.txt").read_text().splitlines())
     assert pins.keys() == {"mlflow", *REQUIREMENTS}
@@ -124,9 +124,9 @@ def test_a_dry_run_says_which_version_a_name_means(registry: Registry, tmp_path:
 @pytest.mark.parametrize(
     ("uri", "words"),
     [
-        ("models:/{name}@nobody", "models:/{name}@nobody cannot be had from MLflow at {server}: "),
-        ("models:/no-such-name/1", "models:/no-such-name/1 cannot be had from MLflow at {server}: "),
-        ("models:/m-0123", "models:/m-0123 cannot be had from MLflow at {server}: "),
+        ("models:/{name}@nobody", "models:/{name}@nobody cannot be fetched from MLflow at {server}: "),
+        ("models:/no-such-name/1", "models:/no-such-name/1 cannot be fetched from MLflow at {server}: "),
+        ("models:/m-0123", "models:/m-0123 cannot be fetched from MLflow at {server}: "),
         ("models:/../../x/1", "models:/../../x/1 is not models:/NAME@ALIAS"),
     ],
 )
@@ -146,7 +146,7 @@ def test_a_server_must_be_named_and_must_answer(tmp_path: Path) -> None:
     with pytest.raises(GwmError, match=r"tracking\.uri= or MLFLOW_TRACKING_URI says in which"):
         model_folder(uri, TrackingConfig(uri="none"), output)
     away = TrackingConfig(uri="http://user:secret@127.0.0.1:1")
-    with pytest.raises(GwmError, match=r"cannot be had from MLflow at http://127\.0\.0\.1:1: ") as raised:
+    with pytest.raises(GwmError, match=r"cannot be fetched from MLflow at http://127\.0\.0\.1:1: ") as raised:
         model_folder(uri, away, output)
     assert "secret" not in str(raised.value)
 

@@ -86,10 +86,14 @@ def test_every_network_gets_gpus_where_there_are_any(page: Any, run_of: Any, mac
     machines(GPUS)
     _, place = network_stage(run_of(page))
     assert (place.num_gpus, torch_device(place)) == (1 if page is train else 0.5, "cuda")
-    assert place.num_cpus == (8 if page is train else 2)
+    assert place.num_cpus == {train: 8, segment: 1}.get(page, 2)
     if page is not train:
         words = actor_pool(place)
-        assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (ActorPoolStrategy(size=4), 0.5, 2)
+        assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (
+            ActorPoolStrategy(size=4),
+            0.5,
+            place.num_cpus,
+        )
     _, place = network_stage(run_of(page, device="cpu"))
     assert (place.num_gpus, torch_device(place)) == (0, "cpu")
 
@@ -123,10 +127,10 @@ def test_a_gpu_that_is_not_there_is_one_sentence_before_anything_is_written(
 def test_workers_share_a_gpu_that_has_cpus_for_them(
     num_cpus: int, stated: dict[str, Any], share: float, reserved: float, machines: Claim
 ) -> None:
-    """For flow at most two."""
+    """For flow at most two. Workers that track objects need more than one CPU."""
     machines([{"CPU": num_cpus, "GPU": 1}])
     place = SegmentPlacement(segment_images=StagePlacement(**stated))
-    config = with_devices(SegmentConfig(images="i", output="o", placement=place))
+    config = with_devices(SegmentConfig(images="i", output="o", placement=place, write_objects=True))
     assert config.placement.segment_images == StagePlacement(
         num_gpus=share, num_cpus=reserved, num_actors=stated.get("num_actors")
     )

@@ -25,7 +25,7 @@ from gwm.scoring.layouts import read_layout
 from gwm.scoring.plan import plan_scores
 from gwm.stages.score_model import ScoreModel
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
-from gwm_model.segmenter import build_segmenter
+from gwm_model.networks.segmenter import build_segmenter
 from tests.pipeline.conftest import pass_stages
 
 PROJECT = Path(__file__).parents[3]
@@ -139,7 +139,13 @@ def test_a_request_without_images_has_no_answers(tiny_model: str) -> None:
 def test_the_values_are_those_of_the_command() -> None:
     command = load_config(SegmentConfig, None, ["images=-", "output=-"])
     assert served_values().items() <= flatten(command).items()
-    assert {key.split(".")[0] for key in served_values()} == {"merge", "refine", "input_scales", "decode"}
+    assert {key.split(".")[0] for key in served_values()} == {
+        "merge",
+        "refine",
+        "input_scales",
+        "precision",
+        "decode",
+    }
 
 
 def needed(names: tuple[str, ...]) -> set[str]:

@@ -9,10 +9,10 @@ from gwm.config import SegmentConfig
 from gwm.datasets.masks import decode_mask, encode_mask
 from gwm.datasets.units import Failure
 from gwm.stages.load_chunk import LoadChunk
-from gwm.stages.segment_images import SegmentImages, object_masks, quality_of
+from gwm.stages.segment_images import SegmentImages, object_masks
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
-from gwm_model.object_finder import Seen
+from gwm_model.postprocessing.postprocess import NetworkOutput, quality_of
 from tests.pipeline.conftest import pass_stages
 
 
@@ -100,7 +100,7 @@ def test_convention_a_pixel_belongs_to_the_object_above_one_half():
     config = SegmentConfig(
         images="i", model="m", output="o", write_segments=True, refine=RefineConfig(method="none")
     )
-    seen = Seen(regions, torch.empty(0), regions[1:].sum(0))
+    seen = NetworkOutput(regions, torch.empty(0), regions[1:].sum(0))
     (mask,) = object_masks([seen], [(1, 2)], [], config)
     assert decode_mask(mask["mask_rle"], 1, 2).tolist() == [[False, True]]
     assert mask["area_fraction"] == 0.5

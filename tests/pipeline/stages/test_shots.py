@@ -14,8 +14,8 @@ from gwm.media.scenes import render_scene
 from gwm.stages.decode_clip import DecodeClip
 from gwm.stages.estimate_flow import EstimateFlow
 from gwm_model.config import ObjectiveConfig
-from gwm_model.objective import training_loss
-from gwm_model.optical_flow import load_flow_estimator
+from gwm_model.flow.estimator import load_flow_estimator
+from gwm_model.learning.objective import training_loss
 
 GAPS = (1, -1, 2)
 BEGINS = [0, 7, 16, 19]

@@ -16,8 +16,8 @@ from gwm.datasets.flow_reader import Frame, open_flow_dataset
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
 from gwm.training.sample_cache import Sample, SampleCache, nameless_file
 from gwm_model.config import ObjectiveConfig
-from gwm_model.segmenter import build_segmenter
-from gwm_model.training import TrainBatch
+from gwm_model.learning.training import TrainBatch
+from gwm_model.networks.segmenter import build_segmenter
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from gwm.common import storage
 from gwm.config import TrainConfig
 from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm_model.config import SegmenterConfig
-from gwm_model.segmenter import Segmenter, build_segmenter
+from gwm_model.networks.segmenter import Segmenter, build_segmenter
 
 
 def trained() -> tuple[Segmenter, torch.optim.Optimizer]:

@@ -17,8 +17,8 @@ from gwm.training import loop
 from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Event, Listener
 from gwm_model import load_segmenter
-from gwm_model.backbone import Backbone
 from gwm_model.config import OptimizerConfig, SegmenterConfig
+from gwm_model.networks.backbone import Backbone
 
 
 def final_state(events: list[Event]) -> TrainingState:

@@ -1,0 +1,135 @@
+"""The decoder of image files, for commands, servers and Python alike: any format and bit depth -> 8 bits, upright."""
+
+import io
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+from PIL.ImageOps import exif_transpose
+
+from gwm_model.images import Image
+
+JPEG_MARK, PNG_MARK = b"\xff\xd8\xff", b"\x89PNG"
+MARKS = {JPEG_MARK: b"\xff\xd9", PNG_MARK: b"IEND"}
+"""How images begin and end."""
+LAST_BYTES = 64
+HEIF_MARK = re.compile(rb"....ftyp(?:avi[fs]|hei[cxms]|hev[cxms]|mif1|msf1)", re.DOTALL)
+"""HEIC, as phones write it, and AVIF."""
+IN_COLOUR = cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH
+AS_STORED = cv2.IMREAD_ANYCOLOR | cv2.IMREAD_ANYDEPTH
+ENDS = (0.1, 99.9)
+"""Percentiles of the values that become black and white; the others may be a camera's broken pixels."""
+FAR_BEYOND = 8
+"""Times the range of the others: an image that has such values is of another kind, and would be white."""
+FULL_RANGE = 2**14
+"""16-bit pictures that reach this value use their whole range; those of 12 or 14 bits do not."""
+MAX_PIXELS = 2**30
+"""OpenCV's own limit."""
+
+Values = tuple[str, float, float]
+"""The kind of an image's values, and their lowest and highest."""
+
+
+class UnreadableImageError(ValueError):
+    """A file cannot be decoded; the message names it and says why."""
+
+
+def decode_file(
+    name: str,
+    encoded: bytes,
+    flags: int = IN_COLOUR,
+    value_range: Sequence[float] | None = None,
+    max_pixels: int = MAX_PIXELS,
+) -> Image:
+    """Decodes a file's bytes by OpenCV's flags, in its channel order (BGR); raises UnreadableImageError.
+
+    `value_range` is black and white of an image with more than 8 bits: empty for the whole range of its type, and None
+    to measure them in this image.
+    """
+    data = np.frombuffer(encoded, np.uint8)
+    try:
+        if HEIF_MARK.match(encoded):
+            image = _read_heif(name, encoded, flags, max_pixels)
+        else:
+            image = cv2.imdecode(data, flags) if data.size else None
+            if flags == IN_COLOUR and data.size and (image is None or image.dtype != np.uint8):
+                image = _in_8_bits(name, data, value_range)
+    except cv2.error as error:
+        if error.code == cv2.Error.StsNoMem:
+            raise MemoryError(error.err) from error
+        if "MAX_IMAGE" in error.err:
+            raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows") from error
+        raise UnreadableImageError(f"{name} is not an image that can be read ({error.err})") from error
+    if image is None:
+        raise UnreadableImageError(f"{name} is not an image that can be read{_problem(encoded)}")
+    return np.asarray(image, np.uint8)
+
+
+def _problem(encoded: bytes) -> str:
+    """The reason why a file is no readable image, as far as its bytes tell."""
+    if not encoded:
+        return ": it is empty"
+    if encoded.startswith(b"version https://git-lfs"):
+        return ": it is a Git LFS pointer, and git lfs pull fetches the image"
+    if re.match(rb"\s*<(!doctype|html)", encoded, re.IGNORECASE):
+        return ": it is a web page"
+    for mark, end in MARKS.items():
+        if encoded.startswith(mark):
+            return ": it is damaged" if end in encoded[-LAST_BYTES:] else ": it is cut off"
+    return ""
+
+
+def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image | None:
+    """The image of a HEIC or AVIF file, which OpenCV cannot read, or does not turn; None if it is damaged."""
+    from pi_heif import HeifImageFile
+    from PIL.AvifImagePlugin import AvifImageFile
+
+    reader = AvifImageFile if encoded[8:11] == b"avi" else HeifImageFile
+    try:
+        with reader(io.BytesIO(encoded)) as picture:
+            if picture.width * picture.height > max_pixels:
+                raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows")
+            upright = exif_transpose(picture)  # of HEIC, libheif has turned it, and the plugin says so
+            if flags == cv2.IMREAD_GRAYSCALE:
+                return np.asarray(upright.convert("L"))
+            return np.asarray(upright.convert("RGB"))[..., ::-1]
+    except (OSError, SyntaxError, ValueError, RuntimeError, EOFError):
+        return None
+
+
+def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[float] | None) -> Image | None:
+    """An image with more than 8 bits, in blue, green and red; None if it cannot be read."""
+    image = cv2.imdecode(data, AS_STORED)
+    if image is None or image.dtype == np.uint8:
+        return None
+    kind, lowest, highest = own = values_of(image)
+    ends = common_range([own]) if value_range is None else value_range
+    if not ends and image.dtype == np.uint16:
+        return np.asarray(cv2.imdecode(data, cv2.IMREAD_COLOR), np.uint8)
+    if not ends or highest - ends[0] > FAR_BEYOND * (ends[1] - ends[0]):
+        raise UnreadableImageError(
+            f"{name} has other values than the images beside it ({kind}, {lowest:g} to {highest:g}): do it apart, or "
+            "say with decode.value_range=[BLACK,WHITE] what is black and white in all"
+        )
+    black, white = ends
+    scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))
+    grey = np.rint(scaled.clip(0, 255)).astype(np.uint8)
+    return grey if grey.ndim == 3 else np.asarray(cv2.cvtColor(grey, cv2.COLOR_GRAY2BGR), np.uint8)
+
+
+def values_of(image: npt.NDArray[Any]) -> Values:
+    """The dtype of an image and the range of its values, without outliers."""
+    finite = image[np.isfinite(image)]
+    lowest, highest = np.percentile(finite, ENDS) if finite.size else (0.0, 0.0)
+    return str(image.dtype), float(f"{lowest:.4g}"), float(f"{highest:.4g}")
+
+
+def common_range(found: Sequence[Values]) -> tuple[float, float] | None:
+    """Black and white for several images; None if they use their whole range, or differ in dtype."""
+    kinds, lowest, highest = ({*each} for each in zip(*found, strict=True)) if found else ((), (), ())
+    if len(kinds) != 1 or (kinds == {"uint16"} and max(highest) >= FULL_RANGE):
+        return None
+    return min(lowest), max(highest)

@@ -1,0 +1,1 @@
+"""Optical flow: estimators, parametric motion models and shot detection."""

@@ -1,0 +1,102 @@
+"""Optical flow by networks newer than RAFT, whose code and weights come from the package ptlflow."""
+
+import logging
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout
+from pickle import UnpicklingError
+from typing import Any
+
+import torch
+from jaxtyping import Float, UInt8
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import NewerEstimator, Precision
+from gwm_model.errors import first_line
+from gwm_model.flow.raft import MIN_SIDE_PX
+from gwm_model.flow.raft_weights import weights_sha256
+from gwm_model.memory import in_halves
+from gwm_model.networks.precision import autocast
+
+PRETRAINED: dict[NewerEstimator, str] = {
+    "neuflow2": "mixed",
+    "rpknet": "sintel",
+    "sea_raft_s": "sintel",
+    "dpflow": "sintel",
+    "waft_dav2_a2": "zero_shot",
+}
+"""The published weights of each network that were trained on the most diverse scenes."""
+
+
+class NewerFlow:
+    """Optical flow of frame pairs of one clip, `pairs_per_batch` at once, or fewer where memory is short."""
+
+    def __init__(
+        self,
+        name: NewerEstimator,
+        weights: str,
+        *,
+        device: str = "cpu",
+        precision: Precision = "auto",
+        pairs_per_batch: int = 8,
+    ):
+        self.network: Any = load_network(name, weights).eval().requires_grad_(False).to(device)
+        self.device = torch.device(device)
+        # The error that bfloat16 adds was measured for RAFT alone.
+        self.precision: Precision = "float32" if precision == "auto" else precision
+        self.pairs_per_batch = pairs_per_batch
+        self.weights_sha256: str | None = weights_sha256(self.network)
+
+    def __call__(
+        self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
+    ) -> Iterator[Float[Tensor, "2 H W"]]:
+        """Yields the flow in px of each pair, in their order, on `device`."""
+        for start in range(0, len(pairs), self.pairs_per_batch):
+            batch = torch.tensor(pairs[start : start + self.pairs_per_batch])
+            for flows in in_halves(batch, lambda some: self._flow(frames[some])):
+                yield from flows
+
+    @torch.no_grad()
+    def _flow(self, images: UInt8[Tensor, "P 2 3 H W"]) -> Float[Tensor, "P 2 H W"]:
+        height, width = images.shape[-2:]
+        blue_first = images.to(self.device).flip(2) / 255.0
+        margin = (0, max(0, MIN_SIDE_PX - width), 0, max(0, MIN_SIDE_PX - height), 0, 0)
+        with autocast(self.device, self.precision):
+            flows: Tensor = self.network({"images": F.pad(blue_first, margin, mode="replicate")})["flows"]
+        return flows[:, 0, :, :height, :width].float()
+
+
+def load_network(name: NewerEstimator, weights: str | None) -> Any:
+    """The network from ptlflow, with its published weights (`pretrained`), those of its checkpoints, or random ones.
+
+    ValueError with one sentence if the weights cannot be read or do not fit.
+    """
+    if name not in PRETRAINED:
+        raise ValueError(f"there is no flow estimator {name}")
+    checkpoint = PRETRAINED[name] if weights == "pretrained" else weights
+    ptlflow = _silent_ptlflow()
+    try:
+        with warnings.catch_warnings(action="ignore"):  # of old names that it calls
+            return ptlflow.get_model(name, ckpt_path=checkpoint)
+    except (ValueError, KeyError, TypeError, RuntimeError, UnpicklingError) as error:
+        raise ValueError(f"{weights} is no checkpoint of {name} for ptlflow: {first_line(error)}") from error
+    except OSError as error:
+        url = ptlflow.get_model_reference(name).pretrained_checkpoints.get(checkpoint, checkpoint)
+        raise ValueError(
+            f"the weights of {name} cannot be downloaded ({first_line(error)}): fetch {url} where there is a "
+            "network, and name the file in estimate_flow.weights"
+        ) from error
+
+
+def _silent_ptlflow() -> Any:
+    """The package, without its messages at import about what each of its fifty networks lacks."""
+    logging.disable()
+    try:
+        with warnings.catch_warnings(action="ignore"), redirect_stdout(None):
+            import ptlflow
+            from loguru import logger
+    finally:
+        logging.disable(logging.NOTSET)
+    logger.disable("ptlflow")
+    return ptlflow

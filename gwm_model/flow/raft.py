@@ -1,0 +1,261 @@
+"""RAFT optical flow (Teed and Deng, ECCV 2020) on torchvision's modules; frames are encoded once.
+
+Images enter in [-1, 1]. raft_large upsamples by convex combination, raft_small bilinearly, both once, after
+the last update; until then everything stays at 1/8 of the size.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from jaxtyping import Float, UInt8
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.config import Precision
+from gwm_model.flow.raft_weights import weights_sha256
+from gwm_model.networks.precision import autocast, precision_on
+
+T = TypeVar("T")
+
+STRIDE_PX = 8
+MIN_SIDE_PX = 128
+"""Smallest side of RAFT's input: its coarsest correlation level must keep two cells."""
+PYRAMID_BYTES = 4 * 2**30
+"""Largest size of a batch's correlation pyramids. At 1080p a single pair takes 5.6 GB, and is then a batch."""
+
+
+class Raft:
+    """Optical flow of frame pairs of one clip.
+
+    A batch holds at most `pairs_per_batch` pairs: fewer where their correlation would exceed PYRAMID_BYTES, and half as
+    many after the device ran out of memory. With bfloat16 the networks run under autocast; correlation, lookup
+    coordinates and flow stay float32.
+    """
+
+    def __init__(
+        self,
+        network: nn.Module,
+        *,
+        iterations: int,
+        device: str = "cpu",
+        precision: Precision = "auto",
+        pairs_per_batch: int = 8,
+    ):
+        if iterations < 1 or pairs_per_batch < 1:
+            raise ValueError(
+                f"iterations and pairs_per_batch must be positive, got {iterations} and {pairs_per_batch}"
+            )
+        # Any: torchvision's submodules are not typed.
+        self.network: Any = network.eval().requires_grad_(False).to(device)
+        # Channels last is faster for everything but the feature encoder, whose instance norm is slow in it.
+        for part in (self.network.context_encoder, self.network.update_block, self.network.mask_predictor):
+            if part is not None:
+                part.to(memory_format=torch.channels_last)
+        self.recurrent_units = _recurrent_units(self.network)
+        self.iterations = iterations
+        self.device = torch.device(device)
+        self.precision: Precision = precision_on(device, precision)
+        self.pairs_per_batch = pairs_per_batch
+        self.weights_sha256: str | None = weights_sha256(network)
+
+    def __call__(
+        self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
+    ) -> Iterator[Float[Tensor, "2 H W"]]:
+        """Yields the flow in px of each pair, in their order, on `device`."""
+        features = self._encode(
+            self.network.feature_encoder, frames, sorted({frame for pair in pairs for frame in pair})
+        )
+        context = self._encode(self.network.context_encoder, frames, sorted({first for first, _ in pairs}))
+        height, width = frames.shape[-2:]
+
+        def refined(batch: list[tuple[int, int]]) -> Float[Tensor, "P 2 H W"]:
+            return self._refine(
+                torch.stack([features[first] for first, _ in batch]),
+                torch.stack([features[second] for _, second in batch]),
+                torch.stack([context[first] for first, _ in batch]),
+            )
+
+        for _, flows in self._in_batches(pairs, frames, refined):
+            yield from flows[..., :height, :width]
+
+    def _in_batches(
+        self, elements: Sequence[T], frames: UInt8[Tensor, "T 3 H W"], compute: Callable[[list[T]], Tensor]
+    ) -> Iterator[tuple[list[T], Tensor]]:
+        """Batches with their results; where memory runs out, batches are half as large from then on."""
+        done = 0
+        while done < len(elements):
+            batch = list(elements[done : done + self._batch_size(frames)])
+            try:
+                result = compute(batch)
+            except torch.OutOfMemoryError:
+                if len(batch) == 1:
+                    raise
+                result = None
+            if result is None:  # outside of the handler, whose traceback holds tensors
+                self.pairs_per_batch = len(batch) // 2
+                torch.cuda.empty_cache()
+                continue
+            done += len(batch)
+            yield batch, result
+
+    def _batch_size(self, frames: UInt8[Tensor, "T 3 H W"]) -> int:
+        """Pairs of one batch, at least 1."""
+        height, width = (_padded(side) // STRIDE_PX for side in frames.shape[-2:])
+        pyramid_bytes = 4 * (height * width) ** 2 * 4 // 3  # float32; the levels add up to 4/3 of the finest
+        return max(1, min(self.pairs_per_batch, PYRAMID_BYTES // pyramid_bytes))
+
+    @torch.no_grad()
+    def _encode(
+        self, encoder: Any, frames: UInt8[Tensor, "T 3 H W"], indices: Sequence[int]
+    ) -> dict[int, Float[Tensor, "C h w"]]:
+        """Each frame's encoding at 1/8 of the size."""
+        height, width = frames.shape[-2:]
+        margin = (0, _padded(width) - width, 0, _padded(height) - height)
+
+        def encoded(batch: list[int]) -> Tensor:
+            images = frames[batch].to(self.device).float() / 127.5 - 1
+            with self._autocast():
+                maps: Tensor = encoder(F.pad(images, margin, mode="replicate"))
+            return maps
+
+        return {
+            frame: map_of_frame
+            for batch, maps in self._in_batches(indices, frames, encoded)
+            for frame, map_of_frame in zip(batch, maps, strict=True)
+        }
+
+    @torch.no_grad()
+    def _refine(
+        self,
+        first: Float[Tensor, "P C h w"],
+        second: Float[Tensor, "P C h w"],
+        context: Float[Tensor, "P D h w"],
+    ) -> Float[Tensor, "P 2 H W"]:
+        """Flow of a batch of pairs: `iterations` updates at 1/8 of the size, then one upsampling."""
+        network = self.network
+        num_hidden = network.update_block.hidden_state_size
+        hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
+        with self._autocast():
+            shares = [unit.context_shares(F.relu(context[:, num_hidden:])) for unit in self.recurrent_units]
+        network.corr_block.build_pyramid(first.float(), second.float())
+        rows, columns = torch.meshgrid(*(torch.arange(side) for side in first.shape[2:]), indexing="ij")
+        coordinates = torch.stack([columns, rows]).float().to(self.device).expand(len(first), -1, -1, -1)
+        flow = torch.zeros_like(coordinates)
+        windows = _windows(network.corr_block, self.device)
+        for _ in range(self.iterations):
+            correlation = _looked_up(network.corr_block.corr_pyramid, windows, coordinates + flow)
+            with self._autocast():
+                motion = network.update_block.motion_encoder(_channels_last(flow), correlation)
+                for unit, share in zip(self.recurrent_units, shares, strict=True):
+                    hidden = unit(hidden, motion, share)
+                flow = flow + network.update_block.flow_head(hidden).float()
+        network.corr_block.corr_pyramid = []
+        with self._autocast():
+            mask = None if network.mask_predictor is None else network.mask_predictor(hidden)
+        return _upsampled(flow, None if mask is None else mask.float().contiguous())
+
+    def _autocast(self) -> AbstractContextManager[object]:
+        return autocast(self.device, self.precision)
+
+
+class RecurrentUnit:
+    """torchvision's ConvGRU with the context's share of its convolutions taken out of the update loop.
+
+    A convolution is linear in its input channels (hidden state, context, motion), and the context stays the same in
+    every update: a third of raft_large's gates is computed once. The two gates share one convolution.
+    """
+
+    def __init__(self, unit: Any, num_hidden: int, num_context: int):
+        self._gates_context, self._gates = _split([unit.convz, unit.convr], num_hidden, num_context)
+        self._candidate_context, self._candidate = _split([unit.convq], num_hidden, num_context)
+
+    def context_shares(self, context: Float[Tensor, "P D h w"]) -> tuple[Tensor, Tensor]:
+        """The context's contribution to the gates and to the candidate, biases included."""
+        context = _channels_last(context)
+        return self._gates_context(context), self._candidate_context(context)
+
+    def __call__(
+        self,
+        hidden: Float[Tensor, "P C h w"],
+        motion: Float[Tensor, "P M h w"],
+        shares: tuple[Tensor, Tensor],
+    ) -> Float[Tensor, "P C h w"]:
+        """The next hidden state."""
+        gates = torch.sigmoid(self._gates(torch.cat([hidden, motion], dim=1)) + shares[0])
+        update, reset = gates.chunk(2, dim=1)
+        candidate = torch.tanh(self._candidate(torch.cat([reset * hidden, motion], dim=1)) + shares[1])
+        return (1 - update) * hidden + update * candidate
+
+
+def _split(
+    convolutions: Sequence[Any], num_hidden: int, num_context: int
+) -> tuple[Callable[[Tensor], Tensor], Callable[[Tensor], Tensor]]:
+    """Stacks convolutions of one input, and splits them: into that of the context, with the bias, and the rest."""
+    weight = torch.cat([convolution.weight for convolution in convolutions])
+    bias = torch.cat([convolution.bias for convolution in convolutions])
+    first_motion = num_hidden + num_context
+    context = _channels_last(weight[:, num_hidden:first_motion])
+    others = _channels_last(torch.cat([weight[:, :num_hidden], weight[:, first_motion:]], dim=1))
+    convolve = partial(F.conv2d, padding=convolutions[0].padding)
+    return partial(convolve, weight=context, bias=bias), partial(convolve, weight=others)
+
+
+def _recurrent_units(network: Any) -> list[RecurrentUnit]:
+    """The recurrent block's units: raft_large has a horizontal and a vertical one, raft_small one."""
+    block, num_hidden = network.update_block.recurrent_block, network.update_block.hidden_state_size
+    num_context = network.context_encoder.output_dim - num_hidden
+    units = [unit for unit in (block.convgru1, block.convgru2) if isinstance(unit, nn.Module)]
+    return [RecurrentUnit(unit, num_hidden, num_context) for unit in units]
+
+
+def _windows(block: Any, device: torch.device) -> list[tuple[Tensor, Tensor]]:
+    """For each level of the correlation: what scales a place to the coordinates of `grid_sample`, and the cells around.
+
+    torchvision's `index_pyramid` scales every cell of every window anew, which takes up to half of its time.
+    """
+    near = torch.arange(-block.radius, block.radius + 1.0)
+    around = torch.stack(torch.meshgrid(near, near, indexing="ij"), -1)
+    windows = []
+    for level, volume in enumerate(block.corr_pyramid):
+        scale = 2 / (torch.tensor(volume.shape[:1:-1]) - 1)
+        windows.append(((scale / 2**level).to(device), (around * scale - 1).to(device)))
+    return windows
+
+
+def _looked_up(
+    pyramid: Sequence[Tensor], windows: Sequence[tuple[Tensor, Tensor]], indices: Float[Tensor, "P 2 h w"]
+) -> Float[Tensor, "P M h w"]:
+    """The correlation of each pixel with the window around its match, at all levels; channels last."""
+    num_pairs, _, height, width = indices.shape
+    centres = indices.permute(0, 2, 3, 1).reshape(-1, 1, 1, 2)
+    found = [
+        F.grid_sample(volume, centres * scale + around, align_corners=True).view(num_pairs, height, width, -1)
+        for volume, (scale, around) in zip(pyramid, windows, strict=True)
+    ]
+    return torch.cat(found, -1).permute(0, 3, 1, 2)
+
+
+def _channels_last(maps: Tensor) -> Tensor:
+    """The tensor in channels-last memory format."""
+    return maps.contiguous(memory_format=torch.channels_last)
+
+
+def _upsampled(
+    flow: Float[Tensor, "P 2 h w"], mask: Float[Tensor, "P M h w"] | None
+) -> Float[Tensor, "P 2 H W"]:
+    """Flow at the full size: each pixel mixes the 3 x 3 cells around its own by the weights in `mask`."""
+    flow = STRIDE_PX * flow
+    if mask is None:
+        return F.interpolate(flow, scale_factor=STRIDE_PX, mode="bilinear", align_corners=True)
+    num_pairs, _, height, width = flow.shape
+    weights = mask.reshape(num_pairs, 1, 9, STRIDE_PX**2, height, width).softmax(dim=2)
+    cells = F.unfold(flow, kernel_size=3, padding=1).reshape(num_pairs, 2, 9, 1, height, width)
+    return F.pixel_shuffle((weights * cells).sum(dim=2).flatten(1, 2), STRIDE_PX)
+
+
+def _padded(side_px: int) -> int:
+    """The side of the network's input: a multiple of the stride, at least MIN_SIDE_PX."""
+    return max(MIN_SIDE_PX, -(-side_px // STRIDE_PX) * STRIDE_PX)

@@ -1,0 +1,111 @@
+"""Cuts: where a video jumps from one shot to the next, found in small frames alone.
+
+NumPy and OpenCV alone, as in `images.py`, so that it also runs where images are decoded.
+"""
+
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+
+from gwm_model.images import Image, anchor_positions, resize_image
+
+HEIGHT_PX, WIDTH_PX = 108, 192
+"""Frames are compared at this size, whatever their shape. It is enough to follow motion."""
+COLOUR_BINS = [12, 6, 6]
+"""Number of bins for hue, saturation and value."""
+SURELY_ALIKE = 0.75
+"""Frames with a higher correlation belong to one shot, and need no optical flow; most neighbours do."""
+WINDOW_PX = 2.0
+"""Standard deviation of the Gaussian window in which textures are compared."""
+NOISE = 20.0
+"""Variance of grey values that is no texture."""
+LEAST_AGREEMENT = 0.2
+COLOUR_WEIGHT = 0.6
+"""Textures of one shot agree at least by the first number, and by the sum of both where no colour is the same.
+
+Chosen on 46 real videos at 5 frames a second: all 1,082 cuts between videos were found, and 200 of 276 between views of
+one scene. Of the neighbouring frames without a cut, 15 of 1,842 were taken for one. PySceneDetect finds fewer."""
+FEWEST_ANCHORS = 4
+"""Fewest anchors of a shot, however short its fraction of the video.
+
+Masks of edited videos were better when 4 frames decided for a short shot (J 76.1) than when 16 did (74.8)."""
+
+
+class Shot(NamedTuple):
+    """Frames of a video without a cut between them."""
+
+    frames: slice
+    anchors: list[int]
+    """The frames that decide for the whole shot which regions are the object."""
+
+
+def find_shots(frames: Iterable[Image], anchor_frames: int) -> list[Shot]:
+    """The shots of a video, from its frames [H, W, 3]; about `anchor_frames` of them are anchors, spread evenly."""
+    cuts = find_cuts(frames)
+    num_frames = len(cuts) + 1
+    borders = [0, *(np.flatnonzero(cuts) + 1).tolist(), num_frames]
+    shots = []
+    for start, stop in pairwise(borders):
+        count = anchor_frames * (stop - start) // num_frames
+        anchors = anchor_positions(stop - start, max(count, min(anchor_frames, FEWEST_ANCHORS)))
+        shots.append(Shot(slice(start, stop), [start + position for position in anchors]))
+    return shots
+
+
+class _SmallFrame(NamedTuple):
+    grey: npt.NDArray[np.uint8]
+    colours: npt.NDArray[np.float32]
+    """Fraction of the pixels in each bin."""
+
+
+def find_cuts(frames: Iterable[Image]) -> npt.NDArray[np.bool_]:
+    """Whether there is a cut between each of T frames [H, W, 3] and the next one: [T - 1].
+
+    Two frames are of one shot if the textures of the second, moved back by their optical flow, agree with the first:
+    a little where colours stay the same, as motion may be fast, and well where they change, as in a flash or a fade.
+    Each answer depends on two frames alone, so it is the same wherever a video is divided.
+    """
+    method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
+    return np.array([_is_cut(method, *pair) for pair in pairwise(map(_small_frame, frames))], np.bool_)
+
+
+def _small_frame(frame: Image) -> _SmallFrame:
+    picture = resize_image(frame, HEIGHT_PX, WIDTH_PX)
+    hsv = cv2.cvtColor(picture, cv2.COLOR_RGB2HSV)
+    counts = cv2.calcHist([hsv], [0, 1, 2], None, COLOUR_BINS, [0, 180, 0, 256, 0, 256])
+    return _SmallFrame(cv2.cvtColor(picture, cv2.COLOR_RGB2GRAY), counts / (HEIGHT_PX * WIDTH_PX))
+
+
+def _is_cut(method: cv2.DISOpticalFlow, first: _SmallFrame, second: _SmallFrame) -> bool:
+    if cv2.matchTemplate(first.grey, second.grey, cv2.TM_CCOEFF_NORMED)[0, 0] > SURELY_ALIKE:
+        return False
+    other_colours = np.abs(first.colours - second.colours).sum() / 2
+    agreement = _agreement(first.grey, second.grey, method.calc(first.grey, second.grey, None))
+    return bool(agreement < LEAST_AGREEMENT + COLOUR_WEIGHT * other_colours**2)
+
+
+def _agreement(
+    first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8], flow: npt.NDArray[np.float32]
+) -> float:
+    """How well textures agree, moved by the flow [H, W, 2]: 1 for the same, about 0 for others.
+
+    The structure that SSIM compares, over all pixels that the flow keeps inside the frame.
+    """
+    y, x = np.mgrid[:HEIGHT_PX, :WIDTH_PX].astype(np.float32)
+    ones = np.ones_like(x)
+    moved, inside = (
+        cv2.remap(each, x + flow[..., 0], y + flow[..., 1], cv2.INTER_LINEAR)
+        for each in (second.astype(np.float32), ones)
+    )
+
+    def mean(values: npt.NDArray[np.float32]) -> npt.NDArray[np.float32]:
+        return np.asarray(cv2.GaussianBlur(values, (0, 0), WINDOW_PX), np.float32)
+
+    there = first.astype(np.float32)
+    covariance = mean(there * moved) - mean(there) * mean(moved)
+    variance = (mean(there * there) - mean(there) ** 2 + mean(moved * moved) - mean(moved) ** 2) / 2
+    return float((inside * (covariance + NOISE)).sum() / max((inside * (variance + NOISE)).sum(), NOISE))

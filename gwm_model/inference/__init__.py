@@ -1,0 +1,1 @@
+"""Everything that runs on the network's device: `ObjectFinder.predict` and its steps."""

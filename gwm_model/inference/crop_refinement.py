@@ -1,0 +1,86 @@
+"""Crop refinement: a crop around a small object passes the network a second time, enlarged.
+
+The network's patches are coarse for an object that leaves much of the image empty. Both predictions are averaged, on a
+grid that is fine enough for the second one.
+"""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+from jaxtyping import Float
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.inference.transfer import to_cpu
+
+MARGIN = 0.3
+"""Fraction of the object's height and width that is added on each side."""
+CROP_SCALE = 0.7
+"""Input scale for crops of still images, which do as well with half of the patches. Crops of frames need all."""
+LARGEST_CROP = 0.5
+"""A crop that covers a larger fraction of the image gains too little for its time."""
+FIRST_PASS_WEIGHT = 0.55
+"""The first pass saw the whole image, so it decides where both are confident and disagree."""
+MOST_CELLS = 4
+"""A cell of the first pass is divided into at most so many in each direction."""
+
+Box = tuple[int, int, int, int]
+"""Top, bottom, left and right."""
+
+
+def refine_by_crops(
+    coarse: Sequence[Float[Tensor, "h w"]],
+    images: Sequence[Downscaled],
+    predict: Callable[[Sequence[Image]], Sequence[Float[Tensor, "h w"]]],
+) -> list[Float[Tensor, "h w"]]:
+    """Refines the probabilities of small objects; `predict` gives the probabilities of crops."""
+    boxes = {
+        number: box for number, one in enumerate(to_cpu(coarse)) if (box := surroundings(one)) is not None
+    }
+    refined = [*coarse]
+    crops = [
+        cropped(as_pixels(images[number]), box, coarse[number].shape).copy() for number, box in boxes.items()
+    ]
+    for (number, box), closer in zip(boxes.items(), predict(crops), strict=True):
+        refined[number] = averaged(coarse[number], closer, box)
+    return refined
+
+
+def surroundings(probability: Float[Tensor, "h w"]) -> Box | None:
+    """The cells around the object; None where there is none, or where these fill much of the picture."""
+    inside = probability.cpu().numpy() > 0.5
+    sides = []
+    for length, occupied in zip(inside.shape, (inside.any(1), inside.any(0)), strict=True):
+        cells = np.flatnonzero(occupied)
+        if not len(cells):
+            return None
+        first, stop = int(cells[0]), int(cells[-1]) + 1
+        margin = round(MARGIN * (stop - first))
+        sides += [max(0, first - margin), min(length, stop + margin)]
+    top, bottom, left, right = sides
+    is_small = (bottom - top) * (right - left) <= LARGEST_CROP * inside.size
+    return (top, bottom, left, right) if is_small else None
+
+
+def cropped(image: Image, box: Box, grid: Sequence[int]) -> Image:
+    """The part of the image that lies under the cells of a grid."""
+    top, bottom, left, right = (
+        round(edge * side / cells)
+        for edge, side, cells in zip(box, np.repeat(image.shape[:2], 2), np.repeat(grid, 2), strict=True)
+    )
+    top, left = (
+        min(top, image.shape[0] - 1),
+        min(left, image.shape[1] - 1),
+    )  # cells may be smaller than pixels
+    return image[top : max(bottom, top + 1), left : max(right, left + 1)]
+
+
+def averaged(coarse: Float[Tensor, "h w"], closer: Float[Tensor, "i j"], box: Box) -> Float[Tensor, "H W"]:
+    """Averages both passes, on a grid on which the crop has about as many cells as `closer`."""
+    top, bottom, left, right = box
+    finer = min(MOST_CELLS, -(-closer.shape[0] // (bottom - top)))
+    whole = F.interpolate(coarse[None, None], scale_factor=float(finer), mode="bilinear")[0, 0]
+    part = whole[finer * top : finer * bottom, finer * left : finer * right]
+    part.lerp_(F.interpolate(closer[None, None], part.shape, mode="bilinear")[0, 0], 1 - FIRST_PASS_WEIGHT)
+    return whole

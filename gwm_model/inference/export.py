@@ -1,0 +1,68 @@
+"""A segmenter with all that it needs at run time, for programs without this code: torch.export and ONNX."""
+
+import torch
+from jaxtyping import Float, UInt8
+from torch import Tensor, nn
+from torch.export import Dim, ExportedProgram
+
+from gwm_model.inference.merge import foreground_probability
+from gwm_model.inference.object_finder import ObjectFinder, drop_full_masks
+from gwm_model.networks.segmenter import Segmenter
+
+INPUT = "images"
+OUTPUTS = ("masks", "object")
+EXAMPLES = 2
+"""Size of the example batch: torch.export would take a batch of one for a constant."""
+
+
+class ObjectNetwork(nn.Module):
+    """Resized images of any aspect ratio -> probabilities of the K regions and of the object, on the network's grid.
+
+    This is the first pass of `ObjectFinder.predict` for still images. It leaves out what a fixed graph cannot follow,
+    stray parts and crop refinement, so it corresponds to `gwm segment merge.drop_stray_parts=false refine.method=none
+    precision=float32`.
+    """
+
+    def __init__(self, segmenter: Segmenter):
+        super().__init__()
+        self.segmenter = segmenter
+        self.finder = ObjectFinder(segmenter=segmenter)
+
+    def forward(
+        self, images: UInt8[Tensor, "B 3 H W"]
+    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B h w"]]:
+        """Region and object probabilities of RGB images."""
+        logits, maps = self.segmenter.forward_resized(images.float() / 255, still=True)
+        masks = logits.softmax(1)
+        if self.segmenter.finds_objects(still=True):
+            return masks, drop_full_masks(masks[:, 1])
+        sides = self.finder.sides(masks, maps[self.segmenter.compared_map])
+        return masks, drop_full_masks(foreground_probability(masks, *sides))
+
+
+def export_program(segmenter: Segmenter) -> ExportedProgram:
+    """The network as a graph: `images` uint8 RGB [B, 3, H, W] -> `masks` [B, K, h, w], `object` [B, h, w].
+
+    B, H and W are dynamic. The caller resizes an image to `segmenter.inputs().for_image(height, width)`.
+    """
+    network = ObjectNetwork(segmenter).eval()
+    device = next(segmenter.parameters()).device
+    images = torch.zeros(EXAMPLES, 3, *segmenter.input_size(), dtype=torch.uint8, device=device)
+    axes = {0: Dim("batch", min=1), 2: Dim.AUTO, 3: Dim.AUTO}
+    with torch.no_grad():
+        return torch.export.export(network, (images,), dynamic_shapes={INPUT: axes})
+
+
+def export_onnx(segmenter: Segmenter) -> bytes:
+    """The graph of `export_program` as an ONNX model, weights included.
+
+    Raises ImportError without the packages onnx and onnxscript.
+    """
+    program = torch.onnx.export(
+        export_program(segmenter), dynamo=True, input_names=[INPUT], output_names=list(OUTPUTS), verbose=False
+    )
+    if program is None:
+        raise RuntimeError("torch.onnx returned no model")
+    for node in program.model.graph.all_nodes():
+        node.metadata_props.clear()  # stack traces, with the paths of this machine
+    return bytes(program.model_proto.SerializeToString())

@@ -1,0 +1,397 @@
+"""The network half of inference: `ObjectFinder.predict`, which commands, servers, Python and learning all call.
+
+1. The image, resized with its aspect ratio, passes the segmenter: probabilities of K regions, and features.
+2. The regions are merged into two sides, and one of them is the object (`merge.py`).
+3. Parts that only move with the object are dropped (`stray_parts.py`).
+4. A crop around a small object passes the segmenter a second time (`crop_refinement.py`).
+
+`postprocess` then makes the mask, on a CPU. A still image decides steps 2 and 3 for itself. A video decides them once
+for each shot, from some of its frames, so that its masks agree. A linear probe predicts the object, and needs neither.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal, TypeVar
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Bool, Float, Int64, UInt8
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import InferencePrecision, MergeConfig, RefineConfig
+from gwm_model.cores import on_all_cores
+from gwm_model.decoding import decode_file
+from gwm_model.flow.shots import find_shots
+from gwm_model.images import (
+    Downscaled,
+    Image,
+    InputSize,
+    batches_by_size,
+    digest_of,
+    encode_downscaled,
+    scaled_size,
+)
+from gwm_model.inference.crop_refinement import CROP_SCALE, refine_by_crops
+from gwm_model.inference.flow_refinement import explain_flow
+from gwm_model.inference.merge import (
+    choose_foreground,
+    foreground_probability,
+    merge_by_border,
+    merge_regions,
+)
+from gwm_model.inference.stray_parts import StrayParts, drop_stray_parts, find_stray_parts, remove_stray_parts
+from gwm_model.inference.transfer import to_cpu
+from gwm_model.memory import in_halves
+from gwm_model.networks.appearance import Appearance
+from gwm_model.networks.backbone import Backbone
+from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.precision import autocast, inference_precision
+from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.released import add_former_names
+
+T = TypeVar("T")
+S = TypeVar("S")
+Resized = UInt8[np.ndarray, "3 h w"]
+"""An image at the network's input size."""
+FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
+"""The optical flow of frames, and which of it exists."""
+Features = Literal["none", "compared", "all"]
+
+FULL_MASK = 0.95
+"""An object covers no larger fraction of a still image."""
+
+
+@dataclass(frozen=True, slots=True)
+class VideoDecision:
+    """Which regions are the object in all frames of a shot, without its stray parts."""
+
+    labels: Int64[Tensor, " K"]
+    object_is: Int64[Tensor, ""]
+    stray: StrayParts | None
+
+    def probability(
+        self,
+        masks: Float[Tensor, "B K h w"],
+        features: Float[Tensor, "B C i j"],
+        flow: FrameFlow | None = None,
+    ) -> Float[Tensor, "B h w"]:
+        """The object's probability in frames of the video; `flow` and which of it exists are as in `explain_flow`."""
+        labels, object_is = self.labels.expand(len(masks), -1), self.object_is.expand(len(masks))
+        objects = foreground_probability(masks, labels, object_is)
+        if flow is not None:
+            objects = explain_flow(objects, *(torch.from_numpy(part).to(objects.device) for part in flow))
+        return objects if self.stray is None else remove_stray_parts(objects, features, self.stray)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObjectFinder:
+    """A trained segmenter, and how its regions become the mask of one object."""
+
+    segmenter: Segmenter
+    merge: MergeConfig = field(default_factory=MergeConfig)
+    refine: RefineConfig = field(default_factory=RefineConfig)
+    merger: Backbone | None = None
+    """With merge.features=backbone, regions are merged by the features of this network."""
+    input_scales: Sequence[float] = (1.0,)
+    """The segmenter sees an image at its input size times each of these; the logits are averaged."""
+    batch_size: int = 2
+    """Images that pass the segmenter together, on a CPU in each core; fewer where the device's memory does not hold
+    them. In batches of another size, numbers are rounded differently: rarely, a pixel on an edge changes."""
+    precision: InferencePrecision = "auto"
+    """The precision of the networks; merging and postprocessing always compute in float32."""
+    cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
+    """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
+
+    def predict(
+        self,
+        images: Sequence[Downscaled],
+        resized: Sequence[Resized] | None = None,
+        *,
+        decision: VideoDecision | None = None,
+        flow: FrameFlow | None = None,
+        features: Features = "none",
+    ) -> list[NetworkOutput]:
+        """Runs the network on images of any shapes, and returns their coarse probabilities on the CPU.
+
+        Args:
+            images: the downscaled images. Beside `resized`, only crop refinement reads them.
+            resized: the images at their input size, if another process has prepared them.
+            decision: for frames of one shot, the result of `decide`; None for still images.
+            flow: the optical flow of these frames, by which their probabilities are refined.
+            features: the feature maps to keep, which stay on the device.
+
+        Raises:
+            FloatingPointError: the network's output is not finite.
+        """
+        if resized is None:
+            resized = [*map(self.inputs.resize, images)]
+        outputs = self._predict_coarse(resized, decision, flow, features)
+        probabilities = [output.probability for output in outputs]
+        if self.refine.runs("crop_refinement"):
+            probabilities = refine_by_crops(probabilities, images, partial(self._predict_crops, decision))
+        moved = zip(
+            outputs, to_cpu([output.regions for output in outputs]), to_cpu(probabilities), strict=True
+        )
+        return [replace(output, regions=regions, probability=own) for output, regions, own in moved]
+
+    def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
+        """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
+        outputs = zip(self.predict(images), sizes_px, images, strict=True)
+        return [*on_all_cores(lambda each: postprocess(*each, self.refine), outputs)]
+
+    def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
+        """The mask of the object in an upright RGB image: what `gwm segment` writes for a PNG of it.
+
+        Raises:
+            ValueError: the image is not uint8, or has not three channels.
+            FloatingPointError: the network's output is not finite.
+        """
+        (prediction,) = self.segment(_downscaled(image[None]), [(image.shape[1], image.shape[2])])
+        return torch.from_numpy(prediction.mask)
+
+    def find_in_video(
+        self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16
+    ) -> Bool[Tensor, "T H W"]:
+        """The masks of the object in all frames of a video; `anchor_frames` of them decide what it is, in each shot.
+
+        They are what `gwm segment` writes for a folder with these frames, if it has no more than 512. The frames of a
+        video file are resized by FFmpeg there, before their colours are converted to RGB, which can change pixels along
+        the edges. Raises as `find`.
+        """
+        images, masks = _downscaled(frames), []
+        size_px = frames.shape[2], frames.shape[3]
+        resized = [self.inputs.resize(_pixels(frame)) for frame in frames]
+        for shot, decision in self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames):
+            outputs = self.predict(images[shot], resized[shot], decision=decision)
+            for output, image in zip(outputs, images[shot], strict=True):
+                masks.append(postprocess(output, size_px, image, self.refine).mask)
+        return torch.from_numpy(np.stack(masks))
+
+    def decide_shots(
+        self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
+    ) -> Iterator[tuple[slice, VideoDecision]]:
+        """The shots of a video in order, each with its decision; `images` are all frames at their input size."""
+        for shot in find_shots(map(_pixels, images), anchor_frames):
+            yield shot.frames, self.decide(*self.regions(images[shot.anchors]))
+
+    def _predict_coarse(
+        self,
+        resized: Sequence[Resized],
+        decision: VideoDecision | None,
+        flow: FrameFlow | None,
+        features: Features,
+    ) -> list[NetworkOutput]:
+        """One pass of the network, without crop refinement; the results stay on the device."""
+
+        def predict_batch(indices: list[int]) -> dict[int, NetworkOutput]:
+            batch = torch.from_numpy(np.stack([resized[index] for index in indices]))
+            regions, compared, *maps = self._forward(
+                batch, still=decision is None, with_maps=features == "all"
+            )
+            if decision is None:
+                objects = self._unless_full(self.object_probability(regions, compared))
+            else:
+                objects = decision.probability(
+                    regions, compared, flow and (flow[0][indices], flow[1][indices])
+                )
+            kept = torch.empty(len(indices), 0) if features == "none" else compared
+            rows = zip(indices, regions, kept, objects, *maps, strict=True)
+            return {row[0]: NetworkOutput(row[1], row[2], row[3], row[4:]) for row in rows}
+
+        outputs = self._cached(resized) if self.cached_logits and decision is None else {}
+        missing = {index: image for index, image in enumerate(resized) if index not in outputs}
+        for some in self._each(predict_batch, batches_by_size(missing, self._images_at_once)):
+            outputs |= some
+        return [outputs[index] for index in range(len(resized))]
+
+    def _predict_crops(self, decision: VideoDecision | None, crops: Sequence[Image]) -> list[Tensor]:
+        factor = CROP_SCALE if decision is None else 1.0
+        closer = replace(self, input_scales=[factor * scale for scale in self.input_scales], cached_logits={})
+        outputs = closer._predict_coarse([*map(closer.inputs.resize, crops)], decision, None, "none")
+        return [output.probability for output in outputs]
+
+    def _cached(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:
+        """The outputs of the images that have cached logits, by their indices."""
+        outputs = {}
+        for index, image in enumerate(resized):
+            if (logits := self.cached_logits.get(digest_of(image))) is not None:
+                regions = LinearProbe.regions(logits.float().to(self.device)[None, None]).softmax(1)
+                outputs[index] = NetworkOutput(
+                    regions[0], torch.empty(0), self._unless_full(regions[:, 1])[0]
+                )
+        return outputs
+
+    def _unless_full(self, probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
+        return drop_full_masks(probability) if self.merge.drop_full_masks else probability
+
+    @property
+    def resolved_precision(self) -> InferencePrecision:
+        """The precision in use, never `auto`; ValueError if int8 is asked for and impossible."""
+        return inference_precision(self.segmenter, self.device, self.precision)
+
+    @property
+    def _images_at_once(self) -> int:
+        """The batch size in use: 1 in int8, where quantisation would amplify the rounding that depends on a batch."""
+        return 1 if self.resolved_precision == "int8" else self.batch_size
+
+    @property
+    def device(self) -> torch.device:
+        """Where the segmenter computes."""
+        return next(self.segmenter.parameters()).device
+
+    @property
+    def input_size(self) -> tuple[int, int]:
+        """Height and width in pixels of the network's largest input, for images of the configured shape."""
+        return self.inputs.size
+
+    @property
+    def inputs(self) -> InputSize:
+        """The sizes that `regions` takes for images of all shapes."""
+        return self.segmenter.inputs(max(self.input_scales))
+
+    def regions(
+        self, images: UInt8[Tensor, "B 3 H W"], *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
+        """Region probabilities and compared features of frames or `still` images; FloatingPointError as `predict`."""
+        parts = self._each(partial(self._forward, still=still), torch.split(images, self._images_at_once))
+        masks, features = zip(*parts, strict=True)
+        return torch.cat(masks), torch.cat(features)
+
+    def _forward(
+        self, batch: UInt8[Tensor, "B 3 H W"], *, still: bool, with_maps: bool = False
+    ) -> list[Tensor]:
+        """Region probabilities of one batch, the compared feature map, and by option all maps."""
+
+        @torch.inference_mode()
+        def forward(images: UInt8[Tensor, "b 3 H W"]) -> list[Tensor]:
+            # Another memory order would change the rounding.
+            pixels = images.to(self.device).clone(memory_format=torch.contiguous_format)
+            with autocast(self.device, self.resolved_precision):
+                logits, maps = self.segmenter.forward_scales(pixels, self.input_scales, still=still)
+                compared = (
+                    maps[self.segmenter.compared_map]
+                    if self.merger is None
+                    else self._features(self.merger, pixels)
+                )
+            if not torch.isfinite(logits).all():
+                raise FloatingPointError("the segmenter returned values that are not finite")
+            return [logits.softmax(1), compared.float(), *(maps if with_maps else ())]
+
+        return [torch.cat(parts) for parts in zip(*in_halves(batch, forward), strict=True)]
+
+    def _each(self, compute: Callable[[T], S], batches: Iterable[T]) -> Iterator[S]:
+        """Maps over batches, in order: on all cores of a CPU, and one after another on a GPU."""
+        return (on_all_cores if self.device.type == "cpu" else map)(compute, batches)
+
+    def _features(self, merger: Backbone, images: UInt8[Tensor, "B 3 H W"]) -> Float[Tensor, "B C i j"]:
+        """The merger's deepest feature map, for images enlarged to the configured height, and to whole patches."""
+        height, width = images.shape[2:]
+        size = scaled_size((height, width), max(1.0, self.merge.height_px / height), merger.multiple_px)
+        deepest: Tensor = merger(
+            F.interpolate(images.float() / 255, size=size, mode="bilinear", antialias=True)
+        )[-1]
+        return deepest.float()
+
+    @property
+    def _knows_appearance(self) -> bool:
+        """Whether features tell what looks alike; those of a network trained from scratch tell what moves alike."""
+        return self.segmenter.backbone is not None or self.merger is not None
+
+    @property
+    def _learned_appearance(self) -> Appearance | None:
+        """The model's feature whitening; None with a merger and in older models, where it is fitted to the images."""
+        return self.segmenter.appearance if self.merger is None else None
+
+    def sides(
+        self,
+        masks: Float[Tensor, "B K h w"],
+        features: Float[Tensor, "B C i j"],
+        video_ids: Int64[Tensor, " B"] | None = None,
+    ) -> tuple[Int64[Tensor, "B K"], Int64[Tensor, " B"]]:
+        """The side of every region, and which side is the object.
+
+        Without features of appearance, the regions that stay away from the image border are the object; where there are
+        none, the cut of `merge_regions` decides.
+        """
+        labels = merge_regions(masks, features, video_ids, self.merge.method)
+        if not self._knows_appearance:
+            labels = merge_by_border(masks, labels, video_ids)
+        return labels, choose_foreground(masks, labels, video_ids)
+
+    def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
+        """Decides for a shot, from the regions of some of its frames."""
+        if self.segmenter.finds_objects(still=False):
+            sides = torch.tensor([0, 1], device=masks.device)
+            return VideoDecision(sides, sides[1], None)
+        video_ids = torch.zeros(len(masks), dtype=torch.int64, device=masks.device)
+        labels, object_is = self.sides(masks, features, video_ids)
+        whole = VideoDecision(labels[0], object_is[0], None)
+        if not (self.merge.drop_stray_parts and self._knows_appearance):
+            return whole
+        appearance = self._learned_appearance or Appearance.of(features)
+        objects = whole.probability(masks, features)
+        return replace(whole, stray=find_stray_parts(objects, features, appearance))
+
+    def object_probability(
+        self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]
+    ) -> Float[Tensor, "B h w"]:
+        """The object's probability in photographs, each decided for itself. A video is decided once, by `decide`."""
+        if self.segmenter.finds_objects(still=True):
+            return masks[:, 1]
+        objects, learned = [], self._learned_appearance
+        size = self.batch_size if learned else 1  # without learned appearance, each image teaches its own
+        for some, maps in zip(torch.split(masks, size), torch.split(features, size), strict=True):
+            whole = foreground_probability(some, *self.sides(some, maps))
+            if self.merge.drop_stray_parts and self._knows_appearance:
+                whole = drop_stray_parts(whole, maps, learned or Appearance.of(maps))
+            objects.append(whole)
+        return torch.cat(objects)
+
+
+def drop_full_masks(probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
+    """Empties the masks that fill their whole image, as those of skies, walls and blurred images do."""
+    is_full = (probability > 0.5).float().mean((1, 2)) > FULL_MASK
+    return probability.masked_fill(is_full[:, None, None], 0.0)
+
+
+def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> ObjectFinder:
+    """An object finder with the default config of `gwm segment`; ValueError if there is no segmenter.
+
+    `name` is a folder that `gwm train` wrote, or else a repository on the Hugging Face hub.
+    """
+    return ObjectFinder(
+        segmenter=Segmenter.from_pretrained(name, device=device), batch_size=default_batch_size(device)
+    )
+
+
+def default_batch_size(device: torch.device | str) -> int:
+    """The batch size that suits a device.
+
+    A CPU's core is fastest with few, which its cache holds. A GPU is not busy with fewer than 64.
+    """
+    return 2 if torch.device(device).type == "cpu" else 64
+
+
+def read_image(path: Path | str) -> UInt8[Tensor, "3 H W"]:
+    """An image file for `ObjectFinder.find`: RGB, rotated by its EXIF data; ValueError if it cannot be read."""
+    bgr = decode_file(str(path), Path(path).read_bytes())
+    return torch.from_numpy(cv2.cvtColor(bgr, cv2.COLOR_BGR2RGB)).permute(2, 0, 1)
+
+
+def _pixels(image: UInt8[Tensor, "3 H W"]) -> Image:
+    return np.ascontiguousarray(image.permute(1, 2, 0).cpu().numpy())
+
+
+def _downscaled(images: UInt8[Tensor, "B 3 H W"]) -> list[bytes]:
+    """Checks images, and downscales them as `gwm segment` does."""
+    if images.dtype != torch.uint8 or images.ndim != 4 or images.shape[1] != 3:
+        raise ValueError(f"images are uint8 RGB [3, H, W], not {images.dtype} {list(images.shape[1:])}.")
+    return [encode_downscaled(_pixels(image)) for image in images]
+
+
+add_former_names(__name__)

@@ -1,0 +1,1 @@
+"""Learning without labels: the motion loss for videos, and a linear probe for photographs."""

@@ -1,0 +1,143 @@
+"""The objective: how well K regions, each with one simple motion, explain the optical flow.
+
+`expected` is the paper's Eq. 3 and 4: the mean over pixels of sum_k m_k |F - f_k|^2, each f_k fitted with
+weights m_k. The fit minimises the same sum, so by the envelope theorem the gradient with respect to m_k is |F
+- f_k|^2 itself.
+
+`composite` is what the published code trains: the mean of |F - sum_k m_k f_k|^2, each f_k fitted with weights
+m_k^2 (its design matrix and its target are both multiplied by m_k). Here the gradient passes through the fit.
+
+Both agree for one-hot masks. Neither needs a buffer larger than [B, K, 2, H, W].
+"""
+
+from typing import Any, Literal
+
+import torch
+from jaxtyping import Float
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+from torch.nn import functional
+
+from gwm_model.config import Motion, Objective, ObjectiveConfig
+from gwm_model.flow.motion import (
+    Basis,
+    as_float,
+    fit_parameters,
+    motion_basis,
+    normalize_flow,
+    reconstruct_flow,
+)
+
+Residual = Literal["squared", "root"]
+SOFTENING = 0.1
+"""Residuals below this, in units of the flow given, count as squares in the `root` residual."""
+
+
+def motion_loss(
+    masks: Float[Tensor, "B K H W"],
+    flow: Float[Tensor, "B 2 H W"],
+    *,
+    motion: Motion = "quadratic",
+    objective: Objective = "expected",
+    residual: Residual = "squared",
+) -> Float[Tensor, ""]:
+    """Mean residual of the flow over B, H, W and the two components, as a scalar with a gradient for the masks.
+
+    Args:
+        masks: region probabilities, 0 to 1, summing to one over K.
+        flow: observed flow, px; no gradient is computed for it.
+        motion: the model fitted to each region.
+        objective: `expected` (Eq. 3 and 4) or `composite` (the published code).
+        residual: `squared`, or `root`, sqrt(|F - f|^2 + 0.1^2), which outliers do not rule. The fit stays
+            least squares; for `expected` its parameters then count as constants.
+
+    Raises:
+        ValueError: unknown names, or shapes that do not match.
+    """
+    if masks.ndim != 4 or flow.shape != (len(masks), 2, *masks.shape[2:]):
+        raise ValueError(
+            f"masks [B,K,H,W] and flow [B,2,H,W] do not match: {list(masks.shape)} and {list(flow.shape)}."
+        )
+    if objective not in ("expected", "composite") or residual not in ("squared", "root"):
+        raise ValueError(f"No such objective: {objective!r} with residual {residual!r}.")
+    with torch.autocast(masks.device.type, enabled=False):
+        flow = as_float(flow.detach())
+        masks = as_float(masks).to(torch.promote_types(masks.dtype, torch.float32))
+        flow = flow.to(masks.dtype)
+        basis = motion_basis(motion, *flow.shape[2:], flow.device, flow.dtype)
+        mean_residual = expected_residual if objective == "expected" else CompositeResidual.apply
+        loss: Tensor = mean_residual(masks.flatten(2), flow.flatten(2), basis, residual == "root")
+        return loss
+
+
+def expected_residual(
+    masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, root: bool
+) -> Float[Tensor, ""]:
+    """The mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
+    with torch.no_grad():
+        parameters, _ = fit_parameters(masks, flow, basis)
+        # The residual is computed at each pixel. As a difference of the fit's sums it would cancel in float32.
+        energy = torch.empty_like(masks)
+        for k in range(masks.shape[1]):  # region by region, so that the buffers stay in the processor's cache
+            difference = reconstruct_flow(parameters[:, k : k + 1], basis)[:, 0].sub_(flow)
+            torch.mul(difference[:, 0], difference[:, 0], out=energy[:, k])
+            energy[:, k].addcmul_(difference[:, 1], difference[:, 1])
+        if root:
+            energy.add_(SOFTENING**2).sqrt_()
+        energy.mul_(1.0 / flow.numel())
+    return torch.dot(masks.flatten(), energy.flatten())
+
+
+class CompositeResidual(torch.autograd.Function):
+    """The mean over pixels of rho(|F - sum_k m_k f_k|^2), f_k fitted with weights m_k^2.
+
+    Autograd would need more memory for the same gradient.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, masks: Tensor, flow: Tensor, basis: Basis, root: bool) -> Tensor:  # noqa: D102
+        parameters, gram = fit_parameters(masks.square(), flow, basis)
+        region_flow = reconstruct_flow(parameters, basis)
+        difference = flow.neg()
+        for k in range(masks.shape[1]):
+            difference.addcmul_(masks[:, k, None], region_flow[:, k])
+        energy = difference.square().sum(1)
+        if root:
+            energy = energy.add_(SOFTENING**2).sqrt_()
+            slope = difference.div_(energy[:, None])
+        else:
+            slope = difference.mul_(2.0)
+        ctx.basis, ctx.scale = basis, 1.0 / flow.numel()
+        ctx.save_for_backward(masks, flow, region_flow, slope, gram)
+        loss: Tensor = energy.sum() * ctx.scale
+        return loss
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:  # noqa: D102
+        masks, flow, region_flow, slope, gram = ctx.saved_tensors
+        basis: Basis = ctx.basis
+        # Through the fit: G theta = b, so a cost dL/dtheta weighs on the moments as lambda = G^-1 dL/dtheta.
+        cost = (masks[:, :, None] * slope[:, None]).flatten(0, 2) @ basis.phi.T
+        adjoint = torch.linalg.solve_ex(gram, cost.double().view(*region_flow.shape[:3], -1).mT).result
+        mask_gradient = torch.empty_like(masks)
+        for k in range(masks.shape[1]):
+            unexplained = (flow - region_flow[:, k]).mul_(
+                reconstruct_flow(adjoint[:, k : k + 1], basis)[:, 0]
+            )
+            through_fit = unexplained.sum(1).mul_(masks[:, k]).mul_(2.0)
+            mask_gradient[:, k] = through_fit.add_((region_flow[:, k] * slope).sum(1))
+        return mask_gradient.mul_(gradient * ctx.scale), None, None, None
+
+
+def training_loss(
+    masks: Float[Tensor, "B K h w"], flow: Float[Tensor, "B 2 H W"], config: ObjectiveConfig
+) -> Float[Tensor, ""]:
+    """The objective as configured: masks enlarged to the flow, flow clipped and normalised, then `motion_loss`."""
+    if masks.shape[2:] != flow.shape[2:]:
+        masks = functional.interpolate(masks, size=flow.shape[2:], mode="bilinear", align_corners=False)
+    flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)
+    if config.flow_normalization == "relative":
+        flow = normalize_flow(flow)
+    loss = motion_loss(masks, flow, motion=config.motion, objective=config.kind, residual=config.residual)
+    return config.motion_weight * loss

@@ -1,0 +1,40 @@
+"""Self-training: the network's own masks, sharpened, are its pseudo-labels.
+
+In training, masks are sharpened by the flow and then by the image's edges, and the network learns to predict the
+sharpened masks from the image alone. The two complement each other: flow separates objects but is smooth at their
+borders, and edges are sharp but do not only belong to objects.
+"""
+
+import torch
+from jaxtyping import Float
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import RefineConfig
+from gwm_model.inference.flow_refinement import LEAST_PROBABILITY, flow_likelihood
+from gwm_model.postprocessing.upsampling import guided_upsample
+
+
+def self_training_loss(
+    logits: Float[Tensor, "B K h w"], flow: Float[Tensor, "B G 2 H W"], images: Float[Tensor, "B 3 I J"]
+) -> Float[Tensor, ""]:
+    """Mean cross entropy of the masks with their sharpened copies, which have no gradient.
+
+    The flow leads to G other frames, in pixels of any size of the frame; images are RGB in [0, 1].
+    """
+    with torch.autocast(logits.device.type, enabled=False):
+        target = sharpened(logits.detach().float().softmax(1), flow.float(), images.float())
+        at_images = F.interpolate(logits.float(), images.shape[-2:], mode="bilinear", align_corners=False)
+        return -(target * at_images.log_softmax(1)).sum(1).mean()
+
+
+@torch.no_grad()
+def sharpened(
+    masks: Float[Tensor, "B K h w"], flow: Float[Tensor, "B G 2 H W"], images: Float[Tensor, "B 3 I J"]
+) -> Float[Tensor, "B K I J"]:
+    """The masks after one step of expectation-maximisation on the flow, along the images' edges, at their size."""
+    masks = F.interpolate(masks, flow.shape[-2:], mode="bilinear", align_corners=False)
+    prior = masks.clamp_min(LEAST_PROBABILITY)
+    evidence = torch.stack([flow_likelihood(prior, each) for each in flow.unbind(1)]).mean(0)
+    given_flow = (prior.log() + evidence).softmax(1)
+    return guided_upsample(given_flow, images, RefineConfig()).clamp(0.0, 1.0)

@@ -1,0 +1,211 @@
+"""One training step, in plain torch: batch -> loss -> gradient -> AdamW. Distribution is applied from outside.
+
+`SegmenterLoss` takes the frozen backbone's features from the caller, who keeps them, so that no frame passes
+the backbone twice.
+"""
+
+import logging
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import dataclass
+
+import torch
+from jaxtyping import Float, Shaped
+from torch import Tensor, nn
+
+from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
+from gwm_model.errors import first_line
+from gwm_model.learning.objective import training_loss
+from gwm_model.learning.self_training import self_training_loss
+from gwm_model.networks.appearance import appearance_cut
+from gwm_model.networks.precision import autocast
+from gwm_model.networks.segmenter import Segmenter
+
+SELF_TRAINING_FROM = 0.5
+"""The fraction of the training after which masks are good enough to learn from."""
+POLY_POWER = 0.9
+POLY_START = 1e-6
+"""The warm-up of `poly` begins with this fraction of the rate."""
+WARMUP_STEPS = 3
+"""Steps before one is recorded as a CUDA graph: in them, libraries create their handles and choose their kernels."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainBatch:
+    """Frames with their flow, as one step needs them."""
+
+    images: Shaped[Tensor, "B 3 h w"]
+    """RGB at the segmenter's input size: in [0, 1], or as bytes until the batch is on its device."""
+    features: list[Tensor]
+    """Feature maps of the frozen backbone; empty if it is trained or there is none."""
+    flow: Float[Tensor, "B G 2 H W"]
+    """Flow to G other frames, on the grid of the segmenter's output, in pixels of the stored size; or on the
+    objective's, in its own."""
+    progress: float = 0.0
+    """The fraction of the training's steps that is done."""
+
+    def to(self, device: torch.device | str) -> "TrainBatch":
+        """The batch in float32 on a device; bytes and float16 are sent as such, and become float32 there."""
+        images = self.images.to(device)
+        return TrainBatch(
+            images.float().div_(255.0) if images.dtype == torch.uint8 else images.float(),
+            [feature.to(device).float() for feature in self.features],
+            self.flow.to(device).float(),
+            self.progress,
+        )
+
+
+class SegmenterLoss(nn.Module):
+    """The segmenter with its objective: what DistributedDataParallel wraps."""
+
+    def __init__(self, segmenter: Segmenter, objective: ObjectiveConfig):
+        super().__init__()
+        self.segmenter = segmenter
+        self.objective = objective
+
+    def forward(self, batch: TrainBatch) -> Float[Tensor, ""]:
+        """The objective of the batch."""
+        objective = self.objective
+        features = batch.features or self.segmenter.features(batch.images)
+        logits = self.segmenter.logits(features, batch.images)
+        masks = logits.softmax(1)
+        loss = torch.stack([training_loss(masks, flow, objective) for flow in batch.flow.unbind(1)]).mean()
+        if features and objective.appearance_weight:
+            loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
+        if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:
+            learned = self_training_loss(logits, batch.flow, batch.images)
+            loss = loss + objective.self_training_weight * learned
+        return loss
+
+
+def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.AdamW:
+    """AdamW over the trainable parameters; norms, biases and queries are not decayed."""
+    decayed: list[nn.Parameter] = []
+    others: list[nn.Parameter] = []
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad:
+            is_decayed = parameter.ndim > 1 and not name.endswith("queries")
+            (decayed if is_decayed else others).append(parameter)
+    groups = [
+        {"params": decayed, "weight_decay": config.weight_decay},
+        {"params": others, "weight_decay": 0.0},
+    ]
+    is_on_gpu = next(module.parameters()).is_cuda
+    return torch.optim.AdamW(groups, lr=config.learning_rate, fused=is_on_gpu or None)
+
+
+def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> float:
+    """The rate of steps 0 to num_steps - 1: linear warm-up, constant, linear decay over the last `decay_fraction`.
+
+    `poly` is detectron2's WarmupPolyLR as the paper's code sets it: warm-up from 1e-6 of the rate, times a falling
+    power of the steps left to `poly_steps`.
+    """
+    if config.schedule == "poly":
+        done = min(1.0, step / max(1, config.warmup_steps))
+        left = max(0.0, 1.0 - step / config.poly_steps)
+        falling: float = left**POLY_POWER
+        return config.learning_rate * (POLY_START * (1.0 - done) + done) * falling
+    warmup = min(1.0, (step + 1) / max(1, config.warmup_steps))
+    decay_steps = max(1.0, config.decay_fraction * num_steps)
+    decay = min(1.0, (num_steps - step) / decay_steps)
+    return config.learning_rate * min(warmup, decay)
+
+
+def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) -> Float[Tensor, ""]:
+    """The loss; its gradient is left in the parameters, and is not finite where the loss is not."""
+    device = batch.images.device
+    if precision == "auto" and device.type == "cpu":
+        precision = "float32"  # a whole step in bfloat16 was measured on a GPU only
+    with autocast(device, precision):
+        loss = module(batch)
+    module.zero_grad(set_to_none=True)
+    loss.backward(torch.where(loss.isfinite(), 1.0, torch.nan))
+    value: Tensor = loss.detach()
+    return value
+
+
+Backpropagation = Callable[[nn.Module, TrainBatch, Precision], Tensor]
+
+
+class GraphedBackpropagation:
+    """`backpropagate` for one rank on a GPU, as a CUDA graph.
+
+    A step has a thousand kernels. Launching them one by one takes several times as long as running them. The graph is
+    recorded at the first step, and again where self-training begins. If that fails, training continues without it.
+    """
+
+    def __init__(self) -> None:
+        self._recorded: Backpropagation = backpropagate
+        self._self_trains: bool | None = None
+        self._has_failed = False
+
+    def __call__(self, module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
+        """Works like `backpropagate`, but the next call overwrites the loss and the gradients."""
+        self_trains = batch.progress >= SELF_TRAINING_FROM
+        if self_trains != self._self_trains and not self._has_failed:
+            self._recorded, self._self_trains = backpropagate, self_trains  # frees the old graph's memory
+            try:
+                self._recorded = recorded(module, batch, precision)
+            except RuntimeError as error:
+                self._has_failed = True
+                logging.getLogger(__name__).warning(
+                    "gwm: training goes on without a CUDA graph: %s", first_line(error)
+                )
+        return self._recorded(module, batch, precision)
+
+
+def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Backpropagation:
+    """The CUDA graph of `backpropagate` for this module and batches of this shape; others are computed without it.
+
+    Recording changes neither weights nor later random numbers. Another thread may use the GPU meanwhile, and the one
+    that makes the next batch does. Raises RuntimeError if it fails.
+    """
+    device, graph, own = batch.images.device, torch.cuda.CUDAGraph(), deepcopy(batch)
+    torch.cuda.synchronize(device)
+    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    with torch.random.fork_rng([device]):
+        with torch.cuda.stream(stream):
+            warmup_copy = deepcopy(module)
+            for _ in range(WARMUP_STEPS):
+                backpropagate(warmup_copy, own, precision)
+        with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
+            loss = backpropagate(module, own, precision)
+    gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
+
+    def replay(module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
+        places, given = ([each.images, each.flow, *each.features] for each in (own, batch))
+        if [each.shape for each in places] != [each.shape for each in given]:
+            return backpropagate(module, batch, precision)
+        for place, tensor in zip(places, given, strict=True):
+            place.copy_(tensor)
+        graph.replay()
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
+        return loss
+
+    return replay
+
+
+def train_step(
+    module: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batch: TrainBatch,
+    *,
+    learning_rate: float,
+    max_gradient_norm: float,
+    precision: Precision = "auto",
+    backward: Backpropagation = backpropagate,
+) -> dict[str, float]:
+    """Updates the module once; returns `loss` and `gradient_norm` (before clipping).
+
+    A batch whose loss or gradient is not finite changes nothing; its `gradient_norm` is not finite then, on every
+    rank: the gradients of all ranks are averaged.
+    """
+    for group in optimizer.param_groups:
+        group["lr"] = learning_rate
+    loss = backward(module, batch, precision)
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    norm = nn.utils.clip_grad_norm_(parameters, max_gradient_norm)
+    if torch.isfinite(norm):
+        optimizer.step()
+    return {"loss": float(loss), "gradient_norm": float(norm)}

@@ -1,0 +1,1 @@
+"""The segmenter and its parts: backbones, heads, pretrained weights and numeric precision."""

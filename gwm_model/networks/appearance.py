@@ -1,0 +1,88 @@
+"""How alike patches look: this tells an object from things that only move with it."""
+
+from collections.abc import Sequence
+from typing import Self
+
+import torch
+from jaxtyping import Float
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+LEAST_COSINE = 0.3
+"""Patches whose features have a smaller cosine count as unrelated, as in TokenCut (CVPR 2022)."""
+REGULARISATION = 0.05
+"""Added to the variance in every direction, as a fraction of its mean: directions that hardly vary are mostly noise."""
+
+
+class Appearance(nn.Module):
+    """A backbone's feature map -> one in which patches are alike only if they show the same.
+
+    The features of all patches vary most in a few directions, whatever the patches show, and there a bird resembles its
+    bow wave. So the mean is subtracted, and the standard deviation along each principal axis becomes its square root.
+    That is halfway to whitening; full whitening amplifies noise. Before `learn`, it is the identity.
+
+    It learns from frames of many videos, without labels. Learned from one video alone, it loses an animal that fills
+    the frames, because that is then what all patches have in common.
+    """
+
+    def __init__(self, channels: int):
+        super().__init__()
+        self.mean: Tensor
+        self.matrix: Tensor
+        self.register_buffer("mean", torch.zeros(channels))
+        self.register_buffer("matrix", torch.eye(channels))
+
+    @classmethod
+    def of(cls, features: Float[Tensor, "B C h w"]) -> Self:
+        """The appearance learned from these frames alone."""
+        appearance = cls(features.shape[1]).to(features.device)
+        appearance.learn([features])
+        return appearance
+
+    @property
+    def is_new(self) -> bool:
+        """Whether it has learned nothing yet."""
+        return not self.mean.any()
+
+    @torch.no_grad()
+    def learn(self, maps: Sequence[Float[Tensor, "B C h w"]]) -> None:
+        """Learns the mean and the principal axes of all patches of these maps."""
+        patches = torch.cat([features.transpose(0, 1).flatten(1) for features in maps], 1).double()
+        variance, axes = torch.linalg.eigh(torch.cov(patches))
+        scale = (variance.clamp_min(0) + REGULARISATION * variance.mean()).clamp_min(1e-12) ** -0.25
+        self.mean.copy_(patches.mean(1))
+        self.matrix.copy_((axes * scale) @ axes.T)
+
+    def forward(self, features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B C h w"]:
+        """The map of the same size in float32, without a gradient."""
+        with torch.no_grad(), torch.autocast(features.device.type, enabled=False):
+            patches = features.float().flatten(2) - self.mean[:, None]
+            return (self.matrix @ patches).view(features.shape)
+
+
+def unit_patches(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P C"]:
+    """The map's features of each patch, of length 1."""
+    return F.normalize(features.float(), dim=1).flatten(2).mT
+
+
+def affinity_of(left: Float[Tensor, "*B N C"], right: Float[Tensor, "*G M C"]) -> Float[Tensor, "*B N M"]:
+    """How alike patches are: by how much their cosine exceeds LEAST_COSINE."""
+    return (left @ right.mT - LEAST_COSINE).clamp_min_(0.0)
+
+
+def appearance_cut(masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, ""]:
+    """The regions' soft normalised cut, 0 to K - 1, as the mean over B: it is high where they divide what looks alike.
+
+    sum_k cut(k, rest) / assoc(k, all) over the patches of the feature map, with the masks averaged on each patch (Shi
+    and Malik, PAMI 2000). Two motion models explain parallax, near ground before far ground, as well as an object
+    before its background; only appearance says that the grounds belong together. The features get no gradient.
+    """
+    with torch.autocast(masks.device.type, enabled=False):
+        patches = unit_patches(features.detach())
+        affinity = affinity_of(patches, patches)
+        fractions = F.adaptive_avg_pool2d(masks.float(), (features.shape[2], features.shape[3])).flatten(2)
+        degree = affinity.sum(2)
+        within = ((fractions @ affinity) * fractions).sum(2)
+        total = (fractions @ degree[..., None])[..., 0]
+        floor = 1e-3 * degree.sum(1, keepdim=True)  # an empty region has no cut to speak of
+        return (1.0 - within / (total + floor)).sum(1).mean()

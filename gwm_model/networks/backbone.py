@@ -1,0 +1,255 @@
+"""Self-supervised image networks (DINOv2, and any of timm's with feature maps) as maps of patch features.
+
+The published code reads the attention keys of DINO ViT-B/8, blocks 5, 7, 9 and 11, with the patch stride forced from
+8 to 4; `BackboneConfig` says the same for any vision transformer, and block outputs instead of keys.
+"""
+
+import hashlib
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pickle import UnpicklingError
+from typing import Any, cast
+
+import torch
+from jaxtyping import Float
+from torch import Tensor, nn
+
+from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
+from gwm_model.errors import first_line
+from gwm_model.networks.dinov2 import MEAN, PATCH_PX, SIZES, STD, TRAINED_ON, DinoV2, with_names_of_timm
+from gwm_model.networks.hub import not_downloaded, published_dinov2, reach_hub
+from gwm_model.networks.weights import PICKLED, read_weights
+
+CNN_MULTIPLE_PX = 32
+"""Pixels, along each side, of a cell in the deepest map of a convolutional network."""
+TRANSFORMERS = ("vision_transformer", "deit", "eva")
+"""Modules of timm with such networks."""
+KNOWN_WEIGHTS = {
+    "7cb9b683ffc4e707": (
+        "they have DINOv2's shape, but were trained further, very probably on masks of salient objects: results with "
+        "their last block are not learned without labels"
+    )
+}
+"""Warnings about published weights, by their `weights_digest`."""
+
+
+class Backbone(nn.Module):
+    """Normalised RGB images -> feature maps, from shallow to deep."""
+
+    def __init__(self, config: BackboneConfig):
+        super().__init__()
+        self.config = config
+        self.channels: list[int]
+        own = plain_dinov2(config)
+        self.is_transformer = own is not None or is_vision_transformer(config.name)
+        mean, std = (MEAN, STD) if own else normalization(config.name)
+        self.network = cast("Any", own or create_network(config, self.is_transformer))
+        self.mean: Tensor
+        self.std: Tensor
+        # The device is named, because no weights file has these values and `torch.device("meta")` would lose them.
+        self.register_buffer("mean", torch.tensor(mean, device="cpu").view(3, 1, 1), persistent=False)
+        self.register_buffer("std", torch.tensor(std, device="cpu").view(3, 1, 1), persistent=False)
+        if self.is_transformer:
+            if isinstance(self.network, DinoV2):
+                self.patch_px = self.stride_px = PATCH_PX
+            else:
+                self.prepare_transformer()
+            self.channels = [self.network.embed_dim] * len(config.blocks)
+        else:
+            self.channels = list(self.network.feature_info.channels())
+            self.try_another_size()
+        self.multiple_px = int(self.patch_px) if self.is_transformer else CNN_MULTIPLE_PX
+        if config.frozen:
+            self.requires_grad_(False)
+
+    def prepare_transformer(self) -> None:
+        """Sets the patch stride, and removes the layers after the last feature.
+
+        They would have no gradient, which DistributedDataParallel refuses.
+        """
+        embed, blocks = self.network.patch_embed, self.network.blocks
+        if not all(0 <= block < len(blocks) for block in self.config.blocks):
+            raise ValueError(
+                f"{self.config.name} has blocks 0 to {len(blocks) - 1}; blocks={list(self.config.blocks)} do not fit."
+            )
+        self.patch_px = embed.patch_size[0]
+        self.stride_px = self.config.patch_stride_px or self.patch_px
+        embed.proj.stride = (self.stride_px, self.stride_px)
+        with_keys = self.config.features == "keys"
+        self.network.prune_intermediate_layers(list(self.config.blocks), prune_norm=with_keys)
+        if with_keys:
+            last = self.network.blocks[-1]  # ends with its keys; weights keep their names
+            self.network.blocks[-1] = nn.ModuleDict(
+                {"norm1": last.norm1, "attn": nn.ModuleDict({"qkv": last.attn.qkv})}
+            )
+
+    @torch.no_grad()
+    def try_another_size(self) -> None:
+        """ValueError for a network that takes images of one size only, as Swin and Hiera do."""
+        try:
+            self.network.eval()(torch.zeros(1, 3, 2 * CNN_MULTIPLE_PX, 3 * CNN_MULTIPLE_PX))
+        except (AssertionError, RuntimeError) as error:
+            raise ValueError(
+                f"{self.config.name} takes images of one size only, and gwm's have many: choose another network."
+            ) from error
+        finally:
+            self.network.train()
+
+    def train(self, mode: bool = True) -> "Backbone":
+        """A frozen backbone stays in evaluation mode."""
+        return super().train(mode and not self.config.frozen)
+
+    def forward(self, images: Float[Tensor, "B 3 H W"]) -> list[Tensor]:
+        """Feature maps [B, C, h, w] of the configured blocks; RGB in [0, 1], sides a multiple of the patch."""
+        images = (images - self.mean) / self.std
+        with torch.set_grad_enabled(torch.is_grad_enabled() and not self.config.frozen):
+            if not self.is_transformer:
+                return list(self.network(images))
+            grid = [(side - self.patch_px) // self.stride_px + 1 for side in images.shape[2:]]
+            if isinstance(self.network, DinoV2):
+                tokens = self.network(images, self.config.blocks)
+            elif self.config.features == "keys":
+                tokens = self.keys(images)
+            else:
+                blocks = list(self.config.blocks)
+                tokens = self.network.forward_intermediates(
+                    images, indices=blocks, norm=True, output_fmt="NLC", intermediates_only=True
+                )
+            return [block.mT.reshape(block.shape[0], -1, *grid) for block in tokens]
+
+    def keys(self, images: Float[Tensor, "B 3 H W"]) -> list[Tensor]:
+        """Attention keys [B, N, C] of the configured blocks, heads concatenated, without class and register tokens.
+
+        Blocks are called in turn, because a hook would also catch what other threads compute.
+        """
+        network = self.network
+        tokens, rope = network._pos_embed(network.patch_embed(images)), None
+        if isinstance(tokens, tuple):  # DINOv3 gives the positions to each block
+            tokens, rope = tokens
+        rope_of_block = getattr(network, "rope_mixed", False)
+        tokens = network.norm_pre(tokens)
+        width, prefix = network.embed_dim, network.num_prefix_tokens
+        keys = {}
+        for number, block in enumerate(network.blocks):
+            if number in self.config.blocks:
+                keys[number] = block.attn.qkv(block.norm1(tokens))[:, prefix:, width : 2 * width]
+            if number < max(self.config.blocks):
+                positions = {} if rope is None else {"rope": rope[number] if rope_of_block else rope}
+                tokens = block(tokens, **positions)
+        return [keys[number] for number in self.config.blocks]
+
+
+def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
+    """The network with its weights, if it is a DINOv2 of usual form; timm only converts weights of other shapes."""
+    size = SIZES.get(config.name.removesuffix(TRAINED_ON))
+    is_usual = config.features == "tokens" and config.patch_stride_px is None
+    if size is None or not is_usual or max(config.blocks) >= size.num_blocks:
+        return None
+    if config.weights == "none":
+        return DinoV2(size, max(config.blocks) + 1)
+    with torch.device("meta"):  # random weights would take time
+        network = DinoV2(size, max(config.blocks) + 1)
+    weights = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else config.weights
+    if not weights:
+        try:
+            weights = published_dinov2(config.name)
+        except OSError as error:
+            raise not_downloaded(config.name, size.repository, size.revision, error) from error
+    # timm converts other checkpoints, or says what does not fit or is missing
+    with suppress(ValueError, OSError, RuntimeError, KeyError):
+        if _takes(network, read_weights(weights)):
+            return network
+    if config.weights == "pretrained" and not os.environ.get(BACKBONE_VARIABLE):
+        raise ValueError(f"{os.path.realpath(weights)} is damaged: delete it, and it is downloaded again.")
+    _takes(network, create_network(config, is_transformer=True).state_dict())
+    return network
+
+
+def _takes(network: DinoV2, weights: Mapping[str, Tensor]) -> bool:
+    """Loads the weights, and says whether none is missing."""
+    own = {name: tensor.float() for name, tensor in with_names_of_timm(weights).items()}
+    return not network.load_state_dict(own, strict=False, assign=True).missing_keys
+
+
+def normalization(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Mean and standard deviation of the colours with which a network of timm's has learned."""
+    import timm  # takes longer than torch
+
+    known = timm.get_pretrained_cfg(name)
+    return (known.mean, known.std) if known else ((0.5,) * 3, (0.5,) * 3)
+
+
+def is_vision_transformer(name: str) -> bool:
+    """Whether timm builds it as a plain vision transformer, which takes images of any size; names alone mislead."""
+    import timm
+
+    architecture = name.split(".", 1)[0]
+    if not timm.is_model(architecture):
+        return "vit_" in name  # of a repository
+    return timm.model_entrypoint(architecture).__module__.rpartition(".")[2] in TRANSFORMERS
+
+
+def create_network(config: BackboneConfig, is_transformer: bool) -> Any:
+    """The timm network with its weights: for `pretrained`, what GWM_BACKBONE_WEIGHTS names, or else timm's.
+
+    ValueError for an unknown name, and for weights that do not fit or are missing.
+    """
+    import timm
+
+    variable = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else None
+    shape: dict[str, Any] = {"features_only": True, "out_indices": config.blocks}
+    if is_transformer:
+        shape = {"num_classes": 0, "dynamic_img_size": True}
+    fetches = config.weights == "pretrained" and not variable
+    repository = getattr(timm.get_pretrained_cfg(config.name), "hf_hub_id", None)
+    try:
+        if fetches and repository:
+            reach_hub(repository)
+        network = timm.create_model(config.name, pretrained=fetches, **shape)
+    except OSError as error:
+        raise not_downloaded(config.name, str(repository), "main", error) from error
+    except RuntimeError as error:
+        message = f"timm has no backbone {config.name}: {first_line(error)}"
+        if isinstance(error.__cause__, UnpicklingError):
+            message = f"The checkpoint of {config.name} {PICKLED}."
+        raise ValueError(message) from error
+    if variable:
+        try:
+            load_weights(network, config.name, variable, is_transformer)
+        except (ValueError, OSError) as error:
+            raise ValueError(f"{BACKBONE_VARIABLE}: {error}") from error
+    elif config.weights not in ("pretrained", "none"):
+        load_weights(network, config.name, config.weights, is_transformer)
+    return network
+
+
+def load_weights(network: Any, name: str, weights: str, is_transformer: bool) -> None:
+    """Loads a checkpoint in the naming of timm or of the DINO releases; no parameter may be missing in it."""
+    from timm.models.vision_transformer import checkpoint_filter_fn
+
+    state = read_weights(weights)
+    try:
+        state = checkpoint_filter_fn(with_names_of_timm(state), network) if is_transformer else state
+        missing = network.load_state_dict(state, strict=False).missing_keys
+    except (RuntimeError, AttributeError, KeyError) as error:
+        raise ValueError(f"{weights} does not fit the backbone {name}: {first_line(error)}") from error
+    if missing:
+        raise ValueError(f"{weights} does not fit the backbone {name}: it has no {missing[0]}.")
+
+
+def load_backbone(config: BackboneConfig) -> Backbone:
+    """The backbone in evaluation mode; weights as configured."""
+    return Backbone(config).eval()
+
+
+def weights_digest(backbone: Backbone) -> str:
+    """Sixteen digits that tell weights of one name apart: the SHA-256 of the deepest matrix, rounded to float16.
+
+    So weights keep their digest in a trained model, and when they are stored as float16. A transformer's deepest matrix
+    is the `qkv` of the last block that a feature needs.
+    """
+    weights = backbone.state_dict()
+    attention = [name for name in weights if name.endswith("attn.qkv.weight")]
+    deepest = weights[(attention or [name for name in weights if weights[name].ndim > 1])[-1]]
+    return hashlib.sha256(deepest.half().cpu().contiguous().numpy().tobytes()).hexdigest()[:16]

@@ -1,0 +1,147 @@
+"""DINOv2's vision transformers, as timm computes them and names their weights, but in plain torch.
+
+It is the network of nearly every model, and to import timm for it takes longer than to import torch. timm is the
+reference in the tests.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import torch
+from jaxtyping import Float
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.networks.int8 import QuantizableLinear
+
+PATCH_PX = 14
+TRAINED_GRID = 37
+"""Patches to each side of the images for which the positions were learned."""
+MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+"""Mean and standard deviation of the colours of those images."""
+
+
+class Size(NamedTuple):
+    """The dimensions of one DINOv2 variant, and where its weights are published."""
+
+    channels: int
+    num_blocks: int
+    num_heads: int
+    repository: str
+    """Where its makers publish the weights, on the Hugging Face hub."""
+    revision: str = "main"
+    """The commit that is downloaded."""
+
+
+SIZES = {
+    "vit_small_patch14_dinov2": Size(
+        384, 12, 6, "facebook/dinov2-small", "ed25f3a31f01632728cabb09d1542f84ab7b0056"
+    ),
+    "vit_base_patch14_dinov2": Size(
+        768, 12, 12, "facebook/dinov2-base", "f9e44c814b77203eaa57a6bdbbd535f21ede1415"
+    ),
+    "vit_large_patch14_dinov2": Size(
+        1024, 24, 16, "facebook/dinov2-large", "47b73eefe95e8d44ec3623f8890bd894b6ea2d6c"
+    ),
+}
+"""By timm's names; others, as those with registers, are left to timm."""
+TRAINED_ON = ".lvd142m"
+"""How timm's names of their weights end."""
+MAKERS_NAMES = {
+    r"^embeddings\.position_embeddings$": "pos_embed",
+    r"^embeddings\.patch_embeddings\.projection\.": "patch_embed.proj.",
+    r"^embeddings\.": "",
+    r"^layernorm\.": "norm.",
+    r"^encoder\.layer\.": "blocks.",
+    r"\.attention\.output\.dense\.": ".attn.proj.",
+    r"\.layer_scale([12])\.lambda1$": r".ls\1.gamma",
+}
+"""How parts of the makers' names for weights, which are those of transformers, become timm's."""
+
+
+class Attention(nn.Module):
+    """Multi-head self-attention."""
+
+    def __init__(self, size: Size):
+        super().__init__()
+        self.num_heads = size.num_heads
+        self.qkv = QuantizableLinear(size.channels, 3 * size.channels)
+        self.proj = QuantizableLinear(size.channels, size.channels)
+
+    def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
+        """Applies attention to the tokens."""
+        queries, keys, values = self.qkv(x).unflatten(2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
+        attended = F.scaled_dot_product_attention(queries, keys, values)
+        mixed: Tensor = self.proj(attended.transpose(1, 2).flatten(2))
+        return mixed
+
+
+class Block(nn.Module):
+    """A transformer block with LayerScale."""
+
+    def __init__(self, size: Size, mlp_layer: type[nn.Linear] = QuantizableLinear):
+        super().__init__()
+        width = size.channels
+        self.norm1, self.norm2 = nn.LayerNorm(width, eps=1e-6), nn.LayerNorm(width, eps=1e-6)
+        self.attn = Attention(size)
+        self.mlp = nn.ModuleDict({"fc1": mlp_layer(width, 4 * width), "fc2": mlp_layer(4 * width, width)})
+        self.ls1, self.ls2 = (nn.ParameterDict({"gamma": nn.Parameter(torch.ones(width))}) for _ in range(2))
+
+    def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
+        """Applies the block to the tokens."""
+        x = x + self.attn(self.norm1(x)) * self.ls1["gamma"]
+        changed: Tensor = x + self.mlp["fc2"](F.gelu(self.mlp["fc1"](self.norm2(x)))) * self.ls2["gamma"]
+        return changed
+
+
+class DinoV2(nn.Module):
+    """Normalised images -> patch tokens of some of the blocks."""
+
+    def __init__(self, size: Size, num_blocks: int):
+        super().__init__()
+        self.embed_dim = size.channels
+        self.patch_embed = nn.ModuleDict({"proj": nn.Conv2d(3, size.channels, PATCH_PX, stride=PATCH_PX)})
+        self.cls_token = nn.Parameter(torch.zeros(1, 1, size.channels))
+        self.pos_embed = nn.Parameter(torch.zeros(1, 1 + TRAINED_GRID**2, size.channels))
+        # The first MLP is never quantised: alone it would cause more error than all other layers together.
+        self.blocks = nn.ModuleList(
+            Block(size, QuantizableLinear if number else nn.Linear) for number in range(num_blocks)
+        )
+        self.norm = nn.LayerNorm(size.channels, eps=1e-6)
+
+    def forward(
+        self, images: Float[Tensor, "B 3 H W"], after: tuple[int, ...]
+    ) -> list[Float[Tensor, "B N C"]]:
+        """The normalised outputs of these blocks, from shallow to deep."""
+        patches = self.patch_embed["proj"](images)
+        first = self.cls_token.expand(images.shape[0], -1, -1)
+        x = torch.cat([first, patches.flatten(2).mT], 1) + self.positions(patches.shape[2], patches.shape[3])
+        outputs = []
+        for number, block in enumerate(self.blocks):
+            x = block(x)
+            if number in after:
+                outputs.append(self.norm(x)[:, 1:])
+        return outputs
+
+    def positions(self, height: int, width: int) -> Float[Tensor, "1 N C"]:
+        """Position embeddings, interpolated to this grid."""
+        if not torch.compiler.is_exporting() and (height, width) == (TRAINED_GRID, TRAINED_GRID):
+            return self.pos_embed
+        learned = self.pos_embed[:, 1:].view(1, TRAINED_GRID, TRAINED_GRID, -1).permute(0, 3, 1, 2)
+        resized = F.interpolate(learned, (height, width), mode="bicubic", antialias=True)
+        return torch.cat([self.pos_embed[:, :1], resized.flatten(2).mT], 1)
+
+
+def with_names_of_timm(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The makers' weights as timm names them; others stay as they are."""
+    named = {}
+    for name, tensor in weights.items():
+        if ".attention.attention.query." in name:  # timm has queries, keys and values in one
+            parts = [weights[name.replace("query", part)] for part in ("query", "key", "value")]
+            named[name.replace("attention.attention.query", "attn.qkv")] = torch.cat(parts)
+        elif ".attention.attention." not in name:
+            named[name] = tensor
+    for makers, timms in MAKERS_NAMES.items():
+        named = {re.sub(makers, timms, name): tensor for name, tensor in named.items()}
+    return named

@@ -1,0 +1,63 @@
+"""Chooses float32, bfloat16 or int8 for a network on a device."""
+
+from contextlib import AbstractContextManager
+from typing import Literal
+
+import torch
+from torch import nn
+
+from gwm_model.config import InferencePrecision, Precision
+from gwm_model.networks.int8 import QuantizableLinear, int8_products, int8_works
+
+FAST_IN_INT8 = (("avx512_vnni",), ("avx_vnni",), ("avx2", "sse4a"))
+"""CPU features with which int8 is clearly faster than float32: VNNI, or AVX2 by AMD (which alone has SSE4a)."""
+
+
+def precision_on(device: torch.device | str, precision: Precision) -> Literal["float32", "bfloat16"]:
+    """Resolves `auto` to a floating-point precision: bfloat16 where the hardware is faster with it, else float32.
+
+    bfloat16 is faster on GPUs that support it, and on CPUs with AMX. On other CPUs it is slower than float32.
+    """
+    if precision != "auto":
+        return precision
+    kind = torch.device(device).type
+    if kind == "cuda":
+        return "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
+    return "bfloat16" if kind == "cpu" and _cpu_has("amx_bf16") else "float32"
+
+
+def inference_precision(
+    network: nn.Module, device: torch.device, precision: InferencePrecision
+) -> Literal["float32", "bfloat16", "int8"]:
+    """Resolves the precision of a trained network; ValueError if int8 is asked for and impossible."""
+    if precision == "int8":
+        if obstacle := int8_obstacle(network, device):
+            raise ValueError(obstacle)
+        return precision
+    floating = precision_on(device, precision)
+    is_faster = floating == "float32" and any(_cpu_has(*features) for features in FAST_IN_INT8)
+    return "int8" if precision == "auto" and is_faster and not int8_obstacle(network, device) else floating
+
+
+def int8_obstacle(network: nn.Module, device: torch.device | str) -> str | None:
+    """The error message that says why a network cannot compute in int8 on a device; None if it can."""
+    if torch.device(device).type != "cpu":
+        return "precision=int8 is for CPUs: add device=cpu, or leave precision out."
+    if not any(isinstance(module, QuantizableLinear) for module in network.modules()):
+        return "precision=int8 needs a model with a plain DINOv2 backbone, as the default is: leave precision out."
+    if not int8_works():
+        return f"torch {torch.__version__} has no int8 kernels that work on this CPU: leave precision out."
+    return None
+
+
+def autocast(device: torch.device, precision: InferencePrecision) -> AbstractContextManager[object]:
+    """The context in which a network on the device computes with this precision."""
+    if precision == "int8":
+        return int8_products()
+    return torch.autocast(device.type, torch.bfloat16, enabled=precision_on(device, precision) == "bfloat16")
+
+
+def _cpu_has(*features: str) -> bool:
+    # Older versions of torch cannot tell.
+    capabilities: dict[str, bool] = getattr(torch.cpu, "get_capabilities", dict)()
+    return all(capabilities.get(feature, False) for feature in features)

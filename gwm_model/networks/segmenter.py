@@ -1,0 +1,270 @@
+"""The segmenter: one image -> logits of K regions. The only place that chooses an architecture.
+
+On disk it is a folder with two files: `segmenter.safetensors` has all weights, the backbone's too, and `segmenter.json`
+the configuration. Nothing is pickled, so that no file can run code.
+"""
+
+import copy
+import dataclasses
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from jaxtyping import Float, Shaped
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, BackboneConfig, SegmenterConfig
+from gwm_model.errors import first_line
+from gwm_model.images import InputSize, scaled_size
+from gwm_model.networks.appearance import Appearance
+from gwm_model.networks.backbone import Backbone, load_backbone
+from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, UNet
+from gwm_model.released import add_former_names
+
+FORMAT_VERSION = 1
+"""The version of segmenter.json."""
+OLD_WEIGHTS = ("backbone.network.", "head.query_decoder.project.")
+"""Older files have more weights under these names, on which no feature and no mask depends."""
+
+
+class Segmenter(nn.Module):
+    """Images of any size -> float32 logits of K regions; the softmax over K gives the region probabilities."""
+
+    def __init__(self, config: SegmenterConfig):
+        super().__init__()
+        self.config = config
+        self.backbone: Backbone | None = None
+        self.head: UNet | MaskFormerHead | LinearProbe
+        self.photo_layer: LinearProbe | None = None
+        self.appearance: Appearance | None = None
+        if config.architecture == "unet":
+            self.head = UNet(config.num_masks, config.hidden_channels)
+            return
+        self.backbone = load_backbone(config.backbone)
+        if config.architecture == "linear":
+            self.head = LinearProbe(sum(self.backbone.channels))
+        else:
+            self.head = MaskFormerHead(
+                self.backbone.channels,
+                hidden=config.hidden_channels,
+                num_masks=config.num_masks,
+                num_layers=config.decoder_layers,
+                image_skip=config.image_skip,
+            )
+            self.appearance = Appearance(self.backbone.channels[self.compared_map])
+        if config.photo_layer:
+            self.photo_layer = LinearProbe(sum(self.backbone.channels)).requires_grad_(False)
+
+    @classmethod
+    def from_pretrained(
+        cls, name: Path | str, *, revision: str | None = None, device: torch.device | str = "cpu"
+    ) -> "Segmenter":
+        """The segmenter of a folder on this disk, or else of a repository on the Hugging Face hub, for evaluation.
+
+        Raises ValueError where there is none.
+        """
+        folder = Path(name) if Path(name).is_dir() else fetch_segmenter(str(name), revision)
+        return load_segmenter(folder, device)
+
+    def save_pretrained(self, folder: Path | str) -> None:
+        """Writes what `from_pretrained` reads, weights as safetensors: a folder to be uploaded as it is."""
+        save_segmenter(self, folder)
+
+    def input_size(self, scale: float = 1.0) -> tuple[int, int]:
+        """Height and width in pixels of the network's input, enlarged by the scale to whole patches.
+
+        This is for images of the configured shape; `inputs` has the sizes for others.
+        """
+        return self.inputs(scale).size
+
+    def inputs(self, scale: float = 1.0) -> InputSize:
+        """The size at which the network sees each image."""
+        step = UNET_MULTIPLE_PX if self.backbone is None else self.backbone.multiple_px
+        size = (self.config.height_px, self.config.width_px)
+        return InputSize(size if scale == 1.0 else scaled_size(size, scale, step), step)
+
+    def resize(
+        self,
+        images: Shaped[Tensor, "B 3 H W"],
+        size: tuple[int, int] | float | None = None,
+        *,
+        scale: float = 1.0,
+    ) -> Float[Tensor, "B 3 h w"]:
+        """Images in [0, 1] at `size`, or at the configured size times `scale`; one number as `size` is a scale.
+
+        uint8 images are 0 to 255, float images 0 to 1.
+        """
+        images = images.float().div_(255.0) if images.dtype == torch.uint8 else images.float()
+        if not isinstance(size, Sequence):
+            size = self.input_size(size or scale)
+        if images.shape[2:] == size:
+            return images
+        return F.interpolate(images, size=size, mode="bilinear", align_corners=False, antialias=True)
+
+    def features(self, images: Float[Tensor, "B 3 h w"]) -> list[Tensor]:
+        """Feature maps of the backbone for images at the input size; empty for a U-Net. Constant if it is frozen."""
+        return self.backbone(images) if self.backbone is not None else []
+
+    @property
+    def compared_map(self) -> int:
+        """The index of the feature map by which patches are compared.
+
+        For a transformer it is the shallowest, because the last block may have learned too well what people look at.
+        For a CNN, whose shallow maps know only edges and colours, and in models without `appearance` it is the deepest.
+        """
+        is_transformer = self.backbone is not None and self.backbone.is_transformer
+        return 0 if is_transformer and self.appearance is not None else -1
+
+    def logits(self, features: list[Tensor], images: Float[Tensor, "B 3 h w"]) -> Float[Tensor, "B K H W"]:
+        """Region logits from the backbone's features and the images at the input size."""
+        logits: Tensor = self.head(images)[0] if isinstance(self.head, UNet) else self.head(features, images)
+        return logits.float()
+
+    def finds_objects(self, *, still: bool) -> bool:
+        """Whether the regions are the background and the object, for `still` images or for frames of videos."""
+        return isinstance(self.head, LinearProbe) or (still and self.photo_layer is not None)
+
+    def forward(self, images: Shaped[Tensor, "B 3 H W"]) -> Float[Tensor, "B K h w"]:
+        """Region logits at the network's output size."""
+        return self.forward_scale(images)[0]
+
+    def segment(
+        self, images: Shaped[Tensor, "B 3 H W"], scales: Sequence[float] = (1.0,), *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
+        """Region logits, and the feature map by which patches are compared; arguments as in `forward_scales`."""
+        logits, maps = self.forward_scales(images, scales, still=still)
+        return logits, maps[self.compared_map].float()
+
+    def forward_scales(
+        self, images: Shaped[Tensor, "B 3 H W"], scales: Sequence[float] = (1.0,), *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
+        """Region logits averaged over input scales, on the largest grid, and all feature maps of the first scale.
+
+        `still` images are no frames of a video: the linear probe, if there is one, finds their objects.
+        """
+        passes = [self.forward_scale(images, scale, still=still) for scale in scales]
+        grid = max((logits.shape[2:] for logits, _ in passes), key=torch.Size.numel)
+        aligned = [F.interpolate(logits, size=grid, mode="bilinear") for logits, _ in passes]
+        return torch.stack(aligned).mean(0), passes[0][1]
+
+    def forward_scale(
+        self, images: Shaped[Tensor, "B 3 H W"], scale: float = 1.0, *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
+        """Region logits and all feature maps, from shallow to deep, at one input scale."""
+        size = self.inputs(scale).for_image(images.shape[2], images.shape[3])
+        return self.forward_resized(self.resize(images, size), still=still)
+
+    def forward_resized(
+        self, images: Float[Tensor, "B 3 H W"], *, still: bool = False
+    ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
+        """Region logits and all feature maps of images that `resize` has prepared."""
+        if isinstance(self.head, UNet):
+            logits, deepest = self.head(images)
+            return logits.float(), [deepest]
+        features = self.features(images)
+        if still and self.photo_layer is not None:
+            return self.photo_layer(features).float(), features
+        return self.logits(features, images), features
+
+    def with_linear_probe(self, layer: LinearProbe) -> "Segmenter":
+        """A copy that finds the objects of photographs by this linear probe, and those of videos as before."""
+        other = copy.deepcopy(self)
+        if isinstance(other.head, LinearProbe):
+            other.head = layer
+        else:
+            other.photo_layer = layer
+            other.config = dataclasses.replace(self.config, photo_layer=True)
+        return other.eval()
+
+
+def build_segmenter(config: SegmenterConfig) -> Segmenter:
+    """A segmenter with a fresh head and the configured backbone weights."""
+    return Segmenter(config)
+
+
+def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
+    """Writes both files into `folder`, which is created if it is missing."""
+    folder = Path(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    weights = {name: tensor.detach().cpu().contiguous() for name, tensor in segmenter.state_dict().items()}
+    save_file(weights, folder / WEIGHTS_FILE)
+    description = {"format_version": FORMAT_VERSION, "segmenter": dataclasses.asdict(segmenter.config)}
+    (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
+
+
+def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
+    """The configuration of a saved segmenter. ValueError if the folder does not hold one."""
+    path = Path(folder) / CONFIG_FILE
+    if not path.is_file():
+        raise ValueError(f"{folder} holds no segmenter: {CONFIG_FILE} is missing.")
+    try:
+        description = json.loads(path.read_text())
+        values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
+        backbone = dict(values.pop("backbone"))
+        backbone["blocks"] = tuple(backbone["blocks"])
+        return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
+    except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
+        raise ValueError(
+            f"{path} does not describe a segmenter of format {FORMAT_VERSION}: {type(error).__name__} {error}."
+        ) from error
+
+
+def fetch_segmenter(name: str, revision: str | None = None) -> Path:
+    """The folder in the Hugging Face cache with a repository's two files; what the cache has is not fetched again.
+
+    ValueError if there is no such repository, or it cannot be reached and is not in the cache.
+    """
+    from huggingface_hub import snapshot_download
+    from huggingface_hub.errors import HfHubHTTPError, HFValidationError
+
+    try:
+        return Path(snapshot_download(name, revision=revision, allow_patterns=[CONFIG_FILE, WEIGHTS_FILE]))
+    except (HfHubHTTPError, HFValidationError, OSError) as error:
+        raise ValueError(
+            f"{name} is no folder here, and no segmenter that the Hugging Face hub gives: {first_line(error)}."
+        ) from error
+
+
+def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segmenter:
+    """The segmenter saved in the folder `path`, in evaluation mode. ValueError if it does not fit.
+
+    On the device `meta` it has no weights: a quick check that they fit, and `config` and `input_size` of the result.
+    """
+    config = read_segmenter_config(path)
+    unloaded = dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
+    try:
+        weights = load_file(Path(path) / WEIGHTS_FILE)
+        with torch.device("meta"):  # a size that the weights do not have claims no memory
+            segmenter = _segmenter_for(weights, unloaded)
+        expected = segmenter.state_dict()
+        weights = {
+            name: weight.to(expected[name].dtype, copy=True) if name in expected else weight
+            for name, weight in weights.items()
+            if name in expected or not name.startswith(OLD_WEIGHTS)
+        }
+        segmenter.load_state_dict(weights, assign=True)
+        if torch.device(device).type != "meta" and any(buffer.is_meta for buffer in segmenter.buffers()):
+            # Some networks compute buffers at their construction, and no file has these.
+            segmenter = _segmenter_for(weights, unloaded)
+            segmenter.load_state_dict(weights)
+    except (RuntimeError, SafetensorError, OSError) as error:
+        raise ValueError(
+            f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
+        ) from error
+    segmenter.config = config
+    return segmenter.to(device).eval()
+
+
+def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
+    """A segmenter that these weights fit; older files have no appearance."""
+    segmenter = Segmenter(config)
+    if "appearance.mean" not in weights:
+        segmenter.appearance = None
+    return segmenter
+
+
+add_former_names(__name__)

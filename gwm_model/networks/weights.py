@@ -1,0 +1,91 @@
+"""Files of tensors from elsewhere: safetensors, and torch checkpoints, read without running any of their code."""
+
+import hashlib
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from pickle import UnpicklingError
+from urllib.parse import urlsplit
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor
+
+REMOTE = ("http://", "https://")
+PICKLED = "holds pickled objects other than tensors, which are never loaded"
+PROBLEMS: Mapping[type[Exception], str] = {
+    SafetensorError: "is not a readable safetensors file; it may be cut off",
+    UnpicklingError: f"is no checkpoint, or {PICKLED}",
+    Exception: "is not a readable torch checkpoint; it may be cut off",
+}
+"""Error messages by the exception of a reader; torch raises all kinds of errors when it unpickles noise."""
+
+
+class WeightsError(ValueError):
+    """The weights cannot be used; the message says what the file looks like."""
+
+    fits: str | None = None
+    """The other RAFT network, where they are its."""
+
+
+def fetched(url: str) -> Path:
+    """A file on a web server, downloaded once into torch's hub folder; a bar shows it on a terminal. Raises OSError."""
+    name = f"{hashlib.sha256(url.encode()).hexdigest()[:16]}{Path(urlsplit(url).path).suffix}"
+    path = Path(torch.hub.get_dir()) / "checkpoints" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.exists():
+        torch.hub.download_url_to_file(url, str(path), progress=sys.stderr.isatty())
+    return path
+
+
+def read_weights(weights: str) -> dict[str, Tensor]:
+    """The tensors of a checkpoint, a path or an http(s) URL, by their names; on the CPU.
+
+    Raises OSError for a download that fails, and WeightsError for what is no checkpoint; that is not kept.
+    """
+    if not weights.startswith(REMOTE):
+        return _read_file(Path(weights).expanduser())
+    path = fetched(weights)
+    try:
+        return _read_file(path)
+    except WeightsError:
+        path.unlink()
+        raise
+
+
+def _read_file(path: Path) -> dict[str, Tensor]:
+    if path.is_dir():
+        raise WeightsError(f"weights '{path}' is a folder; give the checkpoint file")
+    if not path.is_file():
+        raise WeightsError(f"No such weights file: {path}")
+    with path.open("rb") as file:
+        head = file.read(64)
+    if head.startswith(b"version https://git-lfs"):
+        raise WeightsError(
+            f"weights '{path}' is a Git LFS pointer, not the checkpoint itself: fetch it with git lfs pull"
+        )
+    if head.lstrip()[:1] == b"<":
+        raise WeightsError(f"weights '{path}' is a web page, not a checkpoint: download the file again")
+    with weights_errors(str(path)):
+        is_torch = path.suffix != ".safetensors"
+        state = torch.load(path, map_location="cpu", weights_only=True) if is_torch else load_file(path)
+    for wrapper in ("model", "state_dict", "teacher"):
+        if isinstance(state, Mapping) and isinstance(state.get(wrapper), Mapping):
+            state = state[wrapper]
+    if not isinstance(state, Mapping):
+        raise WeightsError(f"weights '{path}' hold no plain mapping of names to tensors")
+    return {str(name): value for name, value in state.items() if isinstance(value, Tensor)}
+
+
+@contextmanager
+def weights_errors(where: str) -> Iterator[None]:
+    """Turns what the readers of checkpoints raise into WeightsError, but for OSError."""
+    try:
+        yield
+    except OSError:
+        raise
+    except Exception as error:
+        problem = next(text for kind, text in PROBLEMS.items() if isinstance(error, kind))
+        raise WeightsError(f"weights '{where}' {problem}") from error

@@ -1,0 +1,48 @@
+"""An approximate minimum cut of a graph with unary and pairwise terms.
+
+Sides may be anything from 0 to 1 here. That makes the problem convex, and its solution, rounded, is a minimum cut
+(Chan, Esedoglu and Nikolova, 2006). It is approached in primal-dual steps (Pock and Chambolle, ICCV 2011).
+
+OpenCV's GrabCut takes no unary terms but those of its own colours. SciPy's maximum flow is exact, but holds Python's
+lock, so that threads could use one core only, and takes ten times as long for some pictures as for most.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+from jaxtyping import Bool, Float, Int
+
+STEPS = 80
+"""With 100, masks have the J of the exact cut; 40 cost half a point of F."""
+
+
+class Edges(NamedTuple):
+    """Pairs of nodes, and the cost of separating each."""
+
+    pairs: Int[np.ndarray, "E 2"]
+    costs: Float[np.ndarray, " E"]
+
+
+def minimum_cut(
+    unary: Float[np.ndarray, " N"], edges: Edges, initial: Float[np.ndarray, " N"]
+) -> Bool[np.ndarray, " N"]:
+    """The nodes that approximately maximise the sum of their unary terms minus the costs of the cut edges.
+
+    `initial` is the starting point, 0 to 1.
+    """
+    from scipy.sparse import csr_array  # commands that draw no mask need not wait for it
+
+    count, nodes = len(edges.costs), edges.pairs.ravel().astype(np.int32)
+    rows, shape = np.arange(0, 2 * count + 1, 2, dtype=np.int32), (count, len(unary))
+    signs, costs = np.tile(np.array([1, -1], np.float32), count), edges.costs.repeat(2)
+    step = (1 / (np.bincount(nodes, costs, len(unary)) + 1e-3)).astype(np.float32)
+    differences = csr_array((signs / 2, nodes, rows), shape)
+    outflow = csr_array((signs * costs, nodes, rows), shape).T.tocsr()
+    side = ahead = initial
+    flow = np.zeros(count, np.float32)  # as a fraction of what each edge bears
+    for _ in range(STEPS):
+        flow += differences @ ahead
+        flow.clip(-1, 1, out=flow)
+        before, side = side, (side + step * (unary - outflow @ flow)).clip(0, 1)
+        ahead = 2 * side - before
+    return side > 0.5

@@ -1,0 +1,116 @@
+"""The CPU half of inference: `postprocess` turns the output of `ObjectFinder.predict` into a `Prediction`.
+
+1. The probability is upsampled to the downscaled image, along its edges (`upsampling.py`).
+2. A graph cut assigns uncertain pixels by colour; specks and faint components are removed (`colour_cut.py`).
+3. It is enlarged to the original size, and thresholded at one half.
+
+`RefineConfig` has a switch for each step.
+"""
+
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Bool, Float
+from torch import Tensor
+
+from gwm_model.config import RefineConfig
+from gwm_model.images import Downscaled, as_pixels
+from gwm_model.postprocessing.colour_cut import along_colours
+from gwm_model.postprocessing.components import separate_objects
+from gwm_model.postprocessing.upsampling import upsample
+
+SURE, POSSIBLE = 0.8, 0.2
+"""The two thresholds of `quality_of`."""
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkOutput:
+    """Coarse probabilities of one image, on their way from `ObjectFinder.predict` to `postprocess`."""
+
+    regions: Float[Tensor, "K h w"]
+    """Region probabilities on the network's grid."""
+    features: Float[Tensor, "C i j"]
+    """The feature map by which patches are compared; empty unless features were asked for."""
+    probability: Float[Tensor, "g l"]
+    """The object's probability, on a finer grid after crop refinement."""
+    maps: tuple[Tensor, ...] = ()
+    """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Prediction:
+    """The object of one image, at the image's size."""
+
+    mask: Bool[np.ndarray, "H W"]
+    """True where the object is."""
+    quality: float
+    """The mask's sharpness, 0 to 1; 0 without an object. It does not say whether the object is the right one."""
+    small_probability: Float[np.ndarray, "h w"] | None = field(default=None, kw_only=True)
+    """The probability before it was enlarged, which takes less memory to keep."""
+    regions: Float[np.ndarray, "K H W"] | None = field(default=None, kw_only=True)
+    """The probabilities of the network's K regions, if they were asked for."""
+
+    @property
+    def probability(self) -> Float[np.ndarray, "H W"]:
+        """The object's probability, above one half exactly in `mask`."""
+        if self.small_probability is None:
+            return self.mask.astype(np.float32)
+        return _enlarged(self.small_probability, self.mask.shape)
+
+    @cached_property
+    def objects(self) -> list[Bool[np.ndarray, "H W"]]:
+        """The mask's connected components, the largest first."""
+        return separate_objects(self.mask)
+
+    def __repr__(self) -> str:
+        height, width = self.mask.shape
+        return f"<object in {self.mask.mean():.0%} of {width} x {height} pixels, quality {self.quality:.2f}>"
+
+
+def postprocess(
+    output: NetworkOutput,
+    size_px: tuple[int, int],
+    image: Downscaled | None,
+    config: RefineConfig,
+    *,
+    with_regions: bool = False,
+) -> Prediction:
+    """Turns the network's coarse probabilities into a mask at the image's size.
+
+    Args:
+        output: one result of `ObjectFinder.predict`.
+        size_px: height and width of the mask.
+        image: the downscaled image; may be None unless `config.needs_image`.
+        config: the steps to run.
+        with_regions: also upsample the K regions.
+    """
+    pixels = as_pixels(image) if image is not None and config.needs_image else None
+    coarse = output.probability.cpu()
+    sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
+    refined = upsample(torch.stack(sides), pixels, config)[-1].numpy()
+    if pixels is not None:
+        refined = along_colours(refined, pixels, config)
+    probability, regions = _enlarged(refined, size_px), None
+    if with_regions:
+        regions = np.stack(
+            [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
+        )
+    return Prediction(probability > 0.5, quality_of(probability), small_probability=refined, regions=regions)
+
+
+def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
+    """A mask's sharpness: the fraction of sure pixels among the possible ones, as SAM's stability score.
+
+    It falls to 0 as the mask goes from covering half of the image's border to covering all of it.
+    """
+    sure, possible = (int(np.count_nonzero(probability > least)) for least in (SURE, POSSIBLE))
+    border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
+    return sure / max(1, possible) * min(1.0, 2 * float(1 - border.mean()))
+
+
+def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:
+    """Bilinear interpolation; torch's takes nine times as long."""
+    return np.asarray(cv2.resize(probability, size_px[::-1], interpolation=cv2.INTER_LINEAR))

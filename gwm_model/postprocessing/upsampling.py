@@ -1,0 +1,134 @@
+"""Masks that follow the image's edges, at the image's size: by the guided filter, or by a fully connected CRF.
+
+The guided filter (He, Sun and Tang, TPAMI 2013) has a guide in colour here. As in the fast guided filter (He and Sun,
+2015) its local models are fitted on the grid of the masks and applied to the whole image, so that filtering and
+upsampling are one step.
+
+In the CRF (Kraehenbuehl and Koltun, NeurIPS 2011) every pixel is a neighbour of every other: pixels that lie near
+each other, and pixels of like colour however far apart, are drawn to the same region. pydensecrf (the extra `crf`)
+solves it by mean-field inference, on one CPU.
+"""
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Float, UInt8
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import RefineConfig
+from gwm_model.images import Image
+
+CRF_STEPS = 10
+"""Steps of mean-field inference."""
+CRF_SIDE_PX = 427
+"""Longest side of the grid on which the CRF is solved, half of DAVIS 480p; the reaches below are in its pixels."""
+NEAR_REACH_PX, NEAR_WEIGHT = 1.0, 3.0
+"""Reach and weight of the kernel that joins pixels by their position alone."""
+COLOUR_REACH_PX, COLOUR_REACH_LEVELS, COLOUR_WEIGHT = 67.0, 3.0, 4.0
+"""Reach in position, reach in colour (0 to 255) and weight of the kernel that joins pixels by position and colour."""
+MIN_PROBABILITY = 1e-5
+"""No region is impossible anywhere, so that its energy (the negative logarithm) is finite."""
+
+
+def upsample(
+    masks: Float[Tensor, "K h w"], image: Image | None, config: RefineConfig
+) -> Float[Tensor, "K H W"]:
+    """Probabilities at the size of their downscaled image, by `config.method`; the CRF needs them to sum to 1.
+
+    They stay on their grid if no step needs the image.
+    """
+    if not config.needs_image:
+        return masks
+    if image is None:
+        raise ValueError("these postprocessing steps need the downscaled image")
+    if config.method == "none":
+        return F.interpolate(masks[None], image.shape[:2], mode="bilinear")[0]
+    guide = torch.from_numpy(np.stack(cv2.split(image)))[None].float().div_(255)
+    is_crf = config.method == "crf"
+    return (crf_upsample(masks[None], guide) if is_crf else guided_upsample(masks[None], guide, config))[0]
+
+
+def guided_upsample(
+    masks: Float[Tensor, "B K h w"], images: Float[Tensor, "B 3 H W"], config: RefineConfig
+) -> Float[Tensor, "B K H W"]:
+    """The masks, from the network's grid, at the size of their images (RGB in [0, 1]), by the guided filter.
+
+    Around every cell a mask is fitted by a linear function of the colour, in a window of `radius_cells` to each side
+    (Eqs. 19 and 20); a pixel takes the mean of the functions that cover it (Eq. 21). The filter is linear in the masks
+    and keeps constants, so that masks that sum to 1 still do; a value may lie a little outside [0, 1].
+    """
+    radius = config.radius_cells
+    guide = F.interpolate(images, masks.shape[-2:], mode="bilinear", antialias=True)
+    mean_guide, mean_mask = _window_mean(guide, radius), _window_mean(masks, radius)
+    variance = _window_mean(_products(guide, guide), radius) - _products(mean_guide, mean_guide)
+    covariance = _window_mean(_products(masks, guide), radius) - _products(mean_mask, mean_guide)
+    slope = torch.einsum("bijhw,bkjhw->bkihw", _inverse(variance, config.epsilon), covariance)
+    offset = mean_mask - (slope * mean_guide[:, None]).sum(2)
+    models = _window_mean(torch.cat([slope, offset[:, :, None]], dim=2), radius)
+    at_pixels = F.interpolate(models.flatten(1, 2), images.shape[-2:], mode="bilinear")
+    at_pixels = at_pixels.view(*masks.shape[:2], 4, *images.shape[-2:])
+    return (at_pixels[:, :, :3] * images[:, None]).sum(2) + at_pixels[:, :, 3]
+
+
+def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, "B *C h w"]:
+    """Means over windows of (2 * radius + 1) squared cells; at the border over what is there of them."""
+    planes = maps.flatten(1, -3)
+    means = F.avg_pool2d(planes, 2 * radius + 1, stride=1, padding=radius, count_include_pad=False)
+    return means.view_as(maps)
+
+
+def _products(left: Float[Tensor, "B K h w"], right: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K C h w"]:
+    """Every plane of one times every plane of the other."""
+    return left[:, :, None] * right[:, None]
+
+
+def _inverse(variance: Float[Tensor, "B 3 3 h w"], epsilon: float) -> Float[Tensor, "B 3 3 h w"]:
+    """The inverse of variance + epsilon in every cell: symmetric, so by the cross products of its rows."""
+    matrix = variance + epsilon * torch.eye(3, device=variance.device)[:, :, None, None]
+    first, second, third = matrix.unbind(1)
+    cofactors = [
+        torch.linalg.cross(left, right, dim=1)
+        for left, right in ((second, third), (third, first), (first, second))
+    ]
+    determinant = (first * cofactors[0]).sum(1)
+    inverse: Tensor = torch.stack(cofactors, 1) / determinant[:, None, None]
+    return inverse
+
+
+def crf_upsample(
+    masks: Float[Tensor, "B K h w"], images: Float[Tensor, "B 3 H W"]
+) -> Float[Tensor, "B K H W"]:
+    """The masks, which sum to 1 over K, at the size of their images (RGB in [0, 1]): the marginals of a CRF.
+
+    They sum to 1 again, and are interpolated from the grid on which the CRF is solved. Its parameters are usual for
+    unsupervised segmentation by spectral methods (Melas-Kyriazi et al., CVPR 2022). Raises ModuleNotFoundError where
+    pydensecrf is not installed.
+    """
+    scale = min(1.0, CRF_SIDE_PX / max(images.shape[-2:]))
+    size = [max(1, round(side * scale)) for side in images.shape[-2:]]
+    grounds = F.interpolate(images, size, mode="bilinear", antialias=True).permute(0, 2, 3, 1)
+    colours = (255 * grounds).round().clamp(0, 255).to(torch.uint8).cpu().numpy()
+    priors = F.interpolate(masks, size, mode="bilinear").cpu().numpy()
+    marginals = np.stack([_marginals(*each) for each in zip(priors, colours, strict=True)])
+    return F.interpolate(torch.from_numpy(marginals).to(masks), images.shape[-2:], mode="bilinear")
+
+
+def _marginals(
+    prior: Float[np.ndarray, "K h w"], colours: UInt8[np.ndarray, "h w 3"]
+) -> Float[np.ndarray, "K h w"]:
+    """Each pixel's region probabilities after inference."""
+    from pydensecrf.densecrf import DenseCRF2D
+
+    regions, height, width = prior.shape
+    crf = DenseCRF2D(width, height, regions)
+    energy = -np.log(prior.clip(MIN_PROBABILITY, 1.0))
+    crf.setUnaryEnergy(np.ascontiguousarray(energy.reshape(regions, -1), np.float32))
+    crf.addPairwiseGaussian(sxy=NEAR_REACH_PX, compat=NEAR_WEIGHT)
+    crf.addPairwiseBilateral(
+        sxy=COLOUR_REACH_PX,
+        srgb=COLOUR_REACH_LEVELS,
+        rgbim=np.ascontiguousarray(colours),
+        compat=COLOUR_WEIGHT,
+    )
+    return np.asarray(crf.inference(CRF_STEPS), np.float32).reshape(prior.shape)

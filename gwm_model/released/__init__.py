@@ -1,0 +1,75 @@
+"""Keeps programs working that were written for earlier releases. `aliases.py` lists all that this package restores."""
+
+import sys
+from collections.abc import Callable, Mapping
+from functools import cache, wraps
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any
+
+from gwm_model.released.aliases import ARGUMENTS, MODULES, NAMES
+
+
+def add_former_modules(package: str) -> None:
+    """Lets the modules that a package has had be imported under their former names."""
+    sys.meta_path.insert(0, _FormerModules(package))
+
+
+@cache
+def add_former_names(module: str) -> None:
+    """Gives a module the names, methods and keyword arguments that it has had.
+
+    A module calls this in its last line, unless its former names are reached only through a former module.
+    """
+    own = vars(sys.modules[module])
+    names = {old: new if ":" in new else f"{module}:{new}" for old, new in NAMES.get(module, {}).items()}
+
+    def former_name(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home = import_module(names[name].partition(":")[0]).__name__
+        if home != module:
+            add_former_names(home)
+        return resolve_name(names[name])
+
+    for name, keywords in ARGUMENTS.get(module, {}).items():
+        cls, _, function = name.rpartition(".")
+        owner = own[cls] if cls else sys.modules[module]
+        setattr(owner, function, _with_former_keywords(getattr(owner, function), keywords))
+    for name in names:
+        cls, _, attribute = name.rpartition(".")
+        if cls:
+            setattr(own[cls], attribute, former_name(name))
+    own.setdefault("__getattr__", former_name)
+
+
+def _with_former_keywords(function: Callable[..., Any], keywords: Mapping[str, str]) -> Callable[..., Any]:
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        renamed = {new: kwargs.pop(old) for old, new in keywords.items() if old in kwargs}
+        return function(*args, **{**kwargs, **renamed})
+
+    vars(call)["former_keywords"] = keywords
+    return call
+
+
+class _FormerModules(MetaPathFinder, Loader):
+    """Answers the import of a package's former module with today's module itself."""
+
+    def __init__(self, package: str) -> None:
+        self._prefix = f"{package}."
+
+    def find_spec(self, fullname: str, *_: object) -> ModuleSpec | None:
+        if not fullname.startswith(self._prefix) or fullname.endswith(".__main__"):
+            return None
+        today = MODULES.get(fullname, fullname.replace("pipeline.", "gwm.", 1))
+        return ModuleSpec(fullname, self, origin=today) if today != fullname and find_spec(today) else None
+
+    def exec_module(self, module: Any) -> None:
+        today: ModuleType = import_module(module.__spec__.origin)
+        add_former_names(today.__name__)
+        sys.modules[module.__name__] = today

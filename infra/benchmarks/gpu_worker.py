@@ -1,0 +1,83 @@
+"""CPU time that remains in a GPU worker of `gwm segment`, and that of the stages around it, for images of 854 px.
+
+It needs no GPU. The worker's stage runs on one CPU thread, from a pickled chunk to a pickled chunk, and the time inside
+torch is left out: on a GPU those calls only launch kernels. Arguments: a photo model and a video model; without them, a
+model is learned from photographs and serves both.
+"""
+
+import pickle
+import sys
+import tempfile
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import cv2
+from commands import photographs, seconds
+from common import davis_frames, report, rounded
+from torch.overrides import TorchFunctionMode
+
+from gwm.commands.segment import open_job, stages_of
+from gwm.common.placement import SegmentPlacement, StagePlacement
+from gwm.config import SegmentConfig
+from gwm.datasets.ledger import Ledger
+from gwm.datasets.to_do import JobInputs
+
+
+class TimeInTorch(TorchFunctionMode):
+    """Adds up the calls of torch and their CPU time."""
+
+    spent_s, num_calls = 0.0, 0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        began = time.thread_time()
+        result = func(*args, **(kwargs or {}))
+        self.spent_s += time.thread_time() - began
+        self.num_calls += 1
+        return result
+
+
+def measure(case: str, images: Path, model: str, output: Path) -> None:
+    """Prints the row of the first chunk of these images."""
+    config = SegmentConfig(
+        images=str(images), model=model, output=str(output), batch_size=64, precision="float32"
+    )
+    inputs = JobInputs(config)
+    job = open_job(config, inputs).begin(inputs.root)
+    on_gpu = replace(job.config, placement=SegmentPlacement(segment_images=StagePlacement(num_gpus=1)))
+    plan, load, network, refine, _ = stages_of(replace(job, config=on_gpu))
+    network.load("cpu", 1)
+    (chunk, *_), *_ = (run for some in inputs.to_do(job.output, Ledger([])) for run in plan(some))
+    arrived = pickle.dumps(next(load(chunk)), protocol=5)
+    next(network(pickle.loads(arrived)))  # a worker's first chunk also pays for mapping its memory
+    began = time.thread_time()
+    with TimeInTorch() as in_torch:
+        sent = pickle.dumps(next(network(pickle.loads(arrived))), protocol=5)
+    between = time.thread_time()
+    count = len(next(refine(pickle.loads(sent))).masks)
+    details = rounded(
+        postprocessing_ms=1000 * (time.thread_time() - between) / count,
+        torch_calls=in_torch.num_calls / count,
+        kb_in=len(arrived) / 1000 / count,
+        kb_out=len(sent) / 1000 / count,
+    )
+    remaining_ms = 1000 * (between - began - in_torch.spent_s) / count
+    report("gpu_worker", case, "CPU ms an image", remaining_ms, at_most=5, **details)
+
+
+def main() -> None:
+    """Prints a row for photographs, and one for the worst case: a video of which every frame is cropped."""
+    cv2.setNumThreads(1)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        photos, models = photographs(folder / "photos", 64, (854, 640)), sys.argv[1:]
+        if not models:
+            models = [f"{folder}/model"]
+            seconds("-m", "gwm", "adapt", photos, *models)
+        measure("photographs", photos, models[0], folder / "a")
+        measure("frames with a small object", davis_frames("goat")[0].parent, models[-1], folder / "b")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,94 @@
+"""Programs that were written for the releases fb2ae98 and ff6732b go on working.
+
+`api.txt` beside each release's data has a line for each of its modules: the name, then its public names, with the
+parameters of all that can be called (`=` marks a default). Internals of fb2ae98 that ff6732b had already removed or
+changed are left out. These files never change.
+"""
+
+import inspect
+import subprocess
+import sys
+from importlib import import_module
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from gwm_model import load_object_finder, read_image
+
+TESTS = Path(__file__).parent
+RELEASES = {"fb2ae98": TESTS / "released", "ff6732b": TESTS / "released-ff6732b"}
+
+
+def check_signature(function: Any, released: list[str]) -> None:
+    """Fails unless every call that fitted the released parameters fits today's, by position and by keyword."""
+    own = function.__init__ if inspect.isclass(function) else function
+    renamed, signature = getattr(own, "former_keywords", {}), inspect.signature(function)
+    today = {each: renamed.get(name := each.rstrip("="), name) for each in released if each != "*"}
+    positional = [today[each] for each in released[: [*released, "*"].index("*")]]
+    signature.bind(**{name: 0 for each, name in today.items() if not each.endswith("=")})
+    signature.bind(**dict.fromkeys(today.values()))
+    if function.__name__ != "resize":  # its second argument was a scale, then a size: tested below
+        assert [*signature.bind_partial(*positional).arguments] == positional
+
+
+def problem(module: str, entry: str) -> str | None:
+    """Why a released name does not work any more, or None."""
+    name, is_callable, parameters = entry.rstrip(")").partition("(")
+    try:
+        value = attrgetter(name)(import_module(module))
+        if is_callable and "/" not in str(inspect.signature(value)).split(", "):
+            check_signature(value, [*filter(None, parameters.split(","))])
+    except (AttributeError, TypeError, AssertionError) as error:
+        return f"{module}.{entry}: {error!r}"
+    return None
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_module_imports_with_its_names_and_signatures(
+    release: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(TESTS.parent)
+    lines = [line.split() for line in (RELEASES[release] / "api.txt").read_text().splitlines()]
+    assert len([import_module(module) for module, *_ in lines]) > 130
+    assert not [said for module, *entries in lines for entry in entries if (said := problem(module, entry))]
+
+
+def test_former_imports_work_as_the_first_lines_of_a_program() -> None:
+    program = """
+from pipeline.segment import segment
+import gwm_model.cuts, gwm.commands.segment, importlib.util
+from gwm_model.images import encode_guide
+assert segment is gwm.commands.segment.segment and gwm_model.cuts.__spec__.name == "gwm_model.flow.shots"
+assert importlib.util.find_spec("pipeline.nothing") is importlib.util.find_spec("gwm_model.nothing") is None
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=TESTS.parent, check=True)
+
+
+def test_former_calls_give_todays_results() -> None:
+    from gwm_model.refine import object_at_image_size
+
+    from gwm_model.images import decode_image, encode_guide
+
+    finder = load_object_finder(RELEASES["ff6732b"] / "model")
+    image = read_image(TESTS / "released/photos/duck.jpg")
+    guide = decode_image(encode_guide(np.ascontiguousarray(image.permute(1, 2, 0))))
+    ((_, batch),) = finder.alike([guide])
+    (seen,) = finder.see(guides=[guide])
+    (frame,) = finder.see_frames(batch, [guide], finder.decide(*finder.regions(batch)))
+    assert torch.equal(frame.regions, finder.regions(batch, alone=True)[0][0])
+    mask = object_at_image_size(seen.probability, image.shape[1:], guide, finder.refine) > 0.5
+    assert mask.any()
+    assert torch.equal(mask, finder.find(image))
+
+    resize = finder.segmenter.resize
+    doubled = (
+        resize(batch, 2.0),
+        resize(batch, scale=2),
+        resize(batch, (128, 192)),
+        resize(batch, size=(128, 192)),
+    )
+    assert {each.shape[2:] for each in doubled} == {(128, 192)}
