@@ -97,9 +97,12 @@ def attend(attention: nn.MultiheadAttention, query: Tensor, key: Tensor, value: 
     """Applies attention. For export it is spelled out: torch's, traced with a dynamic length, refuses a batch of 1."""
     if not torch.compiler.is_exporting():
         return attention.forward(query, key, value, need_weights=False)[0]
-    parts = zip(
-        (query, key, value), attention.in_proj_weight.chunk(3), attention.in_proj_bias.chunk(3), strict=True
+    width = attention.embed_dim
+    weights, biases = (
+        [each[first : first + width] for first in range(0, 3 * width, width)]
+        for each in (attention.in_proj_weight, attention.in_proj_bias)
     )
+    parts = zip((query, key, value), weights, biases, strict=True)
     query, key, value = (
         F.linear(*part).unflatten(2, (attention.num_heads, -1)).transpose(1, 2) for part in parts
     )

@@ -76,7 +76,7 @@ def main() -> None:
             models = [f"{folder}/model"]
             seconds("-m", "gwm", "adapt", photos, *models)
         measure("photographs", photos, models[0], folder / "a")
-        measure("frames with a small object", davis_frames("goat")[0].parent, models[-1], folder / "b")
+        measure("frames with a small object", davis_frames("parkour")[0].parent, models[-1], folder / "b")
 
 
 if __name__ == "__main__":
