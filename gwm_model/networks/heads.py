@@ -104,7 +104,7 @@ def attend(attention: nn.MultiheadAttention, query: Tensor, key: Tensor, value: 
     )
     parts = zip((query, key, value), weights, biases, strict=True)
     query, key, value = (
-        F.linear(*part).unflatten(2, (attention.num_heads, -1)).transpose(1, 2) for part in parts
+        torch.unflatten(F.linear(*part), 2, (attention.num_heads, -1)).transpose(1, 2) for part in parts
     )
     return attention.out_proj.forward(
         F.scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2)

@@ -441,8 +441,8 @@ class ExportConfig:
 class ServeConfig:
     """gwm serve: a model -> a server that finds the objects in images."""
 
-    model: str
-    """A segmenter, as in segment."""
+    model: str | None = None
+    """A segmenter, as in segment; none is the built-in general model."""
     host: str = "127.0.0.1"
     """The address that it answers at: only this machine's programs reach this one, and 0.0.0.0 all who can reach it."""
     port: int = 8000

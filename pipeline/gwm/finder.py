@@ -39,6 +39,7 @@ from gwm.media.sandbox import sandboxed
 from gwm.runtime.registered_model import is_registered, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.images import decode_image, encode_downscaled, resize_image
+from gwm_model.networks.general import general_segmenter
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.postprocessing.matting import cut_out
 from gwm_model.postprocessing.postprocess import Prediction
@@ -124,12 +125,14 @@ class Finder:
         return f"<gwm model {self._name}: call it with an image>"
 
 
-def load(model: str | Path, device: Literal["auto", "cpu", "cuda"] = "auto", **options: Any) -> Finder:
-    """Loads a model that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
+def load(
+    model: str | Path | None = None, device: Literal["auto", "cpu", "cuda"] = "auto", **options: Any
+) -> Finder:
+    """Loads the built-in model, or one that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
 
     Args:
         model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
-            on the Hugging Face hub.
+            on the Hugging Face hub. None is the built-in general model.
         device: `auto` uses a GPU if there is one.
         options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
             `refine={"colour_cut": False}`.
@@ -137,17 +140,21 @@ def load(model: str | Path, device: Literal["auto", "cpu", "cuda"] = "auto", **o
     if unknown := sorted(options.keys() - {*OPTIONS}):
         raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
     config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
-    name = str(model)
     where = ("cuda" if usable_gpus() else "cpu") if device == "auto" else device
-    with TemporaryDirectory(prefix="gwm-") as copy:
-        if is_registered(name) or "://" in name or storage.is_folder(name):
-            folder = model_folder(name, TrackingConfig(), copy)
-        else:
-            try:
-                folder = str(fetch_segmenter(name))
-            except ValueError as error:
-                raise GwmError(str(error)) from error
-        return Finder(open_object_finder(config, Model.open(folder), where), name, config.decode)
+    finder = open_object_finder(config, _open_model(None if model is None else str(model)), where)
+    return Finder(finder, str(model or "(built-in)"), config.decode)
+
+
+def _open_model(name: str | None) -> Model:
+    if name is not None and (is_registered(name) or "://" in name or storage.is_folder(name)):
+        with TemporaryDirectory(prefix="gwm-") as copy:
+            return Model.open(model_folder(name, TrackingConfig(), copy))
+    try:
+        return (
+            Model.of(general_segmenter(), "", "") if name is None else Model.open(str(fetch_segmenter(name)))
+        )
+    except ValueError as error:
+        raise GwmError(str(error)) from error
 
 
 def with_downscaled(image: Picture, limits: DecodeLimits = LIMITS) -> tuple[Image, Image]:

@@ -9,12 +9,17 @@ import PIL.Image
 import pytest
 import ray
 import torch
+from safetensors.torch import save_file
 
 import gwm
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import decode_mask
 from gwm.media.scenes import render_scene
+from gwm.scoring.metrics import jaccard
 from gwm.stages.write_overlay import read_masks
+from gwm_model.config import BackboneConfig
+from gwm_model.networks.backbone import load_backbone
+from gwm_model.networks.general import general_probe
 
 
 @pytest.fixture(scope="module")
@@ -93,3 +98,26 @@ def test_what_is_no_image_gets_a_sentence(image: Any, sentence: str, find: gwm.F
 def test_a_model_that_is_not_there_is_one_sentence() -> None:
     with pytest.raises(gwm.GwmError, match="/nowhere is no folder here"):
         gwm.load("/nowhere")
+
+
+def test_the_built_in_model_finds_objects_that_it_has_not_seen(dinov2_weights: str, test_data: Path) -> None:
+    images, masks = (sorted((test_data / "ECSSD" / name).iterdir())[:6] for name in ("images", "masks"))
+    truths = (cv2.imread(str(path), cv2.IMREAD_GRAYSCALE) > 127 for path in masks)
+    assert (
+        np.mean([jaccard(found.mask, truth) for found, truth in zip(gwm.load()(images), truths, strict=True)])
+        > 0.8
+    )
+
+
+def test_the_built_in_model_is_not_put_on_other_features(
+    dinov2_weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert general_probe(load_backbone(BackboneConfig(blocks=(5, 11)))) is None
+    save_file(
+        load_backbone(BackboneConfig(weights="none")).network.state_dict(), tmp_path / "other.safetensors"
+    )
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(tmp_path / "other.safetensors"))
+    with pytest.raises(
+        gwm.GwmError, match="needs the published DINOv2, and GWM_BACKBONE_WEIGHTS names other"
+    ):
+        gwm.load()

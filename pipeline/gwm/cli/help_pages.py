@@ -155,7 +155,7 @@ Common options:
 SERVE = """
 A model -> a server that finds the objects in images, and a page to try it.
 
-  gwm serve masks/model
+  gwm serve                       the built-in general model
   gwm serve masks/model port=8001
 
 http://127.0.0.1:8000 is a page on which you drop photographs. Programs POST an

@@ -34,9 +34,8 @@ def serve(config: ServeConfig) -> None:
     address = f"http://{config.host}:{config.port}"
 
     def say_ready(_: object) -> None:
-        say(
-            f"gwm: {config.model} answers at {address}, which is also a page for photographs. Ctrl-C ends it."
-        )
+        model = config.model or "the built-in model"
+        say(f"gwm: {model} answers at {address}, which is also a page for photographs. Ctrl-C ends it.")
 
     try:
         web.run_app(app, host=config.host, port=config.port, print=say_ready, access_log=None)
