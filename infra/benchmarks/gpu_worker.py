@@ -1,17 +1,21 @@
 """CPU time that remains in a GPU worker of `gwm segment`, and that of the stages around it, for images of 854 px.
 
 It needs no GPU. The worker's stage runs on one CPU thread, from a pickled chunk to a pickled chunk, and the time inside
-torch is left out: on a GPU those calls only launch kernels. Arguments: a photo model and a video model; without them, a
-model is learned from photographs and serves both.
+the network and other calls of torch is left out: on a GPU those only launch kernels. `network_python_ms` is the Python
+between the network's calls, which remains too; it is an upper bound, as it includes the cost of timing each call.
+
+Arguments: a photo model and a video model; without them, a model is learned from photographs and serves both.
 """
 
 import pickle
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import cv2
 from commands import photographs, seconds
@@ -23,12 +27,24 @@ from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.to_do import JobInputs
+from gwm_model import Segmenter
 
 
 class TimeInTorch(TorchFunctionMode):
     """Adds up the calls of torch and their CPU time."""
 
-    spent_s, num_calls = 0.0, 0
+    spent_s, network_python_s, num_calls = 0.0, 0.0, 0
+
+    def around(self, forward: Callable[..., object]) -> Callable[..., object]:
+        """Wraps the network, to add up its time outside of torch."""
+
+        def timed(*args: object, **kwargs: object) -> object:
+            began = time.thread_time() - self.spent_s
+            result = forward(*args, **kwargs)
+            self.network_python_s += time.thread_time() - self.spent_s - began
+            return result
+
+        return timed
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         began = time.thread_time()
@@ -52,22 +68,26 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
     arrived = pickle.dumps(next(load(chunk)), protocol=5)
     next(network(pickle.loads(arrived)))  # a worker's first chunk also pays for mapping its memory
     began = time.thread_time()
-    with TimeInTorch() as in_torch:
+    with (
+        TimeInTorch() as in_torch,
+        mock.patch.object(Segmenter, "forward_scales", in_torch.around(Segmenter.forward_scales)),
+    ):
         sent = pickle.dumps(next(network(pickle.loads(arrived))), protocol=5)
     between = time.thread_time()
     count = len(next(refine(pickle.loads(sent))).masks)
     details = rounded(
         postprocessing_ms=1000 * (time.thread_time() - between) / count,
+        network_python_ms=1000 * in_torch.network_python_s / count,
         torch_calls=in_torch.num_calls / count,
         kb_in=len(arrived) / 1000 / count,
         kb_out=len(sent) / 1000 / count,
     )
-    remaining_ms = 1000 * (between - began - in_torch.spent_s) / count
-    report("gpu_worker", case, "CPU ms an image", remaining_ms, at_most=5, **details)
+    remaining_ms = 1000 * (between - began - in_torch.spent_s - in_torch.network_python_s) / count
+    report("gpu_worker", case, "CPU ms an image outside the network", remaining_ms, at_most=5, **details)
 
 
 def main() -> None:
-    """Prints a row for photographs, and one for the worst case: a video of which every frame is cropped."""
+    """Prints a row for photographs, and one for the worst case: a video whose crops have many shapes."""
     cv2.setNumThreads(1)
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
