@@ -156,7 +156,7 @@ def test_photographs_and_videos_together_teach_a_model_with_a_part_for_each(
     learned = Model.open(config.output).segmenter()
     assert (learned.config.architecture, learned.config.photo_layer) == ("maskformer", True)
     frames = torch.randint(0, 255, (2, 3, 64, 96), dtype=torch.uint8)
-    as_photographs, as_frames = (learned.segment(frames, still=still)[0].shape for alone in (True, False))
+    as_photographs, as_frames = (learned.segment(frames, still=still)[0].shape for still in (True, False))
     assert as_photographs != as_frames
 
 
