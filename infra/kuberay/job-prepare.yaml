@@ -41,7 +41,7 @@ spec:
     workerGroupSpecs:
       - groupName: cpu
         minReplicas: 0
-        maxReplicas: 8
+        maxReplicas: 24
         replicas: 0
         rayStartParams: {}
         template:

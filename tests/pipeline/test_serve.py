@@ -103,7 +103,14 @@ def test_too_many_uploads_at_once_are_told_to_come_again(find: gwm.Finder, photo
     talk(find, ask, max_requests=1, timeout_s=60)
 
 
-def test_without_a_model_there_is_no_server(capfd: pytest.CaptureFixture[str]) -> None:
-    assert main(["serve"]) == FAILED
+def test_a_model_that_is_not_there_is_one_message(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["serve", "/nowhere"]) == FAILED
-    assert capfd.readouterr().err.count("\n") == 2
+    assert capfd.readouterr().err.count("\n") == 1
+
+
+def test_without_a_model_the_built_in_one_is_served(
+    dinov2_weights: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiohttp.web.run_app", lambda _, **options: options["print"](""))
+    assert main(["serve"]) == 0
+    assert "the built-in model answers at" in capfd.readouterr().err
