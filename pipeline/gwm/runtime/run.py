@@ -54,9 +54,8 @@ def resolve(
     """
     config = with_value_range(config, sources)
     values = {**result_values(config), **(contents or {})}
-    if isinstance(
-        config, AdaptConfig
-    ):  # photographs are learned in one piece, so no model mixes two precisions
+    if isinstance(config, AdaptConfig):
+        # Photographs are learned in one piece, so no model mixes two precisions.
         del values["precision"]
     placed = with_devices(config) if has_network else config
     if model is not None and isinstance(placed, AdaptConfig | SegmentConfig | EvaluateConfig):

@@ -13,7 +13,7 @@ import torch
 from gwm.common.console import printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import Scalar
-from gwm.common.load_config import load_config
+from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import set_up_torch, usable_gpus
 from gwm.config import SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask
@@ -87,6 +87,5 @@ def _png(mask: MaskRow) -> str:
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
     """The model whose files are in `data_path`; MLflow gives the values that were logged, or given at its start."""
     values = served_values() | dict(model_config or {})
-    overrides = [f"{key}={'null' if value is None else value}" for key, value in values.items()]
     paths = [f"model={data_path}", "images=-", "output=-"]  # images arrive and masks leave by `predict`
-    return ServedModel(load_config(SegmentConfig, None, [*overrides, *paths]))
+    return ServedModel(load_config(SegmentConfig, None, [*as_overrides(values), *paths]))
