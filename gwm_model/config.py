@@ -87,8 +87,11 @@ class BackboneConfig:
 class SegmenterConfig:
     """An image segmentation network with K mask logits."""
 
-    architecture: Literal["maskformer", "unet", "linear"] = "maskformer"
-    """`linear` is a linear probe on the backbone, as `gwm adapt` learns it from photographs."""
+    architecture: Literal["auto", "residual", "maskformer", "unet", "linear"] = "auto"
+    """`residual` corrects the general model; `maskformer` and `unet` are the paper's; `linear` is a linear probe.
+
+    `auto` is `residual`, unless the backbone is not the default one or an option asks for MaskFormer.
+    """
     photo_layer: bool = False
     """A linear probe beside the head: it finds the object in photographs, and the head in frames of videos."""
     num_masks: int = 2
@@ -115,8 +118,19 @@ class SegmenterConfig:
         require(
             not is_linear or self.num_masks == 2, "architecture=linear has two regions: num_masks must be 2"
         )
-        stands = self.architecture == "maskformer" or not self.photo_layer
-        require(stands, "photo_layer=true needs architecture=maskformer")
+        require(
+            self.architecture != "residual" or self.suits_residual_head,
+            "architecture=residual has two regions and a frozen backbone, and takes no decoder_layers or image_skip",
+        )
+        stands = self.architecture not in ("unet", "linear") or not self.photo_layer
+        require(stands, "photo_layer=true needs architecture=maskformer or residual")
+
+    @property
+    def suits_residual_head(self) -> bool:
+        """Whether no option asks for what only MaskFormer has."""
+        usual = SegmenterConfig()
+        names = ("num_masks", "decoder_layers", "image_skip")
+        return self.backbone.frozen and all(getattr(self, name) == getattr(usual, name) for name in names)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,7 +146,7 @@ class ObjectiveConfig:
     residual: Literal["squared", "root"] = "squared"
     """`squared` is Eq. 3; `root`, its robust square root, is for flow with gross errors, as that of `dis`."""
     appearance_weight: float = 0.05
-    """Weight of the regions' normalised cut over the backbone's features (paper: 0); unused by the U-Net.
+    """Weight of the regions' normalised cut over the backbone's features (paper: 0); for MaskFormer alone.
 
     With 0.3, appearance dominates: a rider is cut from his scooter. Requiring instead that the image border lies in one
     region fails, because the network paints a thin frame.
@@ -140,7 +154,8 @@ class ObjectiveConfig:
     self_training_weight: float = 0.15
     """Weight of the cross entropy with sharpened copies of the masks, in the second half of training (paper: 0).
 
-    With 0.5 and more, masks also learn the errors of the flow: a goat's mask takes in the rocks beside it.
+    With 0.5 and more, masks also learn the errors of the flow: a goat's mask takes in the rocks beside it. The residual
+    head gains nothing by it, and leaves it out.
     """
     motion_weight: float = 1.0
     """Factor of the motion loss (paper's code: 0.03)."""
@@ -160,6 +175,20 @@ class ObjectiveConfig:
         at_least(1, height_px=self.height_px, width_px=self.width_px)
         both = (self.height_px is None) == (self.width_px is None)
         require(both, "height_px and width_px of the objective belong together: give both or none")
+
+    @property
+    def is_published(self) -> bool:
+        """Whether flow counts as in the published code. Then all frames are trained on, with their bars."""
+        return self.flow_normalization == "none"
+
+    @property
+    def suits_residual_head(self) -> bool:
+        """Whether flow is normalised, and no term that the residual head leaves out has a weight of the user's."""
+        usual = ObjectiveConfig()
+        names = ("appearance_weight", "self_training_weight")
+        return not self.is_published and all(
+            getattr(self, name) in (0, getattr(usual, name)) for name in names
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,7 +222,7 @@ class MergeConfig:
     """Appearance features: the segmenter's own, or those of `backbone`."""
     backbone: BackboneConfig = BackboneConfig()
     drop_stray_parts: bool = True
-    """Parts of the object that look far more like the background than like its rest are dropped (paper: no)."""
+    """MaskFormer: parts that look far more like the background than like the object are dropped (paper: no)."""
     drop_full_masks: bool = True
     """A mask that covers over 95 % of a photograph becomes empty: skies, walls and blur are no objects."""
     height_px: int = 252
@@ -222,6 +251,8 @@ class RefineConfig:
     """The guided filter's regularisation: colours in [0, 1] that vary less than this in a window do not count."""
     use_flow: bool = False
     """First improve the masks of a video's frames by their optical flow, from the flow dataset `flow`."""
+    remove_bars: bool = True
+    """Bars, padding and plain frames are cropped before the network sees an image, and are background in its mask."""
     crop_refinement: bool | None = None
     """A crop around a small object passes the network a second time; on unless method=none."""
     colour_cut: bool | None = None

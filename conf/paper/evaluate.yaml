@@ -7,6 +7,7 @@ protocol: paper
 precision: float32
 refine:
   method: none
+  remove_bars: false
 merge:
   method: scikit_learn
   drop_stray_parts: false

@@ -5,6 +5,7 @@
 # What still differs: gwm_model/README.md. Cost: ViT-B/8 at stride 4 takes about 0.4 TFLOP a frame, once; a frame's
 # features and flow take 17 MB of the cache (cache.max_bytes).
 segmenter:
+  architecture: maskformer
   num_masks: 4
   height_px: 128
   width_px: 224

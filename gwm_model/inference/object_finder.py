@@ -1,12 +1,12 @@
 """The network half of inference: `ObjectFinder.predict`, which commands, servers, Python and learning all call.
 
-1. The image, resized with its aspect ratio, passes the segmenter: probabilities of K regions, and features.
+1. The image, without bars and resized with its aspect ratio, passes the segmenter: K regions, and features.
 2. The regions are merged into two sides, and one of them is the object (`merge.py`).
 3. Parts that only move with the object are dropped (`stray_parts.py`).
 4. A crop around a small object passes the segmenter a second time (`crop_refinement.py`).
 
 `postprocess` then makes the mask, on a CPU. A still image decides steps 2 and 3 for itself. A video decides them once
-for each shot, from some of its frames, so that its masks agree. A linear probe predicts the object, and needs neither.
+for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,6 +22,7 @@ from jaxtyping import Bool, Float, Int64, UInt8
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.decoding import decode_file
@@ -30,6 +31,7 @@ from gwm_model.images import (
     Downscaled,
     Image,
     InputSize,
+    as_pixels,
     batches_by_size,
     digest_of,
     encode_downscaled,
@@ -45,6 +47,7 @@ from gwm_model.inference.merge import (
 )
 from gwm_model.inference.stray_parts import StrayParts, drop_stray_parts, find_stray_parts, remove_stray_parts
 from gwm_model.inference.transfer import to_cpu
+from gwm_model.inference.uncrop import uncropped
 from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
@@ -73,6 +76,12 @@ class VideoDecision:
     labels: Int64[Tensor, " K"]
     object_is: Int64[Tensor, ""]
     stray: StrayParts | None
+
+    @staticmethod
+    def second_region(device: torch.device) -> "VideoDecision":
+        """The decision for networks whose two regions are the background and the object."""
+        sides = torch.tensor([0, 1], device=device)
+        return VideoDecision(sides, sides[1], None)
 
     def probability(
         self,
@@ -119,7 +128,7 @@ class ObjectFinder:
         """Runs the network on images of any shapes, and returns their coarse probabilities on the CPU.
 
         Args:
-            images: the downscaled images. Beside `resized`, only crop refinement reads them.
+            images: the downscaled images. Beside `resized`, they are read only to be cropped.
             resized: the images at their input size, if another process has prepared them.
             decision: for frames of one shot, the result of `decide`; None for still images.
             flow: the optical flow of these frames, by which their probabilities are refined.
@@ -130,14 +139,52 @@ class ObjectFinder:
         """
         if resized is None:
             resized = [*map(self.inputs.resize, images)]
+        contents = [*map(self.content_of, resized)]
+        if any(content != WHOLE for content in contents):
+            images, resized, flow = self._without_bars(
+                images, resized, flow, contents, still=decision is None
+            )
         outputs = self._predict_coarse(resized, decision, flow, features)
         probabilities = [output.probability for output in outputs]
         if self.refine.runs("crop_refinement"):
             probabilities = refine_by_crops(probabilities, images, partial(self._predict_crops, decision))
         moved = zip(
-            outputs, to_cpu([output.regions for output in outputs]), to_cpu(probabilities), strict=True
+            outputs,
+            to_cpu([output.regions for output in outputs]),
+            to_cpu(probabilities),
+            contents,
+            strict=True,
         )
-        return [replace(output, regions=regions, probability=own) for output, regions, own in moved]
+        return [
+            uncropped(replace(output, regions=regions, probability=own), content)
+            for output, regions, own, content in moved
+        ]
+
+    def content_of(self, resized: Resized) -> Content:
+        """The part of an image that the network sees."""
+        return find_content(resized.transpose(1, 2, 0)) if self.refine.remove_bars else WHOLE
+
+    def _without_bars(
+        self,
+        images: Sequence[Downscaled],
+        resized: Sequence[Resized],
+        flow: FrameFlow | None,
+        contents: Sequence[Content],
+        *,
+        still: bool,
+    ) -> tuple[Sequence[Downscaled], Sequence[Resized], FrameFlow | None]:
+        """The arguments of `predict`, cropped. Frames need not come with downscaled images if no step reads these."""
+        has_images = len(images) and (still or self.refine.needs_image)
+        images = [*images] if has_images else [each.transpose(1, 2, 0) for each in resized]
+        resized, flow = [*resized], flow and (flow[0].copy(), flow[1])
+        for index, content in enumerate(contents):
+            if content != WHOLE:
+                images[index] = content.crop(as_pixels(images[index]))
+                resized[index] = self.inputs.resize(images[index])
+                if flow is not None:
+                    own = torch.from_numpy(flow[0][index])
+                    own[:] = F.interpolate(own[..., *content.slices(*own.shape[2:])].float(), own.shape[2:])
+        return images, resized, flow
 
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
@@ -177,7 +224,14 @@ class ObjectFinder:
     ) -> Iterator[tuple[slice, VideoDecision]]:
         """The shots of a video in order, each with its decision; `images` are all frames at their input size."""
         for shot in find_shots(map(_pixels, images), anchor_frames):
-            yield shot.frames, self.decide(*self.regions(images[shot.anchors]))
+            yield shot.frames, self.decide_by_anchors(images[shot.anchors])
+
+    def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:
+        """Decides for a shot, from some of its frames at their input size."""
+        if self.segmenter.finds_objects(still=False):
+            return VideoDecision.second_region(self.device)
+        content = self.content_of(anchors[len(anchors) // 2].cpu().numpy())
+        return self.decide(*self.regions(anchors[..., *content.slices(*anchors.shape[2:])]))
 
     def _predict_coarse(
         self,
@@ -326,8 +380,7 @@ class ObjectFinder:
     def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
         """Decides for a shot, from the regions of some of its frames."""
         if self.segmenter.finds_objects(still=False):
-            sides = torch.tensor([0, 1], device=masks.device)
-            return VideoDecision(sides, sides[1], None)
+            return VideoDecision.second_region(masks.device)
         video_ids = torch.zeros(len(masks), dtype=torch.int64, device=masks.device)
         labels, object_is = self.sides(masks, features, video_ids)
         whole = VideoDecision(labels[0], object_is[0], None)

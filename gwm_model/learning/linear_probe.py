@@ -5,7 +5,7 @@ other photographs. No label is used.
 
 1. Each photograph gets a pseudo-label: the mask of a model that has learned from motion, or else the inner side of a
    normalised cut of its patches (`initial_pseudo_labels`), by the feature map that serves these photographs
-   (`choose_map`).
+   (`choose_map`). Where the general model sees another object than the cut, its mask is taken (`confirmed_by`).
 2. A linear probe is fitted to all pseudo-labels. Photographs for which it does not confirm the pseudo-label are left
    out from here.
 3. The probe is fitted to the rest. Similar patches in other photographs also vote: a patch gets the fraction of them
@@ -40,6 +40,8 @@ BORDER_COST = 3.0
 """The cost that the whole border adds to the normalised cut of a pseudo-label."""
 AGREEMENT = 0.8
 """A pseudo-label is trusted if its intersection over union with the first probe's mask is at least this."""
+SAME_OBJECT = 0.5
+"""Two masks show the same object if their intersection over union is at least this."""
 AREAS = (0.03, 0.7)
 """A pseudo-label is trusted if it covers a fraction of the photograph between these two."""
 NEIGHBOURS = 128
@@ -92,6 +94,19 @@ def choose_map(maps: Sequence[Maps], pseudo_labels: Sequence[Masks]) -> tuple[Ma
     some = slice(None, None, -(-len(pseudo_labels[0]) // MOST_COMPARED))
     best = max(pseudo_labels, key=lambda masks: agreement(maps[0][some], masks[some]))
     return max(maps, key=lambda features: agreement(features[some], best[some])), best
+
+
+def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
+    """Each photograph's cut, or the general model's mask if that shows another object.
+
+    The general model knows better what the object is. In a field that it has not seen, the cut knows better where that
+    object ends.
+    """
+    masks = (logits > 0 for logits in object_logits(general, features))
+    return [
+        mask if mask.any() and overlap(mask, cut) < SAME_OBJECT else cut
+        for mask, cut in zip(masks, cuts, strict=True)
+    ]
 
 
 @torch.no_grad()

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
 from gwm_model.errors import first_line
 from gwm_model.learning.objective import training_loss
+from gwm_model.learning.pseudo_labels import pseudo_label_loss
 from gwm_model.learning.self_training import self_training_loss
 from gwm_model.networks.appearance import appearance_cut
 from gwm_model.networks.precision import autocast
@@ -43,6 +44,14 @@ class TrainBatch:
     objective's, in its own."""
     progress: float = 0.0
     """The fraction of the training's steps that is done."""
+    pseudo_labels: Shaped[Tensor, "B i j"] | None = None
+    """What moves before a fixed camera, 0 or 1 on the grid of the segmenter's output; NO_LABEL in other frames."""
+
+    def tensors(self) -> list[Tensor]:
+        """All tensors of the batch."""
+        return [
+            each for each in (self.images, self.flow, *self.features, self.pseudo_labels) if each is not None
+        ]
 
     def to(self, device: torch.device | str) -> "TrainBatch":
         """The batch in float32 on a device; bytes and float16 are sent as such, and become float32 there."""
@@ -52,6 +61,7 @@ class TrainBatch:
             [feature.to(device).float() for feature in self.features],
             self.flow.to(device).float(),
             self.progress,
+            None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
         )
 
 
@@ -70,6 +80,10 @@ class SegmenterLoss(nn.Module):
         logits = self.segmenter.logits(features, batch.images)
         masks = logits.softmax(1)
         loss = torch.stack([training_loss(masks, flow, objective) for flow in batch.flow.unbind(1)]).mean()
+        if (head := self.segmenter.residual_head) is not None:
+            return loss + pseudo_label_loss(
+                logits[:, 1], head.prior_logits(features)[:, 0], batch.pseudo_labels
+            )
         if features and objective.appearance_weight:
             loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
         if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:
@@ -173,7 +187,7 @@ def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Back
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
 
     def replay(module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        places, given = ([each.images, each.flow, *each.features] for each in (own, batch))
+        places, given = own.tensors(), batch.tensors()
         if [each.shape for each in places] != [each.shape for each in given]:
             return backpropagate(module, batch, precision)
         for place, tensor in zip(places, given, strict=True):

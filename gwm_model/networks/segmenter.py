@@ -17,12 +17,14 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE, BackboneConfig, SegmenterConfig
+from gwm_model.config import BACKBONE_VARIABLE, CONFIG_FILE, WEIGHTS_FILE, BackboneConfig, SegmenterConfig
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
+from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, UNet
+from gwm_model.networks.residual_head import ResidualHead
 from gwm_model.released import add_former_names
 
 FORMAT_VERSION = 1
@@ -38,15 +40,24 @@ class Segmenter(nn.Module):
         super().__init__()
         self.config = config
         self.backbone: Backbone | None = None
-        self.head: UNet | MaskFormerHead | LinearProbe
+        self.head: UNet | MaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
         if config.architecture == "unet":
             self.head = UNet(config.num_masks, config.hidden_channels)
             return
         self.backbone = load_backbone(config.backbone)
+        prior = general_probe(self.backbone) if config.architecture in ("auto", "residual") else None
+        if config.architecture == "auto":
+            fits = prior is not None and config.suits_residual_head
+            self.config = config = dataclasses.replace(
+                config, architecture="residual" if fits else "maskformer"
+            )
         if config.architecture == "linear":
             self.head = LinearProbe(sum(self.backbone.channels))
+        elif config.architecture == "residual":
+            prior = prior or LinearProbe(sum(self.backbone.channels))  # a saved model's weights follow
+            self.head = ResidualHead(self.backbone.channels, config.hidden_channels, prior)
         else:
             self.head = MaskFormerHead(
                 self.backbone.channels,
@@ -114,10 +125,15 @@ class Segmenter(nn.Module):
         """The index of the feature map by which patches are compared.
 
         For a transformer it is the shallowest, because the last block may have learned too well what people look at.
-        For a CNN, whose shallow maps know only edges and colours, and in models without `appearance` it is the deepest.
+        For a CNN, whose shallow maps know only edges and colours, for probes and in older models it is the deepest.
         """
         is_transformer = self.backbone is not None and self.backbone.is_transformer
-        return 0 if is_transformer and self.appearance is not None else -1
+        return 0 if is_transformer and (self.appearance is not None or self.residual_head is not None) else -1
+
+    @property
+    def residual_head(self) -> ResidualHead | None:
+        """The head, if it is one that corrects the general model."""
+        return self.head if isinstance(self.head, ResidualHead) else None
 
     def logits(self, features: list[Tensor], images: Float[Tensor, "B 3 h w"]) -> Float[Tensor, "B K H W"]:
         """Region logits from the backbone's features and the images at the input size."""
@@ -126,7 +142,7 @@ class Segmenter(nn.Module):
 
     def finds_objects(self, *, still: bool) -> bool:
         """Whether the regions are the background and the object, for `still` images or for frames of videos."""
-        return isinstance(self.head, LinearProbe) or (still and self.photo_layer is not None)
+        return isinstance(self.head, LinearProbe | ResidualHead) or (still and self.photo_layer is not None)
 
     def forward(self, images: Shaped[Tensor, "B 3 H W"]) -> Float[Tensor, "B K h w"]:
         """Region logits at the network's output size."""
@@ -182,8 +198,24 @@ class Segmenter(nn.Module):
 
 
 def build_segmenter(config: SegmenterConfig) -> Segmenter:
-    """A segmenter with a fresh head and the configured backbone weights."""
-    return Segmenter(config)
+    """A segmenter with a fresh head and the configured backbone weights; ValueError if the two do not fit."""
+    segmenter = Segmenter(config)
+    if config.architecture == "residual" and general_probe(segmenter.backbone) is None:
+        raise ValueError("architecture=residual needs the default backbone with its published weights.")
+    return segmenter
+
+
+def general_segmenter() -> Segmenter:
+    """The built-in model, for which DINOv2 is downloaded; ValueError if that fails or other weights are named."""
+    segmenter = Segmenter(SegmenterConfig(architecture="linear"))
+    probe = general_probe(segmenter.backbone)
+    if probe is None:
+        raise ValueError(
+            f"The built-in model needs the published DINOv2, and {BACKBONE_VARIABLE} names other weights: unset it, or "
+            "give a model."
+        )
+    segmenter.head = probe
+    return segmenter.eval()
 
 
 def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:

@@ -32,7 +32,7 @@ SURE = 0.8
 FAINT = 0.25
 """A piece is faint if that fraction is less than this many times the main piece's."""
 SPECK, PINHOLE = 0.01, 0.005
-"""Fractions of the object below which nobody cuts out a separate piece, or a hole."""
+"""A speck's largest fraction of the main piece, so that a crowd has none; and a pinhole's of the whole mask."""
 
 
 def along_colours(
@@ -133,7 +133,8 @@ def without_specks(mask: UInt8[np.ndarray, "H W"]) -> UInt8[np.ndarray, "H W"]:
     area = np.count_nonzero(mask)
     for fraction, of_holes in ((SPECK, 0), (PINHOLE, 1)):
         _, labels, stats, _ = cv2.connectedComponentsWithStats(mask ^ of_holes, connectivity=8 - 4 * of_holes)
-        is_tiny = stats[:, cv2.CC_STAT_AREA] < fraction * area
+        areas = stats[:, cv2.CC_STAT_AREA]
+        is_tiny = areas < fraction * (area if of_holes else areas[1:].max(initial=0))
         is_tiny[0] = False
         mask = mask ^ is_tiny[labels]
     return mask

@@ -39,8 +39,7 @@ from gwm.media.sandbox import sandboxed
 from gwm.runtime.registered_model import is_registered, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.images import decode_image, encode_downscaled, resize_image
-from gwm_model.networks.general import general_segmenter
-from gwm_model.networks.segmenter import fetch_segmenter
+from gwm_model.networks.segmenter import fetch_segmenter, general_segmenter
 from gwm_model.postprocessing.matting import cut_out
 from gwm_model.postprocessing.postprocess import Prediction
 from gwm_model.released import add_former_names

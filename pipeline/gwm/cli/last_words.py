@@ -49,7 +49,7 @@ def result_lines(summary: Summary, source: str, output: str, seconds: float) -> 
     is_command = following.startswith("gwm ")
     return (
         f"{_what_was_done(summary, source)}, {took}.",
-        _how_it_went(summary, output),
+        " ".join(filter(None, [_how_it_went(summary, output), summary.get("warning")])),
         f"Next: {following}" if is_command else f"{following[0].upper()}{following[1:]}",
     )
 
@@ -122,6 +122,8 @@ def _how_it_went(summary: Summary, output: str) -> str:
         return f"{_counted(failed, 'failure')}: {reasons} says why."
     if summary.get("gone"):
         return f"{_counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
+    if summary.get("warning"):
+        return "Warning:"
     scores = summary.get("sequences", {})
     if len(scores) > 1:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]

@@ -13,7 +13,8 @@ from the model that was given.
 """
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from itertools import chain, islice
@@ -45,8 +46,10 @@ from gwm.datasets.model import (
     check_precision,
     describe_backbone,
     fresh_segmenter,
+    read_validation,
     write_cached_logits,
     write_segmenter,
+    write_validation,
 )
 from gwm.job import Job
 from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images
@@ -59,8 +62,10 @@ from gwm.stages.estimate_flow import load_estimator
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.validation import Validation
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.learning.training import SegmenterLoss
+from gwm_model.learning.objective import training_loss
+from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.segmenter import Segmenter
 
@@ -69,11 +74,11 @@ CLIP_FRAMES = 16
 FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
 """For a model that has learned from motion already."""
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
-"""So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
+"""Other heads than the residual one learn so few frames in such batches and this share of the steps: in two fifths of
 the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
 CHECKPOINTS = 10
 """In the course of training: what a kill may cost is a tenth of it."""
-SECONDS_ON_CPU = (0.9, 1.6, 3.0)
+SECONDS_ON_CPU = (0.9, 2.0, 0.3)
 SECONDS_ON_GPU = (0.05, 0.05, 0.05)
 """For a photograph, for a video's frame with its flow by raft_small, and for a training step: for a forecast only."""
 FRAMES_COMPARED = 32
@@ -105,7 +110,8 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
         units = {"done": 0, "skipped": 1, "quarantined": 0}
         url = job.begin().output.url
-        return {"command": "adapt", "output": url, "units": units, "seconds": {"total": 0.0}}, Model.open(url)
+        summary = {"command": "adapt", "output": url, "units": units, "seconds": {"total": 0.0}}
+        return summary | read_validation(url), Model.open(url)
     photographs, videos = chosen_inputs(job.config, chain(first, given))
     check(job, photographs, videos)  # whatever cannot work is refused before anything is written
     job = job.begin()
@@ -120,6 +126,8 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     soon = is_little([*photographs, *videos], place)
     with start_run(job, unit="photographs", total=len(photographs), place=place, is_little=soon) as run:
         run.began = began
+        if (agreement := read_validation(job.output.url).get("motion_agreement")) is not None:
+            run.tracker.log_metrics({"motion_agreement": agreement}, step=len(photographs))
         if photographs:
             segmenter, measured["agreement"], logits = learn_from_photographs(run, learned, photographs)
         else:
@@ -133,6 +141,7 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
             videos=len(videos),
             measured=measured,
             backbone=describe_backbone(segmenter),
+            **read_validation(job.output.url),
         )
     storage.delete_folder(storage.join(job.output.url, "work"))
     if logits and sources is not None:
@@ -242,14 +251,27 @@ def learn_from_videos(
         tracking=TrainTrackingConfig(uri="none"),
         placement=TrainPlacement(address=at.address),
     )
-    few = is_short(prepared["dataset"]["num_rows"], trained)
+    is_residual = (segmenter if start else fresh_segmenter(segmenter).config).architecture == "residual"
+    few = not is_residual and is_short(prepared["dataset"]["num_rows"], trained)
     train(in_small_steps(training) if few else training)
-    after = Model.open(trained)
-    if job.model is None:
-        return after, {}
-    models, frames = {"before": job.model, "after": after}, open_flow_dataset(flow)
-    found = {name: unexplained_flow(model.segmenter(), frames, objective) for name, model in models.items()}
-    return after if found["after"] < found["before"] else job.model, found
+    return better_model(job, Model.open(trained), open_flow_dataset(flow), objective)
+
+
+def better_model(
+    job: Job[AdaptConfig], trained: Model, flow: FlowDataset, objective: ObjectiveConfig
+) -> tuple[Model, Measured]:
+    """The trained or the given model, whichever agrees better with the motion; its validation goes into the output."""
+    model, validation, found = trained, read_validation(trained.url), Measured()
+    if job.model is not None:
+        models = {"before": job.model, "after": trained}
+        found = {name: unexplained_flow(each.segmenter(), flow, objective) for name, each in models.items()}
+        with uncached_loader(job.model.segmenter(), flow, objective) as loader:
+            earlier = Validation(loader).run()
+        before, after = (each.get("motion_agreement", 0.0) for each in (earlier, validation))
+        if (after, -found["after"]) <= (before, -found["before"]):
+            model, validation = job.model, earlier
+    write_validation(job.output.url, validation)
+    return model, found
 
 
 def is_short(num_frames: int, trained: str) -> bool:
@@ -274,7 +296,15 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     """What only photographs have taught, with a head that videos can teach; the photographs keep their layer."""
     own = taught.config
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
-    segmenter = fresh_segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
+    prior = (
+        general_probe(taught.backbone)
+        if config.architecture != "maskformer" and config.suits_residual_head
+        else None
+    )
+    config = replace(config, architecture="maskformer" if prior is None else "residual")
+    segmenter = Segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
+    if prior is not None and segmenter.residual_head is not None:
+        segmenter.residual_head.prior.load_state_dict(prior.state_dict())
     segmenter.backbone, segmenter.config = taught.backbone, config
     return segmenter.with_linear_probe(cast("LinearProbe", taught.head))
 
@@ -297,21 +327,25 @@ def objective_of(model: str) -> ObjectiveConfig:
 @torch.no_grad()
 def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig) -> float:
     """The flow term of the objective, the mean over a few frames of the dataset, always the same ones."""
-    measure = SegmenterLoss(segmenter, replace(objective, appearance_weight=0.0)).eval()
     ids = np.linspace(0, flow.num_frames - 1, min(flow.num_frames, FRAMES_COMPARED)).astype(int).tolist()
-    with nameless_file(None) as file:
-        nothing_kept = SampleCache(file, max_bytes=0)
-        loader = BatchLoader(
-            flow,
-            segmenter,
-            nothing_kept,
-            TrainConfig(
-                flow=flow.dataset.url,
-                output="",
-                segmenter=segmenter.config,
-                objective=objective,
-                num_steps=1,
-            ),
-        )
-        losses = [float(measure(loader.batch([frame], 0, Share()).to("cpu"))) for frame in ids]
+    losses = []
+    with uncached_loader(segmenter.eval(), flow, objective) as loader:
+        for frame in ids:
+            batch = loader.batch([frame], 0, Share()).to("cpu")
+            masks = segmenter.logits(
+                batch.features or segmenter.features(batch.images), batch.images
+            ).softmax(1)
+            losses += [float(training_loss(masks, each, objective)) for each in batch.flow.unbind(1)]
     return float(np.mean(losses))
+
+
+@contextmanager
+def uncached_loader(
+    segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig
+) -> Iterator[BatchLoader]:
+    """A loader for frames that are read once."""
+    config = TrainConfig(
+        flow=flow.dataset.url, output="", segmenter=segmenter.config, objective=objective, num_steps=1
+    )
+    with nameless_file(None) as file:
+        yield BatchLoader(flow, segmenter, SampleCache(file, max_bytes=0), config)

@@ -10,7 +10,7 @@ from gwm.common.placement import AdaptPlacement
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.model import Model, check_finder
+from gwm.datasets.model import Model, check_finder, read_validation
 from gwm.datasets.names import CUTOUTS
 from gwm.datasets.to_do import JobInputs, lost_files
 from gwm.job import Job
@@ -48,7 +48,11 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
         if job.config.cutouts:
             films["cutouts"] = write_overlays(run, images, is_asked=True, cut_out=True)
         summary = run.write_summary(
-            images=run.totals.num_rows, errors=run.totals.num_errors, **run.sum_up(), **films
+            images=run.totals.num_rows,
+            errors=run.totals.num_errors,
+            **run.sum_up(),
+            **films,
+            **read_validation(str(job.config.model)),
         )
     write_segment_report(job, summary)
     if config.model is None:

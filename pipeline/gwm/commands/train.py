@@ -10,7 +10,7 @@ from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import open_flow_dataset, refuse_other_flow
-from gwm.datasets.model import Model, describe_backbone
+from gwm.datasets.model import Model, describe_backbone, read_validation
 from gwm.job import Job
 from gwm.runtime.progress import write_summary
 from gwm.runtime.registered_model import model_folder
@@ -90,4 +90,5 @@ def finished(
         bad_batches=state.bad_batches,
         fallbacks=state.fallbacks,
         backbone=backbone,
+        **read_validation(job.output.url),
     )

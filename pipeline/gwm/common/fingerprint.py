@@ -40,6 +40,7 @@ ADDED: Mapping[str, Scalar] = {
     "names": None,
     "write_alpha": False,
     "merge.drop_full_masks": True,
+    "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},
 }
 """Values that older outputs do not know. They are left out where they change nothing, so that these outputs go on."""

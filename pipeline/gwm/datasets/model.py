@@ -1,13 +1,14 @@
 """Trained segmenters in their folders: what a command must know of them, and how workers load them."""
 
 import hashlib
+import json
 import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gwm.common import storage
 from gwm.common.console import say_once
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from gwm_model import ObjectFinder, Segmenter
     from gwm_model.networks.backbone import Backbone
 
+VALIDATION = "validation.json"
+"""In the folder of a model that has learned from videos: how well its masks agree with their motion."""
 CACHED_LOGITS = "work/known.safetensors"
 """In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
 
@@ -131,6 +134,22 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     if known:
         say_once(f"gwm: about the backbone's weights: {known}.")
     return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
+
+
+def write_validation(url: str, result: Mapping[str, Any]) -> None:
+    """Stores the result of a validation beside its model."""
+    if result:
+        storage.write_json(storage.join(url, VALIDATION), result)
+
+
+def read_validation(url: str) -> dict[str, Any]:
+    """What the summary of each command says about a model's validation; empty if it had none."""
+    path = storage.join(url, VALIDATION)
+    try:
+        found = dict(json.loads(storage.read_bytes(path))) if storage.exists(path) else {}
+    except (ValueError, TypeError, RecursionError) as error:
+        raise GwmError(f"{path} is damaged: the model works without it.") from error
+    return {key: found[key] for key in ("motion_agreement", "disagreeing_videos", "warning") if key in found}
 
 
 def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:

@@ -8,6 +8,7 @@ import torch
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig, DecodeLimits
+from gwm.datasets.model import read_validation
 from gwm.datasets.samples import Sample
 from gwm.job import Job
 from gwm.media.frames import all_frames
@@ -57,6 +58,7 @@ def write_adaptation_report(
         samples=[
             sample for source in chosen for sample in _samples(source, finders, num_frames, config.decode)
         ],
+        warning=read_validation(config.output).get("warning", ""),
         losses=read_losses(training) if storage.exists(training) else None,
     )
     write_report(storage.join(config.output, NAME), report)

@@ -65,6 +65,7 @@ def _segment_report(
             "gwm": summary["version"],
         },
         samples=draw_samples(samples, config.decode, config.flow),
+        warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         failures=quarantined_units(dataset) + (images_without_mask(dataset) if summary["errors"] else []),
         num_failures=num_quarantined + summary["errors"],

@@ -63,6 +63,7 @@ class Report:
 
     title: str
     lead: str
+    warning: str = ""
     facts: Mapping[str, str] = field(default_factory=dict)
     headline: tuple[str, str] | None = None
     """One figure, and what it is."""

@@ -52,7 +52,7 @@ def resolve(
     `contents` are digests of what the configuration names by its place, and decides the result too. GwmError where the
     devices that a stage with a network asks for are not there.
     """
-    config = with_value_range(config, sources)
+    config = with_architecture(with_value_range(config, sources))
     values = {**result_values(config), **(contents or {})}
     if isinstance(config, AdaptConfig):
         # Photographs are learned in one piece, so no model mixes two precisions.
@@ -73,6 +73,19 @@ def for_workers(job: Job[Inference]) -> Job[Inference]:
     return replace(
         job, config=replace(job.config, merge=with_shared_weights(job.config.merge, job.output.url))
     )
+
+
+def with_architecture(config: Config) -> Config:
+    """Resolves architecture=auto to MaskFormer if the output was begun with it, or if the objective asks for it."""
+    if not isinstance(config, TrainConfig | AdaptConfig) or config.segmenter.architecture != "auto":
+        return config
+    begun = Dataset.found(config.output)
+    was_begun = (
+        begun is not None and begun.description()["config"].get("segmenter.architecture") == "maskformer"
+    )
+    if was_begun or (isinstance(config, TrainConfig) and not config.objective.suits_residual_head):
+        return replace(config, segmenter=replace(config.segmenter, architecture="maskformer"))
+    return config
 
 
 def with_value_range(config: Config, sources: Iterable[Source]) -> Config:

@@ -15,6 +15,7 @@ from gwm.job import Job
 from gwm.media.frames import FrameList
 from gwm.stage import Stage
 from gwm.stages.load_chunk import load_stills
+from gwm_model.bars import find_content
 from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.images import Image, decode_image, digest_of, resize_image
 from gwm_model.inference.object_finder import ObjectFinder, Resized, default_batch_size
@@ -69,7 +70,7 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         self._finder = ObjectFinder(
             segmenter=self._model.segmenter(device),
             merge=MergeConfig(drop_full_masks=False),
-            refine=RefineConfig(method="none"),
+            refine=RefineConfig(method="none", remove_bars=False),
             batch_size=default_batch_size(device),
             precision=self._config.precision,
         )
@@ -79,6 +80,9 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         files = FrameList(kind="files", urls=tuple(unit.urls))
         images = [
             *map(decode_image, load_stills(files, self._config.decode, torch.get_num_threads()).pictures)
+        ]
+        images = [
+            find_content(self._finder.inputs.resize(each).transpose(1, 2, 0)).crop(each) for each in images
         ]
         resized = [*map(self._finder.inputs.resize, images)]
         outputs = self._finder.predict(images, resized, features="all")

@@ -125,7 +125,7 @@ class SegmentImages(Stage[Chunk, Chunk]):
         decisions = self._decided[1]
         if shot not in decisions and loaded.anchors is not None:
             anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
-            decisions[shot] = self._finder.decide(*self._finder.regions(torch.from_numpy(anchors)))
+            decisions[shot] = self._finder.decide_by_anchors(torch.from_numpy(anchors))
         return decisions[shot]
 
 

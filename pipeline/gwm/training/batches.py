@@ -1,7 +1,7 @@
 """Training batches: frames drawn in the deterministic order, read or taken from the cache, stacked on the device."""
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import islice
@@ -16,14 +16,20 @@ from torch.nn import functional as F
 
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
+from gwm.training.backgrounds import Backgrounds
 from gwm.training.sample_cache import Sample, SampleCache
+from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import ObjectiveConfig
+from gwm_model.images import anchor_positions
+from gwm_model.learning.fixed_camera import may_be_fixed
+from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
 """Threads that read frames ahead: as many requests to a bucket are under way at once."""
+SHAPES_COMPARED = 15
 
 T = TypeVar("T")
 
@@ -61,7 +67,23 @@ class BatchLoader:
         self.device = next(segmenter.parameters()).device
         backbone = segmenter.backbone
         self.keeps_features = backbone is not None and backbone.config.frozen
-        self.mask_size = output_size(segmenter)
+        self.input_size = (
+            segmenter.input_size() if segmenter.residual_head is None else self._usual_input_size()
+        )
+        self.mask_size = output_size(segmenter, self.input_size)
+        self.backgrounds = Backgrounds(self.reader, self.mask_size)
+        self.held_out: Set[int] = frozenset()
+        """Frames for validation; a batch has the frame before instead."""
+
+    def _usual_input_size(self) -> tuple[int, int]:
+        """The input size for the frames' median aspect ratio: inference keeps that ratio too."""
+        images = (
+            self.reader.read(id_).image for id_ in anchor_positions(self.flow.num_frames, SHAPES_COMPARED)
+        )
+        sizes = [
+            self.segmenter.inputs().for_image(*find_content(each).crop(each).shape[:2]) for each in images
+        ]
+        return sorted(sizes)[len(sizes) // 2]
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Iterator[TrainBatch]:
         """Endless batches from `first_step` on; rank r of w takes frames r, r + w, ... of each global batch."""
@@ -82,7 +104,8 @@ class BatchLoader:
     def frame_ids(self, batch_size: int, first_step: int) -> Iterator[list[int]]:
         """The frames of the global batches from `first_step` on."""
         by_video = self.config.sampling.frames == "by_video"
-        return self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
+        drawn = self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
+        return ([id_ - (id_ in self.held_out) for id_ in ids] for ids in drawn)
 
     def begin_reading(self, ids: Sequence[int], readers: ThreadPoolExecutor) -> Frames:
         """The frames that the cache lacks, while they are being read."""
@@ -93,7 +116,7 @@ class BatchLoader:
 
         def sample(frame_id: int) -> Sample:
             frame = frames[frame_id].result() if frame_id in frames else self.reader.read(frame_id)
-            return self.sample(frame)
+            return self.sample(frame, frame_id)
 
         samples = [self.cache.get(frame_id, sample) for frame_id in share.part(ids)]
         flow = [
@@ -106,6 +129,7 @@ class BatchLoader:
             features=[torch.from_numpy(maps) for maps in features],
             flow=torch.from_numpy(np.stack(flow)),
             progress=step / self.config.num_steps,
+            pseudo_labels=torch.from_numpy(np.stack([each.pseudo_label for each in samples])),
         )
 
     def shown_flow(
@@ -121,18 +145,37 @@ class BatchLoader:
         return sample.flow[np.resize(existing, len(sample.flow))]
 
     @torch.no_grad()
-    def sample(self, frame: Frame) -> Sample:
-        """A frame resized and passed through the frozen backbone: alone, so its bits depend on it only."""
-        pixels = torch.from_numpy(np.ascontiguousarray(frame.image.transpose(2, 0, 1)))[None].to(self.device)
-        image = self.segmenter.resize(pixels).mul(255.0).round().clamp(0, 255)
-        flow = flow_for_loss(torch.from_numpy(frame.flow), self.mask_size, self.config.objective)
-        features = []
-        if self.keeps_features:
-            with autocast(self.device, self.config.precision):
-                maps = self.segmenter.features(image / 255.0)
+    def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
+        """A frame without bars, resized and passed through the frozen backbone; with its id, also its pseudo-label."""
+        content = WHOLE if self.config.objective.is_published else find_content(frame.image)
+        pixels = torch.from_numpy(np.ascontiguousarray(content.crop(frame.image).transpose(2, 0, 1)))[None]
+        image = (
+            self.segmenter.resize(pixels.to(self.device), self.input_size).mul(255.0).round().clamp(0, 255)
+        )
+        flow = torch.from_numpy(frame.flow)[..., *content.slices(*frame.flow.shape[2:])]
+        flow = flow_for_loss(flow, self.mask_size, self.config.objective)
+        with autocast(self.device, self.config.precision):
+            maps = self.segmenter.features(image / 255.0) if self.keeps_features else []
+        label, head = None, self.segmenter.residual_head
+        if (
+            frame_id is not None
+            and (head is not None or frame_id in self.held_out)
+            and may_be_fixed(flow.numpy())
+        ):
+            prior = (
+                torch.zeros(self.mask_size)
+                if head is None
+                else head.prior_logits([each.float() for each in maps])[0, 0]
+            )
+            label = self.backgrounds.pseudo_label(frame_id, frame.image, content, prior.cpu().numpy())
+        return Sample(
+            image[0].byte().cpu().numpy(),
             # Contiguous as in the cache: from another layout a convolution computes other last bits.
-            features = [each[0].half().cpu().contiguous().numpy() for each in maps]
-        return Sample(image[0].byte().cpu().numpy(), features, flow.half().numpy(), frame.has_flow)
+            [each[0].half().cpu().contiguous().numpy() for each in maps],
+            flow.half().numpy(),
+            frame.has_flow,
+            np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label.astype(np.int8),
+        )
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
@@ -167,8 +210,10 @@ def flow_for_loss(
 
 
 @torch.no_grad()
-def output_size(segmenter: Segmenter) -> tuple[int, int]:
+def output_size(segmenter: Segmenter, input_size: tuple[int, int] | None = None) -> tuple[int, int]:
     """Height and width of the segmenter's logits."""
-    config, device = segmenter.config, next(segmenter.parameters()).device
-    logits = segmenter(torch.zeros(1, 3, config.height_px, config.width_px, device=device))
+    device = next(segmenter.parameters()).device
+    logits, _ = segmenter.forward_resized(
+        torch.zeros(1, 3, *(input_size or segmenter.input_size()), device=device)
+    )
     return logits.shape[2], logits.shape[3]

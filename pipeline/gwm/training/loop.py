@@ -20,13 +20,15 @@ from gwm.common.storage import write_json
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset
-from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
+from gwm.datasets.model import Model, fresh_segmenter, write_segmenter, write_validation
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
 from gwm.runtime.resources import torch_device, torch_threads
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm.training.log import Outbox
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.validation import Validation
+from gwm_model.images import anchor_positions
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -36,6 +38,7 @@ from gwm_model.learning.training import (
     make_optimizer,
     train_step,
 )
+from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.segmenter import Segmenter
 
 NUM_PICTURES = 6
@@ -66,6 +69,9 @@ CHECKPOINTS = "training"
 """Folder of the checkpoints in the output."""
 APPEARANCE_FRAMES = 64
 """Frames that teach what patches look like."""
+GATE_FRAMES, GATE_PATCHES = 192, 128
+"""Frames to which the gate is fitted, and patches of each."""
+VALIDATE_EVERY_LOGS = 5
 LOOK_EVERY_STEPS = 10
 """Steps between looks for a preemption notice, at which the ranks wait for each other."""
 METRICS_FILE = "metrics.json"
@@ -118,6 +124,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     rank = Rank(job, ranks)
     state, config = rank.state, job.config
     rank.tell({"state": state, "begins": True})
+    rank.fit_gate()
     batches = rank.loader.batches(config.batch_size, state.step, rank.share)
     for batch in rank.learning_appearance(batches):
         if state.step >= config.num_steps or state.bad_batches > config.max_bad_batches:
@@ -127,6 +134,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     if state.bad_batches > config.max_bad_batches:
         state.stopped = rank.why_stopped()
     elif rank.share.rank == 0:
+        write_validation(config.output, rank.validation.run())
         publish(rank.segmenter, state, config.output)
     rank.tell({"state": state})
 
@@ -151,6 +159,7 @@ class Rank:
         self.backward = GraphedBackpropagation() if is_alone else backpropagate
         cache = SampleCache(ranks.cache_file(nameless_file(config.cache.directory)), config.cache.max_bytes)
         self.loader = BatchLoader(job.flow, self.segmenter, cache, config)
+        self.validation = Validation(self.loader)
         self.notice: object = None
         self.told_s = 0.0
 
@@ -175,6 +184,26 @@ class Rank:
             )
             state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
         return state
+
+    def fit_gate(self) -> None:
+        """Before the first step, shows a residual head's gate what the training frames look like.
+
+        All ranks take the same frames, from all over the dataset; each prepares its share of them.
+        """
+        head, loader = self.segmenter.residual_head, self.loader
+        if head is None or self.state.step:
+            return
+        count = min(GATE_FRAMES, self.config.num_steps * self.config.batch_size)
+        ids = anchor_positions(loader.flow.num_frames, count)
+        patches = torch.zeros(len(ids), GATE_PATCHES, head.gate.prototypes.shape[1], device=loader.device)
+        for place in self.share.part(range(len(ids))):
+            (own,) = unit_patches(loader.batch([ids[place]], 0, Share()).features[-1])
+            patches[place] = own[np.random.default_rng(place).choice(len(own), GATE_PATCHES)].to(
+                loader.device
+            )
+        if self.share.world_size > 1:
+            torch.distributed.all_reduce(patches)
+        head.gate.learn(patches)
 
     def learning_appearance(self, batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
         """The same batches; the first ones teach what patches look like, if the segmenter does not know it yet.
@@ -219,6 +248,12 @@ class Rank:
         if state.step % config.log_every_steps == 0 or last:
             values = mean_of_good(state.recent)
             state.recent.clear()
+            if self.share.rank == 0 and (
+                state.step % (VALIDATE_EVERY_LOGS * config.log_every_steps) == 0 or last
+            ):
+                values |= {
+                    name: value for name, value in self.validation.run().items() if isinstance(value, float)
+                }
             state.history.append(
                 {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
             )
@@ -292,7 +327,9 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             return fresh_segmenter(config.segmenter)
     segmenter = copy.deepcopy(model.segmenter())
     found, wanted = flatten(segmenter.config), flatten(config.segmenter)
-    differing = [key for key in wanted if found[key] != wanted[key] and key != "backbone.weights"]
+    differing = [
+        key for key in wanted if wanted[key] not in (found[key], "auto") and key != "backbone.weights"
+    ]
     if differing:
         values = "; ".join(f"{key}: there {found[key]}, here {wanted[key]}" for key in differing)
         raise GwmError(

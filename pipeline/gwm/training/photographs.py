@@ -18,12 +18,14 @@ from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotograp
 from gwm_model.learning.linear_probe import (
     agreement,
     choose_map,
+    confirmed_by,
     have_halo,
     learn_linear_probe,
     object_logits,
     object_maps,
     without_halo,
 )
+from gwm_model.networks.general import general_probe
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.released import add_former_names
 
@@ -54,6 +56,8 @@ def learn_from_photographs(
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
+    if not has_learned and (general := general_probe(segmenter.backbone)) is not None:
+        best = confirmed_by(general, features, best)
     pictures = [each.picture for each in seen]
     first = learn_linear_probe(features, compared, best)
     probe = without_halo(first, features, pictures)

@@ -8,7 +8,7 @@ import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -18,6 +18,7 @@ import numpy.typing as npt
 import torch.distributed
 
 from gwm.common.storage_errors import DISK_ERRORS, explained
+from gwm_model.learning.pseudo_labels import NO_LABEL
 
 BLOCK_BYTES = 512
 """In which the kernel counts what a file takes of its disk."""
@@ -35,16 +36,18 @@ class Sample:
     """[G, 2, H, W] on the grid of the masks, px of the stored size."""
     has_flow: npt.NDArray[np.bool_]
     """[G]."""
+    pseudo_label: npt.NDArray[np.int8] = field(default_factory=lambda: np.full((1, 1), NO_LABEL, np.int8))
+    """[H, W] on the grid of the masks, as in `TrainBatch`."""
 
     def arrays(self) -> list[npt.NDArray[np.generic]]:
         """All arrays of the sample; `Sample.of` takes them back."""
-        return [self.image, self.flow, self.has_flow, *self.features]
+        return [self.image, self.flow, self.has_flow, self.pseudo_label, *self.features]
 
     @staticmethod
     def of(arrays: list[npt.NDArray[np.generic]]) -> "Sample":
         """The sample with these arrays."""
-        image, flow, has_flow, *features = arrays
-        return Sample(image, features, flow, has_flow)  # type: ignore[arg-type]
+        image, flow, has_flow, pseudo_label, *features = arrays
+        return Sample(image, features, flow, has_flow, pseudo_label)  # type: ignore[arg-type]
 
 
 class SampleCache:
@@ -79,7 +82,9 @@ class SampleCache:
 
     def holds(self, frame_id: int) -> bool:
         """Whether the sample is kept; never before this process has made a first one."""
-        if not self.like:
+        if (
+            not self.like or self._start(frame_id + 1) > self.max_bytes
+        ):  # file systems refuse to seek very far
             return False
         self.file.seek(self._start(frame_id) + self.sample_bytes)
         return self.file.read(1) == b"\1"

@@ -1,0 +1,39 @@
+"""Puts the network's output for a picture back between its bars, so that later steps see the whole image."""
+
+from dataclasses import replace
+
+import torch
+from jaxtyping import Float
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.bars import WHOLE, Content
+from gwm_model.postprocessing.postprocess import NetworkOutput
+
+
+def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
+    """The output on grids that cover the whole image; bars are background, and belong to region 0."""
+    if content == WHOLE:
+        return output
+    others = _placed(output.regions[1:], content)
+    return replace(
+        output,
+        regions=torch.cat([1 - others.sum(0, keepdim=True), others]),
+        probability=_placed(output.probability[None], content)[0],
+        features=_placed(output.features, content) if output.features.numel() else output.features,
+    )
+
+
+def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
+    """The maps with zeros around them. They are resampled, because a bar is no whole number of cells."""
+
+    def centres(cells: int, start: float, stop: float) -> Tensor:
+        count = round(cells / (stop - start))
+        return 2 * ((torch.arange(count, device=maps.device) + 0.5) / count - start) / (stop - start) - 1
+
+    x, y = (
+        centres(maps.shape[2], content.left, content.right),
+        centres(maps.shape[1], content.top, content.bottom),
+    )
+    grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), 2)
+    return F.grid_sample(maps[None], grid[None], align_corners=False)[0]
