@@ -1,16 +1,20 @@
-"""Finds the picture inside bars, padding or a plain frame. Like `images.py`, it needs no torch.
+"""Finds the picture inside bars, padding, a plain frame or a vignette. Like `images.py`, it needs no torch.
 
 Bars have one colour and end in a straight edge. The plain background of a product does not, unless the product is a
-rectangle: so margins on all sides count only if they are even or black, and leave much of the image.
+rectangle: so margins on all sides count only if they are even or black, and leave much of the image. A vignette is the
+black around a round picture that reaches from edge to edge, as in an endoscope or a fisheye lens.
 """
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import cv2
 import numpy as np
+import numpy.typing as npt
 from jaxtyping import Bool
 
 from gwm_model.images import Image
+
+Value = TypeVar("Value", bound=np.generic)
 
 TOLERANCE = 10
 """Levels by which compression changes a bar's colour."""
@@ -27,6 +31,12 @@ STRAIGHT = 0.5
 """The least fraction of the picture's edge that differs from the bar."""
 MOST_TEXT = 0.2
 """The fraction of a black bar that subtitles and logos may cover."""
+LEAST_SPAN, MOST_OFFSET = 0.9, 0.05
+"""A round picture spans this fraction of the image's height or width, and is so near to its centre."""
+LEAST_LIT, BOX_FRACTIONS = 0.85, (0.72, 0.98)
+"""It is not black in this fraction of its convex hull, and the hull covers so much of its box (an ellipse: 0.79)."""
+RIM = 0.03
+"""The fraction of its radius in which it fades to black."""
 
 
 class Content(NamedTuple):
@@ -36,35 +46,81 @@ class Content(NamedTuple):
     bottom: float = 1.0
     left: float = 0.0
     right: float = 1.0
+    outline: tuple[tuple[float, float], ...] = ()
+    """The corners (x, y) of a convex polygon outside of which lies a vignette, as fractions of the picture's box."""
 
-    def slices(self, height: int, width: int) -> tuple[slice, slice]:
-        """Its rows and columns in an array of this size, at least one of each."""
+    def crop(self, image: npt.NDArray[Value]) -> npt.NDArray[Value]:
+        """The picture in an array [H, W, ...] of any size; its mirror image takes the place of a vignette."""
+        height, width = image.shape[:2]
         top, left = min(round(self.top * height), height - 1), min(round(self.left * width), width - 1)
-        return (
-            slice(top, max(top + 1, round(self.bottom * height))),
-            slice(left, max(left + 1, round(self.right * width))),
-        )
+        bottom, right = max(top + 1, round(self.bottom * height)), max(left + 1, round(self.right * width))
+        box = np.ascontiguousarray(image[top:bottom, left:right])
+        return box[*_mirrored(self.is_picture(*box.shape[:2]))] if self.outline else box
 
-    def crop(self, image: Image) -> Image:
-        """The picture in an image of any size."""
-        return np.ascontiguousarray(image[self.slices(*image.shape[:2])])
+    def crop_maps(self, maps: npt.NDArray[Value]) -> npt.NDArray[Value]:
+        """`crop` for an array [..., H, W], such as flow."""
+        if self == WHOLE:
+            return maps
+        cropped = self.crop(np.moveaxis(maps, (-2, -1), (0, 1)))
+        return np.ascontiguousarray(np.moveaxis(cropped, (0, 1), (-2, -1)))
+
+    def is_picture(self, height: int, width: int) -> Bool[np.ndarray, "H W"]:
+        """The cells of a grid on the picture's box that are no vignette."""
+        if not self.outline:
+            return np.ones((height, width), np.bool_)
+        corners = np.rint(np.multiply(self.outline, (width - 1, height - 1))).astype(np.int32)
+        return np.asarray(cv2.fillConvexPoly(np.zeros((height, width), np.uint8), corners, 1) > 0)
 
 
 WHOLE = Content()
 
 
 def find_content(image: Image) -> Content:
-    """The part of an image that is neither bar nor frame; these may be nested."""
+    """The part of an image that is neither bar, frame nor vignette; these may be nested."""
     height, width = image.shape[:2]
-    top, bottom, left, right = 0, height, 0, width
-    while margins := _margins(image[top:bottom, left:right]):
-        top, bottom, left, right = (
-            top + margins[0],
-            bottom - margins[1],
-            left + margins[2],
-            right - margins[3],
-        )
-    return Content(top / height, bottom / height, left / width, right / width)
+    box = np.array([0, height, 0, width])
+    while margins := _margins(image[box[0] : box[1], box[2] : box[3]]):
+        box += np.multiply(margins, (1, -1, 1, -1))
+    outline: tuple[tuple[float, float], ...] = ()
+    rest = image[box[0] : box[1], box[2] : box[3]]
+    if (hull := _round_picture(rest)) is not None:
+        (left, top), (right, bottom) = hull.min(0), hull.max(0)
+        box = np.array([top, bottom + 1, left, right + 1]) + box[[0, 0, 2, 2]]
+        corners = (hull - (left, top)) / (right - left, bottom - top)
+        is_cut_off = (hull == 0) | (hull + 1 == rest.shape[1::-1])  # by the image's edge, which has no rim
+        outline = tuple(map(tuple, np.where(is_cut_off, corners, 0.5 + (1 - RIM) * (corners - 0.5)).tolist()))
+    top, bottom, left, right = (box / (height, height, width, width)).tolist()
+    return Content(top, bottom, left, right, outline)
+
+
+def _round_picture(image: Image) -> npt.NDArray[np.int32] | None:
+    """The convex hull [N, 2] of what a vignette surrounds; None if there is no vignette."""
+    size = np.array(image.shape[1::-1])
+    if size.min() * SMALLEST <= 2 * EDGE_PX or image[np.ix_([0, -1], [0, -1])].max() > BLACK:
+        return None
+    is_lit = cv2.inRange(np.ascontiguousarray(image), np.zeros(3), np.full(3, float(BLACK))) == 0
+    solid = cv2.morphologyEx(
+        is_lit.astype(np.uint8), cv2.MORPH_OPEN, np.ones((5, 5), np.uint8)
+    )  # without text
+    if not solid.any():
+        return None
+    hull = np.asarray(cv2.convexHull(cv2.findNonZero(solid)), np.int32).reshape(-1, 2)
+    first, extent, area = hull.min(0), np.ptp(hull, axis=0), cv2.contourArea(hull)
+    is_large = (extent / size).max() >= LEAST_SPAN and extent.min() >= LEAST_SPAN * size.min()
+    is_centred = abs((first + extent / 2) / size - 0.5).max() <= MOST_OFFSET
+    is_round = BOX_FRACTIONS[0] * extent.prod() <= area <= BOX_FRACTIONS[1] * extent.prod()
+    return hull if is_large and is_centred and is_round and is_lit.sum() >= LEAST_LIT * area else None
+
+
+def _mirrored(inside: Bool[np.ndarray, "H W"]) -> npt.NDArray[np.intp]:
+    """Row and column [2, H, W] of each cell inside, and for all others those of their reflection at the rim."""
+    _, labels = cv2.distanceTransformWithLabels(
+        (~inside).astype(np.uint8), cv2.DIST_L2, cv2.DIST_MASK_5, labelType=cv2.DIST_LABEL_PIXEL
+    )
+    nearest = np.array(np.nonzero(inside))[:, labels - 1]  # OpenCV numbers them row by row, from 1
+    last = np.reshape(inside.shape, (2, 1, 1)) - 1
+    rows, columns = (2 * nearest - np.indices(inside.shape)).clip(0, last)
+    return np.asarray(nearest[:, rows, columns], np.intp)
 
 
 def _margins(image: Image) -> tuple[int, int, int, int] | None:
@@ -96,7 +152,7 @@ def _bars(differs: Bool[np.ndarray, "H W"], *, is_black: bool) -> tuple[int, int
         is_even = is_centred and min(abs(top - left), abs(top - left * height / width)) <= EDGE_PX
         is_large = inside.size >= SMALLEST_FRAMED * differs.size
         are_bars = (is_even or is_black) and is_large and sum(edges) >= 3 and num_corners >= 2
-    elif is_centred:
+    elif is_centred or is_black:
         are_bars = any(straight) and (is_black or num_corners >= 2)
     else:  # a plain sky or wall has no such edge
         are_bars = all(edges) and num_corners >= 3

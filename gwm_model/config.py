@@ -252,7 +252,7 @@ class RefineConfig:
     use_flow: bool = False
     """First improve the masks of a video's frames by their optical flow, from the flow dataset `flow`."""
     remove_bars: bool = True
-    """Bars, padding and plain frames are cropped before the network sees an image, and are background in its mask."""
+    """The network sees an image without bars, padding, plain frames and vignettes; they are background in its mask."""
     crop_refinement: bool | None = None
     """A crop around a small object passes the network a second time; on unless method=none."""
     colour_cut: bool | None = None

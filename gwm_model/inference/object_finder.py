@@ -182,8 +182,8 @@ class ObjectFinder:
                 images[index] = content.crop(as_pixels(images[index]))
                 resized[index] = self.inputs.resize(images[index])
                 if flow is not None:
-                    own = torch.from_numpy(flow[0][index])
-                    own[:] = F.interpolate(own[..., *content.slices(*own.shape[2:])].float(), own.shape[2:])
+                    own = torch.from_numpy(content.crop_maps(flow[0][index]))
+                    flow[0][index] = F.interpolate(own.float(), flow[0].shape[3:]).numpy()
         return images, resized, flow
 
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
@@ -230,8 +230,9 @@ class ObjectFinder:
         """Decides for a shot, from some of its frames at their input size."""
         if self.segmenter.finds_objects(still=False):
             return VideoDecision.second_region(self.device)
-        content = self.content_of(anchors[len(anchors) // 2].cpu().numpy())
-        return self.decide(*self.regions(anchors[..., *content.slices(*anchors.shape[2:])]))
+        frames = anchors.cpu().numpy()
+        pictures = self.content_of(frames[len(frames) // 2]).crop_maps(frames)
+        return self.decide(*self.regions(torch.from_numpy(pictures)))
 
     def _predict_coarse(
         self,

@@ -25,7 +25,7 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
 
 
 def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
-    """The maps with zeros around them. They are resampled, because a bar is no whole number of cells."""
+    """The maps with zeros in bars and vignette. They are resampled, because a bar is no whole number of cells."""
 
     def centres(cells: int, start: float, stop: float) -> Tensor:
         count = round(cells / (stop - start))
@@ -36,4 +36,5 @@ def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C 
         centres(maps.shape[1], content.top, content.bottom),
     )
     grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), 2)
-    return F.grid_sample(maps[None], grid[None], align_corners=False)[0]
+    is_picture = torch.from_numpy(content.is_picture(*maps.shape[1:])).to(maps.device)
+    return F.grid_sample((maps * is_picture)[None], grid[None], align_corners=False)[0]

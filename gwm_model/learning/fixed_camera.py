@@ -12,11 +12,16 @@ from typing import Self
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, UInt8
+from jaxtyping import Bool, Float, Int8, UInt8
 
 Picture = UInt8[np.ndarray, "h w 3"]
 Map = Float[np.ndarray, "h w"]
 Mask = Bool[np.ndarray, "h w"]
+Label = Int8[np.ndarray, "h w"]
+"""1 for what moves, 0 for scenery, or UNSURE."""
+
+UNSURE, NO_LABEL = -2, -1
+"""The first marks cells that teach nothing; the second fills the pseudo-label of a frame whose camera moves."""
 
 STILL_PX = 1.0
 """A camera moves if three quarters of the flow are longer; this saves reading other frames."""
@@ -24,10 +29,14 @@ MOST_SHIFT = 0.1
 """The largest change of the background's edges, as a fraction of their contrast. Fixed cameras have about 0.03."""
 LEAST_CHANGE, NOISE_FACTOR = 20.0, 4.0
 """A cell has changed if it differs by so many levels, and by so many times the frame's median difference."""
+HALO = 0.3
+"""A change below this fraction of a neighbour's is only its blur, which would double the area of a small object."""
 PRIOR_WEIGHT, PRIOR_RANGE = 0.5, 1.5
 """Each logit of the general model, within this range, lowers the logarithm of that threshold by this weight."""
 SURE_LOGIT = 2.0
 """The general model is sure of an object whose logits reach this."""
+LARGEST_GHOST = 0.02
+"""A restless area that covers a larger fraction of the frame is water or foliage, and no slow object."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +75,7 @@ def difference(frame: Picture, background: Picture) -> Map:
     return np.asarray(abs(signed - np.median(signed[::4, ::4], (0, 1))).max(2))
 
 
-def moving_objects(frame: Picture, video: Background, clip: Background | None, prior: Map) -> Mask | None:
+def pseudo_label(frame: Picture, video: Background, clip: Background | None, prior: Map) -> Label | None:
     """The frame's pseudo-label; None if the camera moves.
 
     Args:
@@ -85,11 +94,24 @@ def moving_objects(frame: Picture, video: Background, clip: Background | None, p
     # Relative to what has changed, so that a kind of object that the general model does not know is not erased.
     usual = min(0.0, prior[change > threshold].mean()) if change.max() > threshold else 0.0
     favour = np.exp(PRIOR_WEIGHT * (prior - usual).clip(-PRIOR_RANGE, PRIOR_RANGE))
-    changed = change * favour > threshold + video.spread
+    is_halo = change < HALO * cv2.dilate(change, np.ones((3, 3), np.uint8))
+    changed = (change * favour > threshold + video.spread) & ~is_halo
     if clip is not None:
         changed = _components_in(changed, clip.is_active | (difference(frame, clip.median) > threshold), 0.25)
     known = _components_in(prior > 0, prior > SURE_LOGIT, 0.0)
-    return changed | _components_in(known, video.is_active, 0.5)
+    moving = changed | _components_in(known, video.is_active, 0.5)
+    return np.where(_ghosts(video.spread > threshold / 2, moving), UNSURE, moving).astype(np.int8)
+
+
+def _ghosts(is_restless: Mask, moving: Mask) -> Mask:
+    """Small restless areas in which little was found: an object may be so slow there that it is in the median.
+
+    They are left out of the loss, so that the network decides by what similar objects have taught it.
+    """
+    near = (cv2.dilate(is_restless.astype(np.uint8), np.ones((3, 3), np.uint8)) > 0) | moving
+    _, labels, stats, _ = cv2.connectedComponentsWithStats(near.astype(np.uint8))
+    is_small = stats[labels, cv2.CC_STAT_AREA] < LARGEST_GHOST * near.size
+    return np.asarray(near & is_small & ~moving & ~_components_in(near, moving, 0.2))
 
 
 def _threshold(differences: Map) -> float:

@@ -5,9 +5,9 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import ObjectiveConfig
+from gwm_model.learning.fixed_camera import NO_LABEL, UNSURE
 from gwm_model.learning.linear_probe import overlap
 from gwm_model.learning.objective import training_loss
-from gwm_model.learning.pseudo_labels import NO_LABEL
 
 LEAST_ENERGY = 0.3
 """If one motion leaves a smaller loss than this, of at most 1, the rest of the flow may be noise."""
@@ -24,7 +24,8 @@ def motion_agreement(
     motion loss of one region that the mask's two regions remove.
     """
     if label is not None and label[0, 0] != NO_LABEL:
-        return overlap(mask, label > 0) if label.mean() > LEAST_AREA else None
+        moving = label > 0
+        return overlap(mask & (label != UNSURE), moving) if moving.float().mean() > LEAST_AREA else None
     sides = torch.stack([~mask, mask]).float().expand(len(flow), -1, -1, -1)
     one, two = (
         float(training_loss(each, flow, ObjectiveConfig())) for each in (sides.sum(1, keepdim=True), sides)

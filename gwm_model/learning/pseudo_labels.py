@@ -8,8 +8,8 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
-NO_LABEL = -1
-"""Fills the pseudo-label of a frame whose camera moves."""
+from gwm_model.learning.fixed_camera import NO_LABEL, UNSURE
+
 PRIOR_WEIGHT, SCENERY_WEIGHT = 0.1, 2.0
 """Weight of the general model's mask, and the extra weight where it is sure of scenery, as of a wake or near ground.
 
@@ -29,8 +29,8 @@ def pseudo_label_loss(
     target = (PRIOR_SHARPNESS * prior).sigmoid()
     if labels is None:
         return F.binary_cross_entropy_with_logits(logits, target, weight)
-    is_fixed = labels != NO_LABEL
-    target, masks = torch.where(is_fixed, labels, target), logits.sigmoid()
-    entropy = F.binary_cross_entropy_with_logits(logits, target, weight.masked_fill(is_fixed, 1.0))
+    is_fixed, is_sure = labels != NO_LABEL, (labels != UNSURE).float()
+    target, masks = torch.where(is_fixed, labels.clamp_min(0), target), logits.sigmoid() * is_sure
+    entropy = F.binary_cross_entropy_with_logits(logits, target, torch.where(is_fixed, is_sure, weight))
     dice = 1 - (2 * (masks * target).sum((1, 2)) + DICE_CELLS) / ((masks + target).sum((1, 2)) + DICE_CELLS)
     return entropy + DICE_WEIGHT * (dice * is_fixed[:, 0, 0]).mean()

@@ -45,7 +45,7 @@ class TrainBatch:
     progress: float = 0.0
     """The fraction of the training's steps that is done."""
     pseudo_labels: Shaped[Tensor, "B i j"] | None = None
-    """What moves before a fixed camera, 0 or 1 on the grid of the segmenter's output; NO_LABEL in other frames."""
+    """What moves before a fixed camera, on the grid of the segmenter's output (`fixed_camera.py`)."""
 
     def tensors(self) -> list[Tensor]:
         """All tensors of the batch."""

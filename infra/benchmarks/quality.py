@@ -38,14 +38,9 @@ from gwm_model.networks.backbone import Backbone, weights_digest
 from gwm_model.networks.segmenter import general_segmenter
 
 FRAMES, TRUTH = "JPEGImages/480p", "Annotations/480p"
-VIDEOS = {
+VIDEOS: dict[str, list[object]] = {
     "validation": [DATA / "DAVIS2016" / FRAMES],
-    "training": [
-        DATA / "DAVIS2016-train/videos",
-        "decode.clip_frames=3",
-        "decode.max_clips=4",
-        "estimate_flow.gaps=1",
-    ],
+    "training": [DATA / "DAVIS2016-train/videos", "decode.clip_frames=4", "decode.max_clips=4"],
     "fixed": [DATA / "fixed-cameras" / FRAMES],
 }
 """Arguments of `gwm prepare`."""

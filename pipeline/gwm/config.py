@@ -270,7 +270,8 @@ class AdaptConfig:
     max_frames: int = 320
     """The most video frames to learn from, in short clips that are sampled evenly."""
     num_steps: int = 200
-    """Training steps on the videos' motion; MaskFormer and U-Net take fewer and smaller ones for up to 64 frames."""
+    """Training steps on the videos' motion. Videos of up to 64 frames in all take three fifths of them, in smaller
+    batches."""
     estimator: Literal["auto", "raft_large", "raft_small", "dis"] = "auto"
     """The optical flow estimator: auto is raft_large on a GPU, and on CPUs raft_small, which takes a third of the time
     and finds worse masks; or the network whose weights GWM_RAFT_WEIGHTS names."""

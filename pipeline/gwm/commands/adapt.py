@@ -74,7 +74,7 @@ CLIP_FRAMES = 16
 FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
 """For a model that has learned from motion already."""
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
-"""Other heads than the residual one learn so few frames in such batches and this share of the steps: in two fifths of
+"""So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
 the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
 CHECKPOINTS = 10
 """In the course of training: what a kill may cost is a tenth of it."""
@@ -251,8 +251,7 @@ def learn_from_videos(
         tracking=TrainTrackingConfig(uri="none"),
         placement=TrainPlacement(address=at.address),
     )
-    is_residual = (segmenter if start else fresh_segmenter(segmenter).config).architecture == "residual"
-    few = not is_residual and is_short(prepared["dataset"]["num_rows"], trained)
+    few = is_short(prepared["dataset"]["num_rows"], trained)
     train(in_small_steps(training) if few else training)
     return better_model(job, Model.open(trained), open_flow_dataset(flow), objective)
 

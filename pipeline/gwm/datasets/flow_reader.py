@@ -160,19 +160,13 @@ class FrameReader:
         self.columns = ["image", *map(flow_column, flow.gaps), *map(has_flow_column, flow.gaps)]
         self.footer = lru_cache(maxsize=KNOWN_SHARDS)(_footer)
 
-    def video_and_clip(self, frame_id: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-        """The ids of all frames of a frame's video, and of its shard."""
-        shards, own = self.flow.shards, int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
-        clips = {
-            shard: self.first_ids[shard] + np.arange(shards[shard].num_rows)
-            for shard in range(len(shards))
-            if shards[shard].source == shards[own].source
-        }
-        return np.concatenate([*clips.values()]), clips[own]
+    def shard_of(self, frame_id: int) -> int:
+        """The number of the shard that holds a frame."""
+        return int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
 
     def read(self, frame_id: int) -> Frame:
         """The frame with this id."""
-        shard = int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
+        shard = self.shard_of(frame_id)
         url = self.flow.dataset.shard_url(self.flow.shards[shard].unit)
         number = int(frame_id - self.first_ids[shard])  # of the row, which is a row group
         footer = pq.read_metadata(BytesIO(self.footer(url)))

@@ -1,14 +1,15 @@
 """Reads the frames that make a fixed camera's background; the method is `gwm_model/learning/fixed_camera.py`."""
 
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
 import numpy as np
 
 from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
-from gwm_model.bars import Content
+from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, resize_image
-from gwm_model.learning.fixed_camera import Background, Map, Mask, moving_objects
+from gwm_model.learning.fixed_camera import Background, Label, Map, pseudo_label
 
 MOST_FRAMES, FEWEST_FRAMES = 16, 6
 """Frames of one median."""
@@ -21,20 +22,34 @@ class Backgrounds:
         self.reader, self.size = reader, size
         self.background = lru_cache(maxsize=2 * KNOWN_SHARDS)(self._background)
 
-    def pseudo_label(self, frame_id: int, image: Image, content: Content, prior: Map) -> Mask | None:
-        """What moves in the content of a frame; None if the camera moves, or the video is too short to tell."""
-        video, clip = (
-            self.background(tuple(ids[anchor_positions(len(ids), MOST_FRAMES)]), content)
-            for ids in self.reader.video_and_clip(frame_id)
-        )
-        return None if video is None else moving_objects(self._small(image, content), video, clip, prior)
+    def pseudo_label(self, frame_id: int, picture: Image, prior: Map) -> Label | None:
+        """What moves in a frame without its bars; None if the camera moves, or the video is too short to tell."""
+        shard = self.reader.shard_of(frame_id)
+        video = self.background(self._videos[self.reader.flow.shards[shard].source])
+        if video is None:
+            return None
+        return pseudo_label(resize_image(picture, *self.size), video, self.background((shard,)), prior)
 
-    def _background(self, ids: tuple[int, ...], content: Content) -> Background | None:
+    @cached_property
+    def _videos(self) -> dict[str, tuple[int, ...]]:
+        """Some shards of each video, spread over all that it has."""
+        videos = defaultdict[str, list[int]](list)
+        for number, shard in enumerate(self.reader.flow.shards):
+            videos[shard.source].append(number)
+        return {
+            video: tuple(shards[place] for place in anchor_positions(len(shards), MOST_FRAMES))
+            for video, shards in videos.items()
+        }
+
+    def _background(self, shards: tuple[int, ...]) -> Background | None:
+        first_ids, entries = self.reader.first_ids, self.reader.flow.shards
+        ids = np.concatenate([first_ids[shard] + np.arange(entries[shard].num_rows) for shard in shards])
         if len(ids) < FEWEST_FRAMES:
             return None
-        with ThreadPoolExecutor(len(ids)) as threads:
-            frames = threads.map(self.reader.read, ids)
-            return Background.of(np.stack([self._small(frame.image, content) for frame in frames]))
+        with ThreadPoolExecutor(MOST_FRAMES) as threads:
+            pictures = threads.map(self._picture, ids[anchor_positions(len(ids), MOST_FRAMES)])
+            return Background.of(np.stack([*pictures]))
 
-    def _small(self, image: Image, content: Content) -> Image:
-        return resize_image(content.crop(image), *self.size)
+    def _picture(self, frame_id: int) -> Image:
+        image = self.reader.read(frame_id).image
+        return resize_image(find_content(image).crop(image), *self.size)

@@ -20,9 +20,8 @@ from gwm.training.backgrounds import Backgrounds
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import ObjectiveConfig
-from gwm_model.images import anchor_positions
-from gwm_model.learning.fixed_camera import may_be_fixed
-from gwm_model.learning.pseudo_labels import NO_LABEL
+from gwm_model.images import Image, anchor_positions
+from gwm_model.learning.fixed_camera import NO_LABEL, Label, may_be_fixed
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter
@@ -148,34 +147,37 @@ class BatchLoader:
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
         """A frame without bars, resized and passed through the frozen backbone; with its id, also its pseudo-label."""
         content = WHOLE if self.config.objective.is_published else find_content(frame.image)
-        pixels = torch.from_numpy(np.ascontiguousarray(content.crop(frame.image).transpose(2, 0, 1)))[None]
+        picture = content.crop(frame.image)
+        pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None]
         image = (
             self.segmenter.resize(pixels.to(self.device), self.input_size).mul(255.0).round().clamp(0, 255)
         )
-        flow = torch.from_numpy(frame.flow)[..., *content.slices(*frame.flow.shape[2:])]
-        flow = flow_for_loss(flow, self.mask_size, self.config.objective)
+        flow = flow_for_loss(
+            torch.from_numpy(content.crop_maps(frame.flow)), self.mask_size, self.config.objective
+        )
         with autocast(self.device, self.config.precision):
             maps = self.segmenter.features(image / 255.0) if self.keeps_features else []
-        label, head = None, self.segmenter.residual_head
-        if (
-            frame_id is not None
-            and (head is not None or frame_id in self.held_out)
-            and may_be_fixed(flow.numpy())
-        ):
-            prior = (
-                torch.zeros(self.mask_size)
-                if head is None
-                else head.prior_logits([each.float() for each in maps])[0, 0]
-            )
-            label = self.backgrounds.pseudo_label(frame_id, frame.image, content, prior.cpu().numpy())
+        label = None
+        if frame_id is not None and may_be_fixed(flow.numpy()):
+            label = self._pseudo_label(frame_id, picture, maps)
         return Sample(
             image[0].byte().cpu().numpy(),
             # Contiguous as in the cache: from another layout a convolution computes other last bits.
             [each[0].half().cpu().contiguous().numpy() for each in maps],
             flow.half().numpy(),
             frame.has_flow,
-            np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label.astype(np.int8),
+            np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label,
         )
+
+    def _pseudo_label(self, frame_id: int, picture: Image, maps: list[Tensor]) -> Label | None:
+        """What moves before a fixed camera. The residual head learns from it; other heads are only checked by it."""
+        if (head := self.segmenter.residual_head) is not None:
+            prior = head.prior_logits([each.float() for each in maps])[0, 0].cpu().numpy()
+        elif frame_id in self.held_out:
+            prior = np.zeros(self.mask_size, np.float32)
+        else:
+            return None
+        return self.backgrounds.pseudo_label(frame_id, picture, prior)
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:

@@ -56,7 +56,8 @@ def learn_from_photographs(
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
-    if not has_learned and (general := general_probe(segmenter.backbone)) is not None:
+    may_use_general = not has_learned and config.segmenter.architecture in ("auto", "residual")
+    if may_use_general and (general := general_probe(segmenter.backbone)) is not None:
         best = confirmed_by(general, features, best)
     pictures = [each.picture for each in seen]
     first = learn_linear_probe(features, compared, best)

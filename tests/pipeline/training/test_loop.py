@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from io import FileIO
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +35,15 @@ def weights_of(config: TrainConfig) -> dict[str, torch.Tensor]:
     return load_file(Path(config.output) / "segmenter.safetensors")
 
 
+def test_frames_that_check_the_masks_are_never_trained_on(train_config: TrainConfig) -> None:
+    flow = open_flow_dataset(train_config.flow)
+    job = loop.TrainJob(config=train_config, flow=flow, events=Listener(lambda _: None))
+    loader = loop.Rank(job, loop.Ranks()).loader
+    drawn = {id_ for ids in islice(loader.frame_ids(4, 0), 20) for id_ in ids}
+    assert len(loader.held_out) == 2
+    assert drawn == set(range(flow.num_frames)) - loader.held_out
+
+
 def test_training_leaves_a_segmenter_losses_and_pictures(train_config: TrainConfig, one_process) -> None:
     events = one_process.train(train_config)
     assert [event["step"] for event in events if "picture" in event] == [6, 12]
@@ -42,14 +52,22 @@ def test_training_leaves_a_segmenter_losses_and_pictures(train_config: TrainConf
     assert load_segmenter(train_config.output).config == train_config.segmenter
 
 
-@pytest.mark.parametrize("frozen", [True, False])
+@pytest.mark.parametrize("network", ["frozen", "fine-tuned", "residual"])
 def test_an_interrupted_run_ends_as_an_uninterrupted_one(
-    frozen: bool, train_config: TrainConfig, maskformer: SegmenterConfig, one_process
+    network: str,
+    train_config: TrainConfig,
+    maskformer: SegmenterConfig,
+    one_process,
+    request: pytest.FixtureRequest,
 ) -> None:
     """Bit for bit on a CPU."""
+    segmenter = replace(maskformer, backbone=replace(maskformer.backbone, frozen=network == "frozen"))
+    if network == "residual":
+        request.getfixturevalue("dinov2_weights")
+        segmenter = SegmenterConfig(architecture="residual", height_px=56, width_px=84)
     config = replace(
         train_config,
-        segmenter=replace(maskformer, backbone=replace(maskformer.backbone, frozen=frozen)),
+        segmenter=segmenter,
         log_every_steps=4,  # checkpoints lie between logged steps
         picture_every_steps=100,
         placement=TrainPlacement(train_worker=WorkerPlacement(num_cpus=1)),

@@ -1,0 +1,55 @@
+"""The default head: it starts as the general model, and keeps to it on images unlike its training frames."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch.nn import functional as F
+
+from gwm_model import load_segmenter
+from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.networks.appearance import unit_patches
+from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.residual_head import ResidualHead
+from gwm_model.networks.segmenter import build_segmenter, general_segmenter
+
+SMALL = SegmenterConfig(height_px=56, width_px=84)
+
+
+def test_an_untrained_default_segmenter_is_the_general_model(dinov2_weights: str, tmp_path: Path) -> None:
+    build_segmenter(SMALL).save_pretrained(tmp_path)
+    segmenter, images = load_segmenter(tmp_path), torch.rand(1, 3, 56, 84)
+    assert segmenter.config.architecture == "residual"
+    with torch.no_grad():
+        patches = general_segmenter().head.linear(torch.cat(segmenter.features(images), 1))
+        expected = F.interpolate(patches, scale_factor=4.0, mode="bicubic")
+        torch.testing.assert_close(segmenter(images)[:, 1:], expected)
+
+
+def test_options_that_only_maskformer_has_choose_it(dinov2_weights: str) -> None:
+    other_features = replace(SMALL, backbone=BackboneConfig(blocks=(5, 11)))
+    for config in (replace(SMALL, num_masks=4), other_features):
+        assert build_segmenter(config).config.architecture == "maskformer"
+    with pytest.raises(ValueError, match="architecture=residual needs the default backbone"):
+        build_segmenter(replace(other_features, architecture="residual"))
+
+
+def test_the_correction_counts_in_scenes_that_were_trained_on_and_in_no_others() -> None:
+    def scene(number: int, num_frames: int) -> torch.Tensor:
+        """Features that are alike within a scene."""
+        own = torch.randn(1, 64, 6, 8, generator=torch.Generator().manual_seed(number))
+        return own + 0.2 * torch.randn(num_frames, 64, 6, 8)
+
+    head = ResidualHead([64], 8, LinearProbe(64)).eval()
+    torch.nn.init.ones_(head.output[-1].bias)
+
+    def corrections() -> list[float]:
+        features = [torch.cat([scene(number, 1) for number in range(3)])]
+        logits = head(features, torch.rand(3, 3, 84, 112))[:, 1:]
+        return ((logits - head.prior_logits(features)).mean((1, 2, 3)) / 4).tolist()
+
+    head.gate.learn(unit_patches(scene(0, 16)))
+    assert corrections() == pytest.approx([1, 0, 0], abs=1e-4)
+    head.gate.learn(unit_patches(scene(1, 16)))  # as in gwm adapt
+    assert corrections() == pytest.approx([1, 1, 0], abs=1e-4)

@@ -1,0 +1,123 @@
+"""Default training finds what moves and keeps what the general model knows; where it fails, it says so."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pytest
+import torch
+
+from gwm.cli.last_words import result_lines
+from gwm.cli.main import main
+from gwm.media.scenes import render_scene, write_video
+from gwm.training.validation import verdict
+from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image
+from gwm_model.config import SegmenterConfig
+from gwm_model.networks.segmenter import build_segmenter
+
+SIZE = {"height_px": 112, "width_px": 196}
+SMALL = [f"segmenter.{name}={value}" for name, value in SIZE.items()]
+NUM_FRAMES = 16
+
+Run = Callable[..., dict[str, Any]]
+
+
+@pytest.fixture
+def run(
+    capfd: pytest.CaptureFixture[str], without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Run:
+    """Runs a command in an empty folder; its summary."""
+    monkeypatch.chdir(tmp_path)
+    Path("videos").mkdir()
+
+    def command(*words: str) -> dict[str, Any]:
+        capfd.readouterr()
+        assert main(words) == 0
+        return dict(json.loads(capfd.readouterr().out.splitlines()[-1]))
+
+    return command
+
+
+def fixed_camera(speed_px: int = 4) -> tuple[np.ndarray, np.ndarray]:
+    """Frames and masks of three small things, one at the border, that pass a large one which stands still."""
+    frames = render_scene(3, num_frames=1).frames.repeat(NUM_FRAMES, 0)
+    masks = np.zeros(frames.shape[:3], np.uint8)
+    for t, mask in enumerate(masks):
+        for x, y in ((20, 20), (70, 60), (120, 112)):
+            cv2.circle(mask, (x + speed_px * t, y), 9, 1, -1)
+    frames[masks > 0] = (250, 250, 245)
+    return frames, masks > 0
+
+
+def overlap(finder: ObjectFinder, frames: np.ndarray, truth: np.ndarray) -> float:
+    found = finder.find_in_video(torch.from_numpy(frames).permute(0, 3, 1, 2)).numpy()
+    return (found & truth).sum() / (found | truth).sum()
+
+
+def with_bars(frames: np.ndarray) -> np.ndarray:
+    return np.pad(frames, [(0, 0), (0, 0), (60, 60), (0, 0)][: frames.ndim])
+
+
+def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
+    run: Run, dinov2_weights: str, test_data: Path
+) -> None:
+    moving = render_scene(1, num_frames=NUM_FRAMES)
+    videos = {"fixed": [*map(with_bars, fixed_camera())], "moving": [moving.frames, moving.masks]}
+    for name, (frames, _) in videos.items():
+        write_video(f"videos/{name}.mp4", frames)
+    run("prepare", "videos", "flow", "estimate_flow.estimator=dis", "decode.short_side_px=null")
+    short = ("num_steps=100", "batch_size=4", "optimizer.warmup_steps=20")
+    summary = run("train", "flow", "model", *SMALL, *short)
+    assert summary["motion_agreement"] > 0.5
+    assert "warning" not in summary
+    assert json.loads(Path("model/metrics.json").read_text())[-1]["motion_agreement"] > 0.5
+
+    trained = load_object_finder("model")
+    general = ObjectFinder(segmenter=build_segmenter(SegmenterConfig(**SIZE)).eval())
+    scores = {name: overlap(trained, frames[::8], truth[::8]) for name, (frames, truth) in videos.items()}
+    assert min(scores.values()) > 0.7, scores
+    assert overlap(general, *(each[::8] for each in videos["fixed"])) < 0.5
+    for path in sorted((test_data / "ECSSD/images").iterdir())[:3]:
+        before, after = (finder.find(read_image(path)) for finder in (general, trained))
+        assert (before != after).float().mean() < 0.02
+
+
+def test_masks_that_disagree_with_the_motion_are_reported_everywhere(run: Run, tiny_model: str) -> None:
+    """An untrained U-Net stands for a training that has failed. The video's name must stay text."""
+    write_video("videos/<hall>.mp4", fixed_camera()[0])
+    learned = run("adapt", "videos", "model", f"model={tiny_model}", "estimator=dis", "num_steps=1")
+    segmented = run("segment", "videos", "masks", "model=model", "write_files=false", "refine.method=none")
+    for summary, output in ((learned, "model"), (segmented, "masks")):
+        assert summary["motion_agreement"] < 0.2
+        assert [Path(video).name for video in summary["disagreeing_videos"]] == ["<hall>.mp4"]
+        assert json.loads(Path(output, "summary.json").read_text())["warning"] == summary["warning"]
+        said = result_lines(summary, "videos", output, 1.0)[1]
+        assert said.startswith("Warning: The masks disagree with the motion in 1 of 1 checked videos")
+        assert "learn anew" in said
+        report = Path(output, "report.html").read_text()
+        assert "The masks disagree with the motion" in report
+        assert "<hall>" not in report
+
+
+def test_a_video_in_which_nothing_moves_is_reported(run: Run, tiny_model: str) -> None:
+    write_video("videos/still.mp4", fixed_camera(speed_px=0)[0])
+    summary = run("adapt", "videos", "model", f"model={tiny_model}", "estimator=dis", "num_steps=1")
+    assert summary["warning"].startswith("No moving object was seen")
+
+
+def test_one_odd_video_among_many_is_named_without_a_warning() -> None:
+    result = verdict({f"{number}.mp4": 0.7 for number in range(9)} | {"lake.mp4": 0.1}, is_residual=True)
+    assert result == {"motion_agreement": 0.64, "disagreeing_videos": ["lake.mp4"]}
+
+
+def test_a_training_that_was_begun_with_the_former_default_goes_on_with_it(
+    run: Run, rendered_flow: str, dinov2_weights: str
+) -> None:
+    same = ("train", rendered_flow, "model", *SMALL, "num_steps=1", "batch_size=1")
+    run(*same, "segmenter.architecture=maskformer")
+    Path("model/segmenter.json").unlink()  # as if it had been killed
+    run(*same)
+    assert load_segmenter("model").config.architecture == "maskformer"
