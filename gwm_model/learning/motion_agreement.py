@@ -1,18 +1,23 @@
-"""How well a mask agrees with its frame's motion: a measure without labels, by which failed training is noticed."""
+"""How well a mask agrees with its frame's motion: a measure without labels, by which failed training is noticed.
+
+The motion loss itself would not serve. Near ground before far ground lowers it more than a goat on that ground does.
+"""
 
 import torch
 from jaxtyping import Bool, Float
 from torch import Tensor
+from torch.nn import functional as F
 
-from gwm_model.config import ObjectiveConfig
+from gwm_model.flow.motion import fit_motion, normalize_flow
 from gwm_model.learning.fixed_camera import NO_LABEL, UNSURE
 from gwm_model.learning.linear_probe import overlap
-from gwm_model.learning.objective import training_loss
 
 LEAST_ENERGY = 0.3
-"""If one motion leaves a smaller loss than this, of at most 1, the rest of the flow may be noise."""
+"""If one motion leaves a smaller mean square of the normalised flow than this, of at most 1, the rest may be noise."""
 LEAST_AREA = 1e-3
 """A pseudo-label that covers a smaller fraction of the frame may be noise."""
+WINDOW_CELLS = 5
+"""Within so many cells, the flow changes from an object's motion to the background's."""
 
 
 def motion_agreement(
@@ -20,14 +25,21 @@ def motion_agreement(
 ) -> float | None:
     """The agreement, 0 to 1; None if nothing moves but the camera.
 
-    With a fixed camera, it is the intersection over union with the pseudo-label. Otherwise it is the fraction of the
-    motion loss of one region that the mask's two regions remove.
+    With a fixed camera, it is the intersection over union with the pseudo-label. Otherwise it tells whether the mask's
+    outline is a motion boundary: 0 if the flow changes no more there than on average, and 0.9 if ten times as much.
     """
     if label is not None and label[0, 0] != NO_LABEL:
         moving = label > 0
         return overlap(mask & (label != UNSURE), moving) if moving.float().mean() > LEAST_AREA else None
-    sides = torch.stack([~mask, mask]).float().expand(len(flow), -1, -1, -1)
-    one, two = (
-        float(training_loss(each, flow, ObjectiveConfig())) for each in (sides.sum(1, keepdim=True), sides)
-    )
-    return max(0.0, 1 - two / one) if one > LEAST_ENERGY else None
+    flow = normalize_flow(F.interpolate(flow, mask.shape, mode="area"))
+    unexplained = flow - fit_motion(torch.ones_like(flow[:, :1]), flow)[:, 0]
+    if unexplained.square().mean() < LEAST_ENERGY:
+        return None
+    change = _local_range(unexplained, WINDOW_CELLS).norm(dim=1).mean(0)
+    on_outline = change[_local_range(mask[None].float(), 3)[0] > 0]
+    return float((1 - change.mean() / on_outline.median()).clamp_min(0)) if len(on_outline) else 0.0
+
+
+def _local_range(maps: Tensor, window: int) -> Tensor:
+    """The largest minus the smallest value around each cell."""
+    return F.max_pool2d(maps, window, 1, window // 2) + F.max_pool2d(-maps, window, 1, window // 2)

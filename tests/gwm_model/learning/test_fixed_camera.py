@@ -102,10 +102,19 @@ def test_agreement_with_the_flow_of_a_moving_camera() -> None:
     truth[20:45, 70:100] = True
     camera = torch.linspace(1, 4, WIDTH).expand(1, 2, HEIGHT, WIDTH)
     flow = camera + 6 * truth
-    assert motion_agreement(truth, flow, None) > 0.95
+    assert motion_agreement(truth, flow, None) > 0.8
     assert motion_agreement(truth.flip(1), flow, None) < 0.1
     assert motion_agreement(truth & False, flow, None) == pytest.approx(0, abs=1e-3)
     assert motion_agreement(truth, camera, None) is None
+
+
+def test_near_ground_is_no_object_though_it_explains_more_flow_than_the_object() -> None:
+    truth, ground = torch.zeros(2, HEIGHT, WIDTH, dtype=torch.bool)
+    truth[20:35, 70:90], ground[48:] = True, True
+    parallax = 12 * torch.linspace(-2, 1, HEIGHT).clamp_min(0)[:, None].expand(1, 2, -1, WIDTH)
+    flow = parallax + 3 * truth
+    assert motion_agreement(truth, flow, None) > 0.5
+    assert motion_agreement(ground, flow, None) < 0.2
 
 
 def test_scenery_in_a_mask_disagrees_with_a_fixed_camera_though_it_explains_the_flow() -> None:
