@@ -126,6 +126,11 @@ class SegmenterConfig:
         require(stands, "photo_layer=true needs architecture=maskformer or residual")
 
     @property
+    def uses_general_model(self) -> bool:
+        """Whether learning starts from the built-in model, if that fits the backbone."""
+        return self.architecture in ("auto", "residual")
+
+    @property
     def suits_residual_head(self) -> bool:
         """Whether no option asks for what only MaskFormer has."""
         usual = SegmenterConfig()

@@ -13,6 +13,8 @@ other photographs. No label is used.
 4. The probe is fitted to the mean of both. It needs neither the pseudo-labels nor the other photographs any more.
 5. If its masks have a halo of background, it is fitted to what the colours leave of them (`without_halo`).
 
+Every fit is drawn towards the general model, the more the fewer the photographs are.
+
 All fits are least squares in closed form; logistic regression finds masks that are as good, in ten times the time.
 Choosing trustworthy pseudo-labels and comparing patches over a whole corpus follow FOUND (Simeoni et al., CVPR 2023)
 and RISE (ICCV 2025); the graph of patches is that of TokenCut (Wang et al., CVPR 2022).
@@ -50,6 +52,10 @@ STEEPNESS = 6.0
 """A probe is fitted to 0 and 1; this many times its distance from one half is the object's logit."""
 REGULARISATION = 1e-3
 """Added to the features' covariance, as a fraction of their mean variance."""
+PULL = 10.0
+"""The same, divided by the number of photographs, draws a probe to the one that it starts from.
+
+Without it, a probe of eight photographs loses 15 points of J on others. From 1 to 50 it matters little."""
 MOST_COMPARED = 100
 """Photographs that decide between feature maps."""
 PICTURE_PATCH_PX = 6
@@ -110,30 +116,39 @@ def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
 
 
 @torch.no_grad()
-def learn_linear_probe(features: Maps, similarity_features: Maps, pseudo_labels: Masks) -> LinearProbe:
+def learn_linear_probe(
+    features: Maps, similarity_features: Maps, pseudo_labels: Masks, start: LinearProbe | None = None
+) -> LinearProbe:
     """Learns the probe from photographs.
 
     Args:
         features: all maps of a frozen backbone, joined (`heads.joined`).
         similarity_features: the map by which patches are compared.
         pseudo_labels: where each photograph's object may be.
+        start: the probe towards which every fit is drawn.
     """
-    first = [predicted > 0.5 for predicted in object_maps(fit_probe(features, pseudo_labels), features)]
+    first = [
+        predicted > 0.5 for predicted in object_maps(fit_probe(features, pseudo_labels, start), features)
+    ]
     trusted = [
         number
         for number, (confirmed, pseudo_label) in enumerate(zip(first, pseudo_labels, strict=True))
         if overlap(confirmed, pseudo_label) >= AGREEMENT and AREAS[0] < pseudo_label.float().mean() < AREAS[1]
     ] or [*range(len(pseudo_labels))]
-    probe = fit_probe([features[number] for number in trusted], [pseudo_labels[number] for number in trusted])
+    probe = fit_probe(
+        [features[number] for number in trusted], [pseudo_labels[number] for number in trusted], start
+    )
     targets = object_maps(probe, features)
     if len(trusted) > 1:
         votes = votes_of_others(similarity_features, pseudo_labels, trusted)
         targets = [(predicted + voted) / 2 for predicted, voted in zip(targets, votes, strict=True)]
-    return fit_probe(features, targets)
+    return fit_probe(features, targets, start)
 
 
 @torch.no_grad()
-def without_halo(probe: LinearProbe, features: Maps, pictures: Sequence[Image]) -> LinearProbe:
+def without_halo(
+    probe: LinearProbe, features: Maps, pictures: Sequence[Image], start: LinearProbe | None = None
+) -> LinearProbe:
     """The probe, fitted anew to its masks along the colours of the pictures, where these are clearly smaller.
 
     To the published DINOv2, a patch that an object only touches looks like the object, so that pseudo-labels are too
@@ -152,7 +167,7 @@ def without_halo(probe: LinearProbe, features: Maps, pictures: Sequence[Image]) 
     fractions = [*on_all_cores(covered, range(len(pictures)))]
     areas = (int((each > 0).sum()) for each in logits)
     lost = [1 - float(left.sum()) / area for left, area in zip(fractions, areas, strict=True) if area]
-    return fit_probe(features, fractions) if lost and median(lost) > HALO else probe
+    return fit_probe(features, fractions, start) if lost and median(lost) > HALO else probe
 
 
 def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
@@ -164,8 +179,10 @@ def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
     return sum(nearer) > MOST_MASKS * len(masks)
 
 
-def fit_probe(features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]]) -> LinearProbe:
-    """The probe whose output is nearest to the targets, 0 to 1, over all patches: regularised least squares."""
+def fit_probe(
+    features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]], start: LinearProbe | None = None
+) -> LinearProbe:
+    """The probe whose output is nearest to the targets, 0 to 1, over all patches: least squares, drawn to `start`."""
     channels, device = len(features[0]), features[0].device
     moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=device)
     for maps, wanted in zip(features, targets, strict=True):
@@ -175,11 +192,14 @@ def fit_probe(features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]]) -> Linea
     moments /= moments[channels, channels].clone()  # the number of patches
     means, wanted_mean = moments[:channels, channels], moments[channels, -1]
     covariance = moments[:channels, :channels] - means.outer(means)
-    ridge = REGULARISATION * covariance.diagonal().mean().clamp_min(1e-12)
-    slope = torch.linalg.solve(
-        covariance + ridge * torch.eye(channels, dtype=torch.float64, device=device),
-        moments[:channels, -1] - means * wanted_mean,
-    )
+    variance = covariance.diagonal().mean().clamp_min(1e-12)
+    ridge, right_side = REGULARISATION * variance, moments[:channels, -1] - means * wanted_mean
+    if start is not None:
+        pull = PULL / len(features) * variance
+        ridge += pull
+        right_side += pull * start.linear.weight.detach().flatten().to(right_side) / STEEPNESS
+    identity = torch.eye(channels, dtype=torch.float64, device=device)
+    slope = torch.linalg.solve(covariance + ridge * identity, right_side)
     probe = LinearProbe(channels)
     bias = wanted_mean - means @ slope - 0.5
     weights = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1)}

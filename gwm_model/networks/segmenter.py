@@ -47,7 +47,7 @@ class Segmenter(nn.Module):
             self.head = UNet(config.num_masks, config.hidden_channels)
             return
         self.backbone = load_backbone(config.backbone)
-        prior = general_probe(self.backbone) if config.architecture in ("auto", "residual") else None
+        prior = general_probe(self.backbone) if config.uses_general_model else None
         if config.architecture == "auto":
             fits = prior is not None and config.suits_residual_head
             self.config = config = dataclasses.replace(

@@ -9,6 +9,7 @@ the backbone's features and the optical flow, so that the next run pays only for
 import argparse
 import hashlib
 import io
+import json
 import os
 import shutil
 import sys
@@ -72,12 +73,14 @@ def features_of(backbone: Backbone) -> object:
 
 
 def gwm(*arguments: object, raft: str = "raft-small.pth") -> None:
-    """Runs a command in this process."""
+    """Runs a command in this process, and shows its warning."""
     with (
-        redirect_stdout(io.StringIO()),
+        redirect_stdout(io.StringIO()) as printed,
         mock.patch.dict(os.environ, {RAFT_VARIABLE: str(DATA / "weights" / raft)}),
     ):
         assert run_gwm([*map(str, arguments), "tracking.uri=none"]) == 0
+    if warning := json.loads(printed.getvalue()).get("warning"):
+        print(f"{arguments[2]}: {warning}")
 
 
 def segment(images: Path, output: Path, *options: str) -> list[Any]:

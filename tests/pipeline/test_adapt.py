@@ -11,8 +11,8 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
 
+import gwm
 from gwm.cli.main import main
 from gwm.commands import adapt as page
 from gwm.commands.adapt import adapt, objective_of
@@ -64,6 +64,17 @@ def test_photographs_have_masks_without_a_model_and_what_they_taught_serves_othe
     assert main(["verify", "masks"]) == 0
 
 
+def test_a_model_of_few_photographs_still_finds_the_objects_of_others(
+    photo_model: str, test_data: Path
+) -> None:
+    """It has learned from neither of these two. Without the pull to the general model, their J is below 0.1."""
+    find = gwm.load(photo_model)
+    for path in sorted((test_data / "ECSSD/images").iterdir())[2:4]:
+        mask = find(path).mask
+        truth = cv2.imread(str(test_data / f"ECSSD/masks/{path.stem}.png"), cv2.IMREAD_GRAYSCALE) > 127
+        assert (mask & truth).sum() / (mask | truth).sum() > 0.6
+
+
 def overlaps(folder: str, truths: Path) -> list[float]:
     """J of each photograph's mask."""
     found = (
@@ -80,7 +91,10 @@ def test_an_earlier_model_loses_its_halo_when_it_is_adapted(
     Path("photos", "broken.jpg").unlink()
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr("gwm_model.learning.linear_probe.HALO", 1.0)
-        assert main(["adapt", "photos/", "earlier", "report.num_samples=0"]) == 0
+        assert (
+            main(["adapt", "photos/", "earlier", "report.num_samples=0", "segmenter.architecture=linear"])
+            == 0
+        )
     assert main(["adapt", "photos/", "adapted", "model=earlier", "report.num_samples=0"]) == 0
     for model in ("earlier", "adapted"):
         assert main(["segment", "photos/", f"{model}-masks", f"model={model}"]) == 0
@@ -198,16 +212,28 @@ def test_a_short_clip_is_learned_in_small_steps_unless_an_earlier_version_began_
     assert not page.is_short(48, trained)
 
 
+@pytest.mark.parametrize(
+    ("agreement", "loss", "is_kept"), [(0.55, 0.2, True), (0.2, 0.05, True), (0.9, 0.2, False)]
+)
 def test_a_model_that_did_not_become_better_is_the_given_one(
-    config: AdaptConfig, without_ray: None, monkeypatch: pytest.MonkeyPatch
+    agreement: float,
+    loss: float,
+    is_kept: bool,
+    config: AdaptConfig,
+    without_ray: None,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Its agreement was 0.5, and its loss 0.1: the loss decides only where agreement hardly changes."""
     given = Model.open(str(config.model)).segmenter()
-    monkeypatch.setattr(page, "unexplained_flow", lambda model, *_: 0.1 if is_same(model, given) else 0.2)
-    adapt(replace(config, num_steps=1))
-    weights, given = (
-        load_file(Path(folder, "segmenter.safetensors")) for folder in (config.output, config.model)
+    monkeypatch.setattr(page, "unexplained_flow", lambda model, *_: 0.1 if is_same(model, given) else loss)
+    monkeypatch.setattr(
+        page.Validation,
+        "run",
+        lambda self: {"motion_agreement": 0.5 if is_same(self.loader.segmenter, given) else agreement},
     )
-    assert all(weights[name].equal(given[name]) for name in given)
+    summary = adapt(replace(config, num_steps=1))
+    assert is_same(Model.open(config.output).segmenter(), given) == is_kept
+    assert summary["motion_agreement"] == (0.5 if is_kept else agreement)
 
 
 def test_what_cannot_be_learned_from_is_refused_before_anything_is_written(

@@ -83,6 +83,8 @@ SECONDS_ON_GPU = (0.05, 0.05, 0.05)
 """For a photograph, for a video's frame with its flow by raft_small, and for a training step: for a forecast only."""
 FRAMES_COMPARED = 32
 """Frames, spread over the videos, whose flow tells two models apart."""
+CLEAR_GAIN = 0.1
+"""A smaller difference in `motion_agreement` may be chance, for few frames are held out: the motion loss decides."""
 
 
 def adapt(config: AdaptConfig) -> dict[str, Any]:
@@ -266,8 +268,9 @@ def better_model(
         found = {name: unexplained_flow(each.segmenter(), flow, objective) for name, each in models.items()}
         with uncached_loader(job.model.segmenter(), flow, objective) as loader:
             earlier = Validation(loader).run()
-        before, after = (each.get("motion_agreement", 0.0) for each in (earlier, validation))
-        if (after, -found["after"]) <= (before, -found["before"]):
+        gain = validation.get("motion_agreement", 0.0) - earlier.get("motion_agreement", 0.0)
+        is_better = gain > 0 if abs(gain) > CLEAR_GAIN else found["after"] < found["before"]
+        if not is_better:
             model, validation = job.model, earlier
     write_validation(job.output.url, validation)
     return model, found
@@ -296,9 +299,7 @@ def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
     own = taught.config
     config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
     prior = (
-        general_probe(taught.backbone)
-        if config.architecture != "maskformer" and config.suits_residual_head
-        else None
+        general_probe(taught.backbone) if config.uses_general_model and config.suits_residual_head else None
     )
     config = replace(config, architecture="maskformer" if prior is None else "residual")
     segmenter = Segmenter(replace(config, backbone=replace(own.backbone, weights="none")))

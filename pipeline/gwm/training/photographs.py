@@ -56,12 +56,12 @@ def learn_from_photographs(
     channels = segmenter.backbone.channels if segmenter.backbone else []
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
-    may_use_general = not has_learned and config.segmenter.architecture in ("auto", "residual")
-    if may_use_general and (general := general_probe(segmenter.backbone)) is not None:
+    general = general_probe(segmenter.backbone) if config.segmenter.uses_general_model else None
+    if general is not None and not has_learned:
         best = confirmed_by(general, features, best)
     pictures = [each.picture for each in seen]
-    first = learn_linear_probe(features, compared, best)
-    probe = without_halo(first, features, pictures)
+    first = learn_linear_probe(features, compared, best, general)
+    probe = without_halo(first, features, pictures, general)
     logits = dict(zip((each.digest for each in seen), object_logits(probe, features), strict=True))
     if not has_learned:
         return segmenter.with_linear_probe(probe), {}, logits

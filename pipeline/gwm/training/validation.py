@@ -84,8 +84,9 @@ def verdict(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
             if is_residual
             else "learn anew with the default segmenter, and without a model to start from"
         )
+        names = ", ".join(video.rpartition("/")[2] for video in failed[:VIDEOS_NAMED])
         result["warning"] = (
             f"The masks disagree with the motion in {len(failed)} of {len(scores)} checked videos "
-            f"({', '.join(failed[:VIDEOS_NAMED])}), so they may show the wrong object: {advice}."
+            f"({names}), so they may show the wrong object: {advice}."
         )
     return result

@@ -22,7 +22,13 @@ from gwm_model.networks.segmenter import build_segmenter, load_segmenter, save_s
 TINY_VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
 UNET = SegmenterConfig(architecture="unet", num_masks=3, height_px=64, width_px=96, hidden_channels=8)
 MASKFORMER = SegmenterConfig(
-    num_masks=3, height_px=64, width_px=96, backbone=TINY_VIT, hidden_channels=16, decoder_layers=2
+    architecture="maskformer",
+    num_masks=3,
+    height_px=64,
+    width_px=96,
+    backbone=TINY_VIT,
+    hidden_channels=16,
+    decoder_layers=2,
 )
 
 

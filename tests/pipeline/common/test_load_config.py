@@ -118,7 +118,7 @@ def test_a_file_may_name_variables_of_the_environment(
     ("cls", "words", "pinned"),
     [
         (PrepareConfig, ["videos=a"], "e4795c99cbe8f98ca8b8068af9c6145a"),
-        (TrainConfig, ["flow=a"], "d4c1bb16230496a01caeca12fd3ed843"),
+        (TrainConfig, ["flow=a", "segmenter.architecture=maskformer"], "d4c1bb16230496a01caeca12fd3ed843"),
         (SegmentConfig, ["images=a", "model=m"], "8442fbfba70e764da15c665d697e86d8"),
         (EvaluateConfig, ["dataset=images", "data=a"], "39b3ca62211845d3385c59d618dee7d8"),
     ],

@@ -62,7 +62,8 @@ def test_storage_that_is_gone_ends_the_job(make_video, stages, monkeypatch, use_
     clip = stages.plan(config)[0]
     clip.files = replace(clip.files, urls=("s3://bucket/video.mp4",))
     monkeypatch.setattr(frames, "sandboxed", lambda _, function, *args, **words: function(*args, **words))
-    monkeypatch.setattr(retries, "FIRST_CONTACT_S", 0.0)  # in this process, which decodes therefore
+    for patience in ("FIRST_CONTACT_S", "GIVE_UP_AFTER_S"):  # another test may have reached such a bucket
+        monkeypatch.setattr(retries, patience, 0.0)  # in this process, which decodes therefore
     with socket.socket() as closed:  # nobody listens there
         closed.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{closed.getsockname()[1]}"
