@@ -14,6 +14,7 @@ from gwm_model.networks.heads import IMAGE_CHANNELS, LinearProbe, joined
 
 CORRECTION_GAIN = 4.0
 """The general model's logits reach about 3. With this factor, a hundred steps can overrule them."""
+OUTPUT_WEIGHT = 0.25
 NUM_PROTOTYPES = 512
 KMEANS_ROUNDS = 5
 SAME_SCENE, FADE = 0.7, 0.25
@@ -63,6 +64,18 @@ class SimilarityGate(nn.Module):
         return (1 + (self.similarity(unit_patches(features)) - self.full_from) / FADE).clamp(0.0, 1.0)
 
 
+@torch.no_grad()
+def _start_at_zero(hidden: nn.Module, last: nn.Module) -> None:
+    """Gives the last layer pairs of equal inputs with opposite weights.
+
+    Weights of zero would all turn negative on the many cells of scenery, and could then never add a small object.
+    """
+    for parameter in hidden.parameters():
+        parameter[1::2] = parameter[::2]
+    weight, bias = last.parameters()
+    weight[:, ::2], weight[:, 1::2], bias[:] = OUTPUT_WEIGHT, -OUTPUT_WEIGHT, 0.0
+
+
 class ResidualHead(nn.Module):
     """Backbone maps and the image -> logits of background and object, at 4 times the maps' resolution."""
 
@@ -86,8 +99,7 @@ class ResidualHead(nn.Module):
             nn.ReLU(),
             nn.Conv2d(IMAGE_CHANNELS, 1, 1),
         )
-        for parameter in self.output[-1].parameters():
-            nn.init.zeros_(parameter)
+        _start_at_zero(self.output[1], self.output[3])
 
     def prior_logits(self, features: list[Tensor]) -> Float[Tensor, "B 1 h w"]:
         """The general model's logits of the object."""

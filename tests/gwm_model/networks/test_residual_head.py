@@ -8,7 +8,9 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model import load_segmenter
-from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.learning.pseudo_labels import pseudo_label_loss
+from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.residual_head import ResidualHead
@@ -25,6 +27,22 @@ def test_an_untrained_default_segmenter_is_the_general_model(dinov2_weights: str
         patches = general_segmenter().head.linear(torch.cat(segmenter.features(images), 1))
         expected = F.interpolate(patches, scale_factor=4.0, mode="bicubic")
         torch.testing.assert_close(segmenter(images)[:, 1:], expected)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed: int) -> None:
+    torch.manual_seed(seed)
+    prior = LinearProbe(16)
+    prior.load_state_dict({"linear.weight": torch.zeros(1, 16, 1, 1), "linear.bias": torch.tensor([-1.5])})
+    head, features, labels = ResidualHead([16], 16, prior), torch.zeros(1, 16, 12, 12), torch.zeros(1, 48, 48)
+    features[..., 5, 5], labels[:, 20:24, 20:24] = 2.0, 1.0
+    optimizer, images = make_optimizer(head, OptimizerConfig()), torch.full((1, 3, 48, 48), 0.5)
+    for _ in range(120):
+        logits = head([features], images)[:, 1]
+        optimizer.zero_grad()
+        pseudo_label_loss(logits, head.prior_logits([features])[:, 0], labels).backward()
+        optimizer.step()
+    assert ((logits > 0) != labels).sum() < 4
 
 
 def test_options_that_only_maskformer_has_choose_it(dinov2_weights: str) -> None:
