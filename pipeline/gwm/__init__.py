@@ -1,4 +1,4 @@
-"""What programs use of gwm: the two functions below, the names of `gwm_model`, and flow that `gwm prepare` has written.
+"""What programs use of gwm: the two functions below, `AddMasks`, the names of `gwm_model`, and readers of flow.
 
     import gwm
     gwm.segment("photos", "masks")                          # as `gwm segment` does
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import gwm_model
 
 if TYPE_CHECKING:
+    from gwm.add_masks import AddMasks
     from gwm.cli.from_python import segment
     from gwm.common.errors import GwmError
     from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
+    "AddMasks",
     "Finder",
     "Found",
     "FrameReader",
@@ -43,6 +45,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "AddMasks": "gwm.add_masks",
     "Finder": "gwm.finder",
     "Found": "gwm.finder",
     "FrameReader": "gwm.datasets.flow_reader",

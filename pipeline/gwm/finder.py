@@ -56,6 +56,10 @@ AT_ONCE = 8
 """Images that are read ahead, or a batch if that is larger."""
 
 
+class UnreadableImageError(GwmError):
+    """The fault lies with this image, and not with the storage or the machine."""
+
+
 @dataclass(frozen=True, eq=False, repr=False, init=False)
 class Found(Prediction):
     """A `Prediction` with its image, from which it makes cut-outs."""
@@ -92,7 +96,7 @@ class Finder:
     """A trained model. Call it with an image, or with many."""
 
     def __init__(self, finder: ObjectFinder, name: str, limits: DecodeLimits = LIMITS) -> None:
-        self._finder, self._name, self._limits = finder, name, limits
+        self.object_finder, self.limits, self._name = finder, limits, name
 
     @overload
     def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]
@@ -113,10 +117,10 @@ class Finder:
 
     def _find(self, images: Iterable[Picture]) -> Iterator[Found]:
         remaining = iter(images)
-        size = max(AT_ONCE, self._finder.batch_size)
-        while some := [with_downscaled(each, self._limits) for each in islice(remaining, size)]:
+        size = max(AT_ONCE, self.object_finder.batch_size)
+        while some := [with_downscaled(each, self.limits) for each in islice(remaining, size)]:
             originals, downscaled = zip(*some, strict=True)
-            predictions = self._finder.segment(downscaled, [image.shape[:2] for image in originals])
+            predictions = self.object_finder.segment(downscaled, [image.shape[:2] for image in originals])
             for image, prediction in zip(originals, predictions, strict=True):
                 yield Found(image, **vars(prediction))
 
@@ -197,14 +201,14 @@ def _checked(pixels: npt.NDArray[Any], given: npt.NDArray[Any] | torch.Tensor) -
 def _opened(image: str | bytes, limits: DecodeLimits) -> tuple[Image, bytes]:
     """Decodes a path, a URL or a file's bytes, at full size and downscaled."""
     if isinstance(image, str) and storage.is_folder(image):
-        raise GwmError(f"{image} is a folder: gwm.segment does all of it, or name its files.")
+        raise UnreadableImageError(f"{image} is a folder: gwm.segment does all of it, or name its files.")
     try:
         if isinstance(image, bytes):
             return sandboxed(limits, decode_image_and_downscaled, "the image", image)
         return sandboxed(limits, read_image_and_downscaled, storage.absolute(image))
     except UnitError as error:
         reason = str(error)
-        raise GwmError(f"{reason[:1].upper()}{reason[1:]}.") from error
+        raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error
 
 
 add_former_names(__name__)

@@ -36,6 +36,7 @@ NEEDS = {
     "AWS",
     "Docker",
     "Kubernetes",
+    "Ray",
     "SAM 2",
     "a Ray cluster",
     "a network",
