@@ -45,6 +45,11 @@ class Job(Generic[C]):
         return replace(self, output=output)
 
     @property
+    def part(self) -> str | None:
+        """Its share of the inputs, as 3/8; None for all of them."""
+        return getattr(self.config, "part", None)
+
+    @property
     def fingerprint(self) -> str:
         """Equal for runs that compute the same."""
         return digest(self.values)

@@ -2,8 +2,10 @@
 
 import json
 import shutil
+import sys
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.common.placement import WorkerPlacement
 from gwm.config import TrainConfig
 from gwm.datasets.dataset import Dataset
+from gwm.training import loop
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
@@ -108,12 +111,34 @@ def test_a_run_is_not_continued_with_another_configuration_model_or_flow(
     assert before == {path: path.read_bytes() for path in Path(config.output).rglob("*") if path.is_file()}
 
 
+def test_a_run_goes_on_with_its_own_shards_while_the_flow_grows(
+    train_config: TrainConfig,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    config = replace(train_config, flow=str(shutil.copytree(train_config.flow, tmp_path / "flow")))
+    shard = Path(next(Dataset.read(config.flow, kind="flow").shards()))
+    later = shard.rename(tmp_path / shard.name)
+    undisturbed = train(replace(config, output=str(tmp_path / "undisturbed")))
+
+    step, calls = loop.train_step, count()
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "train_step", lambda *a, **k: step(*a, **k) if next(calls) < 7 else sys.exit())
+        with pytest.raises(SystemExit):
+            train(config)
+    later.rename(shard)
+    assert train(config)["loss"] == undisturbed["loss"]
+    said = capfd.readouterr().err
+    assert "goes on from step 6" in said
+    assert "frames were added to the flow after this training began" in said
+    assert train(config)["loss"] == undisturbed["loss"]  # with nothing to do
+
+
 def test_the_driver_alone_builds_the_segmenter(
     train_config: TrainConfig, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So pretrained weights are downloaded once for a job."""
-    from gwm.training import loop
-
     built, build = [], loop.fresh_segmenter
     monkeypatch.setattr(loop, "fresh_segmenter", lambda config: built.append(config) or build(config))
     assert train(replace(train_config, num_steps=1))["steps"] == len(built) == 1

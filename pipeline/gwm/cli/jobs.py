@@ -69,8 +69,10 @@ def submit(
 
 
 def job_name(command: str, config: Any) -> str:
-    """A name that is equal for submissions that compute the same into the same output."""
+    """A name that is equal for submissions that compute the same part of the same into the same output."""
     values = {"output": storage.absolute(config.output), "fingerprint": fingerprint(config)}
+    if part := getattr(config, "part", None):
+        values["part"] = part
     return f"{PREFIX}{command}-{digest(values)[:12]}"
 
 

@@ -49,7 +49,7 @@ def result_lines(summary: Summary, source: str, output: str, seconds: float) -> 
     is_command = following.startswith("gwm ")
     return (
         f"{_what_was_done(summary, source)}, {took}.",
-        " ".join(filter(None, [_how_it_went(summary, output), summary.get("warning")])),
+        " ".join(_problems(summary, output)) or _how_it_went(summary, output),
         f"Next: {following}" if is_command else f"{following[0].upper()}{following[1:]}",
     )
 
@@ -107,8 +107,18 @@ def _counted(number: int, name: str) -> str:
     return f"{number:,} {name}{'s' * (number != 1)}"
 
 
-def _how_it_went(summary: Summary, output: str) -> str:
-    """The number of failures with the place of their reasons, or the lowest scores."""
+def _problems(summary: Summary, output: str) -> list[str]:
+    """A sentence for each thing that went wrong."""
+    sentences = [_failures(summary, output)]
+    if reason := summary.get("registration_error"):
+        sentences.append(f"The model was not registered: {reason}. The same command tries it again.")
+    if warning := summary.get("warning"):
+        sentences.append(f"Warning: {warning}")
+    return [*filter(None, sentences)]
+
+
+def _failures(summary: Summary, output: str) -> str:
+    """The number of failures with the place of their reasons, or of inputs that are gone; empty if there are none."""
     units, films = summary.get("units", {}), [summary.get(name, {}) for name in ("overlays", "cutouts")]
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
     failed += sum(each.get("failed", 0) for each in films)
@@ -122,8 +132,11 @@ def _how_it_went(summary: Summary, output: str) -> str:
         return f"{_counted(failed, 'failure')}: {reasons} says why."
     if summary.get("gone"):
         return f"{_counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
-    if summary.get("warning"):
-        return "Warning:"
+    return ""
+
+
+def _how_it_went(summary: Summary, output: str) -> str:
+    """Where nothing went wrong: the lowest scores, or the place of the results."""
     scores = summary.get("sequences", {})
     if len(scores) > 1:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]

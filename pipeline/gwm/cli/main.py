@@ -319,7 +319,7 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
 
 def _exit_code(summary: Mapping[str, Any]) -> int:
     undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0)
-    return PARTIAL if undone else DONE
+    return PARTIAL if undone or summary.get("registration_error") else DONE
 
 
 def _unwrap(error: Exception) -> BaseException:

@@ -58,6 +58,7 @@ from gwm.runtime.engine import is_little
 from gwm.runtime.registered_model import model_folder
 from gwm.runtime.resources import flow_network, num_cpus_at, say_device, torch_device
 from gwm.runtime.run import resolve, start_run
+from gwm.runtime.tracking import register_again, store_model
 from gwm.stages.estimate_flow import load_estimator
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.photographs import CachedLogits, Measured, learn_from_photographs
@@ -111,9 +112,10 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     job = resolve("adapt", config, contents, model=start, sources=first)
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
         units = {"done": 0, "skipped": 1, "quarantined": 0}
-        url = job.begin().output.url
+        job = job.begin()
+        url = job.output.url
         summary = {"command": "adapt", "output": url, "units": units, "seconds": {"total": 0.0}}
-        return summary | read_validation(url), Model.open(url)
+        return summary | read_validation(url) | register_again(job, 0), Model.open(url)
     photographs, videos = chosen_inputs(job.config, chain(first, given))
     check(job, photographs, videos)  # whatever cannot work is refused before anything is written
     job = job.begin()
@@ -136,7 +138,7 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
             segmenter = cast("Model", learned).segmenter()
         write_adaptation_report(job, segmenter, [*photographs, *videos], measured)
         sha256 = write_segmenter(segmenter, job.output.url)
-        run.tracker.log_segmenter(job.output.url, sha256, step=len(photographs))  # as its metrics count
+        stored = store_model(run.tracker, job, sha256, len(photographs))  # the step of its metrics
         summary = run.write_summary(
             {"done": 1},
             photographs=len(photographs),
@@ -144,6 +146,7 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
             measured=measured,
             backbone=describe_backbone(segmenter),
             **read_validation(job.output.url),
+            **stored,
         )
     storage.delete_folder(storage.join(job.output.url, "work"))
     if logits and sources is not None:

@@ -53,6 +53,7 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
             **run.sum_up(),
             **films,
             **read_validation(str(job.config.model)),
+            **registration(config),
         )
     write_segment_report(job, summary)
     if config.model is None:
@@ -107,7 +108,7 @@ def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
 
 def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:
     """The model in the output's folder `model`, which the first run learns from the images themselves."""
-    output = storage.join(storage.absolute(config.output), "model")
+    output = learning(config).output
     if storage.exists(storage.join(output, CONFIG_FILE)):
         learned_from = Dataset.read(output, kind="model").description()["config"].get("images")
         if learned_from != storage.absolute(config.images):
@@ -118,24 +119,34 @@ def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool)
         return Model.open(output, has_served=has_served)
     from gwm.commands.adapt import learn  # with all that trains; a model at hand needs none of it
 
+    return learn(learning(config), images)[1]
+
+
+def learning(config: SegmentConfig) -> AdaptConfig:
+    """How a command without a model learns one."""
     at = config.placement
-    _, model = learn(
-        AdaptConfig(
-            images=config.images,
-            frames=config.frames,
-            output=output,
-            device=config.device,
-            precision=config.precision,
-            decode=config.decode,
-            tracking=config.tracking,
-            report=ReportConfig(num_samples=0),  # that of the masks shows the same
-            placement=AdaptPlacement(
-                address=at.address,
-                no_progress_timeout_s=at.no_progress_timeout_s,
-                watched_units=at.watched_units,
-                see_photographs=at.segment_images,
-            ),
+    return AdaptConfig(
+        images=config.images,
+        frames=config.frames,
+        output=storage.join(storage.absolute(config.output), "model"),
+        device=config.device,
+        precision=config.precision,
+        decode=config.decode,
+        tracking=config.tracking,
+        report=ReportConfig(num_samples=0),  # that of the masks shows the same
+        placement=AdaptPlacement(
+            address=at.address,
+            no_progress_timeout_s=at.no_progress_timeout_s,
+            watched_units=at.watched_units,
+            see_photographs=at.segment_images,
         ),
-        images,
     )
-    return model
+
+
+def registration(config: SegmentConfig) -> dict[str, Any]:
+    """Registers the learned model, if that was asked for and is missing; returns the summary's `registration_error`."""
+    if config.model is not None or not config.tracking.registered_model:
+        return {}
+    from gwm.commands.adapt import adapt
+
+    return {key: value for key, value in adapt(learning(config)).items() if key == "registration_error"}

@@ -9,15 +9,23 @@ from gwm.common import storage
 from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset, refuse_other_flow
+from gwm.datasets.flow_reader import flow_of_training, open_flow_dataset
 from gwm.datasets.model import Model, describe_backbone, read_validation
 from gwm.job import Job
 from gwm.runtime.progress import write_summary
 from gwm.runtime.registered_model import model_folder
 from gwm.runtime.run import resolve, start_run
+from gwm.runtime.tracking import register_again, store_model
 from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Listener, TrainingLog
-from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
+from gwm.training.loop import (
+    Ranks,
+    TrainJob,
+    initial_segmenter,
+    published_state,
+    set_up_training,
+    train_worker,
+)
 from gwm_model.config import CONFIG_FILE
 
 
@@ -34,7 +42,7 @@ def train(config: TrainConfig) -> dict[str, Any]:
     segmenter = initial_segmenter(job.config, job.model)
     backbone = describe_backbone(segmenter)
     job = job.begin()
-    refuse_other_flow(job.output.url, flow)
+    flow = flow_of_training(job.output.url, flow)
     num_steps = config.num_steps or flow.steps_needed()
     job = replace(
         job,
@@ -42,7 +50,8 @@ def train(config: TrainConfig) -> dict[str, Any]:
         values={**job.values, "num_steps": num_steps},
     )
     if is_trained:
-        return finished(job, {"skipped": 1}, TrainingState(), 0.0, backbone)
+        state = published_state(job.output.url)
+        return finished(job, {"skipped": 1}, state, 0.0, backbone, **register_again(job, num_steps))
 
     with start_run(job, unit="steps", total=num_steps, place=None if here else cluster) as run:
         run.tracker.log_dataset(flow.dataset.url, flow.shards, context="training")
@@ -55,9 +64,9 @@ def train(config: TrainConfig) -> dict[str, Any]:
 
             train_on_ray(work)
         log.check_finished()
-        run.tracker.log_segmenter(job.output.url, Model.open(job.output.url).sha256, step=num_steps)
+        stored = store_model(run.tracker, job, Model.open(job.output.url).sha256, num_steps)
         seconds = time.monotonic() - run.began
-    return finished(job, {"done": 1}, log.state, seconds, backbone)
+    return finished(job, {"done": 1}, log.state, seconds, backbone, **stored)
 
 
 def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
@@ -79,6 +88,7 @@ def finished(
     state: TrainingState,
     seconds: float,
     backbone: Mapping[str, str],
+    **others: str,
 ) -> dict[str, Any]:
     """Writes and returns the summary."""
     return write_summary(
@@ -91,4 +101,5 @@ def finished(
         fallbacks=state.fallbacks,
         backbone=backbone,
         **read_validation(job.output.url),
+        **others,
     )

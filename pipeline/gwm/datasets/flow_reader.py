@@ -3,7 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from io import BytesIO
 from itertools import count, islice
@@ -14,6 +14,7 @@ import numpy.typing as npt
 import pyarrow.parquet as pq
 
 from gwm.common import storage
+from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_record import decode_flow, flow_column, has_flow_column, stored_integers
@@ -28,7 +29,9 @@ KNOWN_SHARDS = 512
 
 
 FLOW_FILE = "flow.json"
-"""In the output of training: the shards that it began with."""
+"""In the output of training: a digest of the shards that it began with."""
+UNITS_FILE = "flow-units.txt"
+"""Beside it: these shards, a line for each."""
 MIN_STEPS, MAX_STEPS = 800, 20_000
 """Few frames need the first of these; the second is the paper's number, and more has not been measured."""
 
@@ -130,6 +133,24 @@ def open_flow_dataset(url: str) -> FlowDataset:
     if not shards:
         raise GwmError(f"The flow dataset {url} is empty: gwm prepare fills it.")
     return FlowDataset(shards, gaps, dataset)
+
+
+def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
+    """The shards with which training into `output` began, or begins now; GwmError if one is gone or has changed."""
+    url = storage.join(output, UNITS_FILE)
+    if not storage.exists(url):
+        if storage.exists(storage.join(output, FLOW_FILE)):  # an earlier version kept only the digest
+            refuse_other_flow(output, flow)
+        storage.create_bytes(url, "".join(f"{shard.unit}\n" for shard in flow.shards).encode())
+    units = {*storage.read_bytes(url).decode(errors="replace").splitlines()}
+    own = replace(flow, shards=tuple(shard for shard in flow.shards if shard.unit in units))
+    refuse_other_flow(output, own)
+    if added := flow.num_frames - own.num_frames:
+        say(
+            f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to learn from "
+            f"them too, train into another output with initial_model={output}."
+        )
+    return own
 
 
 def refuse_other_flow(output: str, flow: FlowDataset) -> None:

@@ -97,7 +97,9 @@ class JobInputs:
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         for source in known.without_plain(iter(self)):
             found = None
-            if source.kind != "image":
+            if source is None:  # a long run of finished inputs must not look like a listing that hangs
+                yield from known.flush(tidy=tidy)
+            elif source.kind != "image":
                 settled = known.begun_video(source)
                 found = None if settled is None else Input(sources=[source], settled=settled)
             elif not known.has_photograph(source):
@@ -154,8 +156,8 @@ class _Known:
         self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
         """Numbers for the next outcomes that count units of earlier runs."""
 
-    def without_plain(self, sources: Iterator[Source]) -> Iterator[Source]:
-        """The sources less the photographs that are done and unchanged, as nearly all are in a large rerun."""
+    def without_plain(self, sources: Iterator[Source]) -> Iterator[Source | None]:
+        """The sources less the photographs that are done and unchanged, and None after each batch of look-ups."""
         while some := list(islice(sources, LOOKED_UP_AT_ONCE)):
             places = self._ledger.plain_places(
                 [source.name for source in some], [source.size_bytes for source in some]
@@ -167,6 +169,7 @@ class _Known:
             self._was_found[plain] = True
             self._count_units(self._ledger.units_at(plain))
             yield from (source for source, place in zip(some, places, strict=True) if place < 0)
+            yield None
 
     def has_photograph(self, source: Source) -> bool:
         """Whether a unit holds it as it is now. Any other that holds it is to lose it."""

@@ -46,6 +46,7 @@ class RunDescription:
     fingerprint: str
     version: str
     params: dict[str, str]
+    part: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,8 +169,8 @@ class MlflowRun:
         experiment_id = self._experiment(description)
         run = self._find(experiment_id, description)
         if run is None:
-            name = f"{description.command} {PurePosixPath(description.output).name}"
-            run = self.client.create_run(experiment_id, tags=_tags(description), run_name=name)
+            name = f"{description.command} {PurePosixPath(description.output).name} {description.part or ''}"
+            run = self.client.create_run(experiment_id, tags=_tags(description), run_name=name.strip())
         else:
             self.client.update_run(run.info.run_id, status="RUNNING")
             self._logged_step = int(run.data.metrics.get("step", -1))
@@ -198,14 +199,17 @@ class MlflowRun:
 
     def _find(self, experiment_id: str, description: RunDescription) -> Any:
         wanted = _tags(description)
+        of_part = f" AND tags.`gwm.part` = '{description.part}'" if description.part else ""
         runs = self.client.search_runs(
             [experiment_id],
-            filter_string=f"tags.`gwm.fingerprint` = '{description.fingerprint}'",
+            filter_string=f"tags.`gwm.fingerprint` = '{description.fingerprint}'{of_part}",
             order_by=["attributes.start_time DESC"],
             max_results=100,
         )
-        keys = ("gwm.output", "gwm.command")
-        return next((run for run in runs if all(run.data.tags.get(key) == wanted[key] for key in keys)), None)
+        keys = ("gwm.output", "gwm.command", "gwm.part")
+        return next(
+            (run for run in runs if all(run.data.tags.get(key) == wanted.get(key) for key in keys)), None
+        )
 
     def _log_params(self, run_id: str, values: Mapping[str, str]) -> None:
         from mlflow.entities import Param
@@ -229,4 +233,4 @@ def _tags(description: RunDescription) -> dict[str, str]:
         "gwm.output": description.output[:LONGEST_TAG],
         "gwm.command": description.command,
         "gwm.version": description.version,
-    }
+    } | ({"gwm.part": description.part} if description.part else {})

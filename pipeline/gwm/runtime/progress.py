@@ -21,7 +21,7 @@ RATED = ("rows", "bytes", "steps", "images")
 def write_summary(
     job: Job[Any], *, counts: Mapping[str, int], seconds: Mapping[str, float], **extra: Any
 ) -> dict[str, Any]:
-    """Writes and returns summary.json.
+    """Writes and returns summary.json; a job that does a part keeps a copy under that part's name.
 
     `counts` are units done, skipped and quarantined; `seconds` has one entry for each stage, and `total` for
     the wall clock, by which the rates are taken.
@@ -32,13 +32,20 @@ def write_summary(
         "version": version(),
         "fingerprint": job.fingerprint,
         "output": job.output.url,
+        **({"part": job.part} if job.part else {}),
         "units": units,
         **extra,
         "seconds": {stage: round(value, 3) for stage, value in seconds.items()},
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
-    write_json(storage.join(job.output.url, "summary.json"), summary)
+    for name in {"summary.json", _of_part("summary.json", job.part)}:
+        write_json(storage.join(job.output.url, name), summary)
     return summary
+
+
+def _of_part(name: str, part: str | None) -> str:
+    """The name of a job's own file: `summary-3-of-8.json`."""
+    return name if part is None else name.replace(".", f"-{part.replace('/', '-of-')}.")
 
 
 def _rates(values: Mapping[str, Any], seconds: float) -> dict[str, float]:
@@ -200,8 +207,7 @@ class JobProgress(Progress):
     ) -> None:
         super().__init__(STAGES.get(command, command), unit=unit, total=total)
         self._command = command
-        name = PROGRESS_FILE if part is None else f"progress-{part.replace('/', '-of-')}.json"
-        self._url = storage.join(output, name)
+        self._url = storage.join(output, _of_part(PROGRESS_FILE, part))
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
         self._photographs_each = 0.0

@@ -225,8 +225,7 @@ def start_run(
     )
     # A new store takes seconds to make, which is longer than a little job takes.
     tracker = Tracker(None) if is_little and not is_asked else Tracker.start(job)
-    part = getattr(job.config, "part", None)
-    progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=part)
+    progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
     try:
         with progress:
             failures = deque[bool](maxlen=place.watched_units if place else 0)

@@ -19,6 +19,7 @@ from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry, content_digest
+from gwm.datasets.model import Model
 from gwm.job import Job
 from gwm.runtime.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
 from gwm.runtime.mlflow_run import (
@@ -31,6 +32,7 @@ from gwm.runtime.mlflow_run import (
     is_refusal,
 )
 from gwm.runtime.registered_model import copy_segmenter
+from gwm_model.errors import first_line
 
 Status = Literal["FINISHED", "FAILED", "KILLED"]
 
@@ -72,6 +74,7 @@ class Tracker:
         self._run: MlflowRun | None = None
         self._dropped = 0
         self._is_out = False
+        self._last_error = ""
         if description is not None:
             self._thread = threading.Thread(target=self._deliver, args=[description], daemon=True)
             self._thread.start()
@@ -114,6 +117,7 @@ class Tracker:
                 fingerprint=job.fingerprint,
                 version=version(),
                 params={key: str(value) for key, value in flatten(job.config).items()},
+                part=job.part,
             ),
             watches_machine=config.system_metrics,
             registered_model=getattr(config, "registered_model", None),
@@ -157,8 +161,14 @@ class Tracker:
 
         self._put(use)
 
-    def log_segmenter(self, url: str, sha256: str, step: int) -> None:
-        """Stores the trained segmenter as a model that MLflow serves, and registers it by option; waits for it."""
+    def log_segmenter(self, url: str, sha256: str, step: int) -> str | None:
+        """Stores the trained segmenter as a model that MLflow serves, and registers it by option; waits for it.
+
+        Returns the reason if that was not done.
+        """
+        if self._description is None:
+            return "the run is not tracked (tracking.uri= names an MLflow server)"
+        is_stored = threading.Event()
 
         def log(run: MlflowRun) -> None:
             with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
@@ -167,11 +177,15 @@ class Tracker:
                 log_segmenter(
                     run, SegmenterFiles(folder=Path(folder), sha256=sha256, registered_model=name, step=step)
                 )
+            is_stored.set()
 
-        before = self._dropped
         self._put(log)
-        if self.flush(MODEL_TIMEOUT_S) > before:
-            say("gwm: the segmenter was not stored in MLflow; it is in the output as ever.")
+        self.flush(MODEL_TIMEOUT_S)
+        if is_stored.is_set():
+            return None
+        reason = self._last_error or f"MLflow took longer than {MODEL_TIMEOUT_S:.0f} s"
+        say(f"gwm: the segmenter was not stored in MLflow ({reason}); it is in the output as ever.")
+        return reason
 
     def set_tags(self, tags: Mapping[str, object]) -> None:
         """Sets or replaces tags of the run."""
@@ -260,6 +274,7 @@ class Tracker:
             try:
                 request()
             except Exception as error:
+                self._last_error = without_secrets(f"{type(error).__name__}: {first_line(error)}")
                 if is_refusal(error):
                     return False
             else:
@@ -267,6 +282,22 @@ class Tracker:
                 return True
         self._is_out = True
         return False
+
+
+def store_model(tracker: Tracker, job: Job[Any], sha256: str, step: int) -> dict[str, str]:
+    """Logs the model in a job's output; returns `registration_error` for the summary if an asked registration fails."""
+    reason = tracker.log_segmenter(job.output.url, sha256, step)
+    return {"registration_error": reason} if reason and job.config.tracking.registered_model else {}
+
+
+def register_again(job: Job[Any], step: int) -> dict[str, str]:
+    """`store_model` for a model that an earlier run has finished, if it is to be registered; nothing is there twice."""
+    if not job.config.tracking.registered_model:
+        return {}
+    sha256, tracker = Model.open(job.output.url, has_served=True).sha256, Tracker.start(job)
+    result = store_model(tracker, job, sha256, step)
+    tracker.finish("FINISHED")
+    return result
 
 
 def link_scored(tracker: Tracker, job: Job[EvaluateConfig]) -> None:

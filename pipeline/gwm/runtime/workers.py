@@ -57,6 +57,8 @@ NEW_PROCESS_AFTER_S = 3 * 3600.0
 """How old a process must be for another one beyond these: so the restarts that are left last for eleven days."""
 LONGEST_WAIT_S = 60.0
 HEAD_START_S = 30.0
+PAGE_S = 2.0
+"""Units of a slow listing wait no longer for others: the watchdog sees only what has reached Ray."""
 SECONDS_TO_END = 60.0
 """For Ray to end a process; it takes a moment."""
 OWN_SHARE = 0.8
@@ -308,12 +310,12 @@ def _as_dataset(units: Iterable[Any]) -> Iterator[ray.data.Dataset]:
 
 
 def _write_pages(file: Path, units: Iterable[Any], is_over: Event) -> None:
-    """Writes pages of 1, 1, 2, 4, ... units, which end early where their videos have PAGE_BYTES together.
+    """Writes pages of 1, 1, 2, 4, ... units, which end early by their videos' PAGE_BYTES, or after PAGE_S.
 
     None comes last, or what went wrong. Nothing more is written once it `is_over`.
     """
     page: list[Any] = []
-    number, num_bytes = 0, 0
+    number, num_bytes, written_s = 0, 0, time.monotonic()
     with file.open("ab") as pages:
 
         def write(content: object) -> None:
@@ -326,9 +328,10 @@ def _write_pages(file: Path, units: Iterable[Any], is_over: Event) -> None:
                     return
                 page.append(unit)
                 number, num_bytes = number + 1, num_bytes + _video_bytes(unit)
-                if len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES:
+                is_full = len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES
+                if is_full or time.monotonic() - written_s >= PAGE_S:
                     write(page)
-                    page, num_bytes = [], 0
+                    page, num_bytes, written_s = [], 0, time.monotonic()
             write(page or None)
             write(None)
         except Exception as error:

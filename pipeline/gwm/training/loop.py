@@ -1,9 +1,11 @@
 """The training loop of one rank: in a command's own process, or of several that Ray Train has started."""
 
 import copy
+import json
 import math
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from io import FileIO
 from itertools import chain, islice
@@ -342,6 +344,15 @@ def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
     """Writes the history and the finished segmenter to `output`; segmenter.json comes last and marks it as done."""
     write_json(storage.join(output, METRICS_FILE), state.history)
     write_segmenter(segmenter, output)
+
+
+def published_state(output: str) -> TrainingState:
+    """The state of a finished training, as far as `publish` has kept it; a fresh one if that cannot be read."""
+    url = storage.join(output, METRICS_FILE)
+    with suppress(ValueError, TypeError, LookupError, RecursionError):
+        history = [*map(dict, json.loads(storage.read_bytes(url)))] if storage.exists(url) else []
+        return TrainingState(history=history, bad_batches=int(history[-1]["bad_batches"]))
+    return TrainingState()
 
 
 def step_seed(seed: int, step: int, rank: int) -> int:

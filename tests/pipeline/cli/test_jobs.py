@@ -7,6 +7,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from gwm.cli.status import job_status
 from gwm.common import storage
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
+from gwm.datasets.dataset import Dataset
 from gwm.media.scenes import render_scene, write_video
 from gwm.runtime.progress import COUNTERS
 from tests import few_workers
@@ -85,6 +87,21 @@ def test_one_command_is_one_job_until_it_ends_and_its_exit_code_arrives(cluster:
 
 
 @pytest.mark.slow
+def test_parts_that_are_submitted_at_once_do_all_inputs_once(cluster: Cluster) -> None:
+    names, output = [f"{letter}.mp4" for letter in "abcdefgh"], f"{cluster.root}/shared"
+    for name in names:
+        storage.write_bytes(f"{cluster.root}/many/{name}", cluster.video)
+    same = (*cluster.submit, f"videos={cluster.root}/many", f"output={output}", "--follow")
+    with ThreadPoolExecutor(4) as threads:
+        ended = [*threads.map(lambda part: cluster.gwm(*same, f"part={part}/4"), range(1, 5))]
+    assert [each.returncode for each in ended] == [0] * 4, [each.stdout[-500:] for each in ended]
+    assert sorted(entry.source for entry in Dataset.read(output, kind="flow").entries()) == names
+    summaries = [json.loads(storage.read_bytes(f"{output}/summary-{part}-of-4.json")) for part in range(1, 5)]
+    assert [summary["part"] for summary in summaries] == ["1/4", "2/4", "3/4", "4/4"]
+    assert sum(summary["units"]["done"] for summary in summaries) == len(names)
+
+
+@pytest.mark.slow
 def test_what_only_the_cluster_can_refuse_is_one_sentence_and_1(cluster: Cluster) -> None:
     nothing = cluster.gwm(*cluster.submit, f"videos={cluster.root}/nothing", "--follow")
     assert nothing.returncode == 1
@@ -144,4 +161,9 @@ def test_a_name_says_what_is_computed_and_where() -> None:
         return job_name("prepare", load_config(PrepareConfig, None, [*PLACES[1:], *words]))
 
     assert name() == name("placement.estimate_flow.num_gpus=1", "retry_quarantined=true")
-    assert len({name(), name("output=s3://b/other"), name("decode.stride=2")}) == 3
+    assert (
+        len(
+            {name(), name("output=s3://b/other"), name("decode.stride=2"), name("part=1/2"), name("part=2/2")}
+        )
+        == 5
+    )

@@ -5,10 +5,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from threading import Event
+from threading import Event, Semaphore
 from types import SimpleNamespace
 from typing import Any
 
+import cv2
+import numpy as np
 import pytest
 import ray
 import ray.data
@@ -16,6 +18,8 @@ import ray.data
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacement, TaskPlacement
 from gwm.config import SegmentConfig
+from gwm.datasets import to_do
+from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Input
 from gwm.media.sources import Kind, Source
 from gwm.runtime import engine, ray_start, workers
@@ -241,3 +245,31 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         assert not engine.is_little(sources, cluster)
     monkeypatch.setattr(engine, "is_running", lambda: True)
     assert not engine.is_little([photograph], here)
+
+
+def test_a_slow_listing_of_finished_photographs_is_no_hang(
+    segment_stages: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its second half is listed only when the driver has heard of what it has skipped, as the watchdog must."""
+    (tmp_path / "videos").mkdir()
+    for number in range(24):
+        cv2.imwrite(str(tmp_path / "videos" / f"{chr(97 + number)}.png"), np.zeros((8, 8, 3), np.uint8))
+    config = segment_stages.config(chunk_images=2)
+    segment_stages.run(config)
+    monkeypatch.setattr(to_do, "LOOKED_UP_AT_ONCE", 2)
+    monkeypatch.setattr(workers, "PAGE_S", 0.0)
+    heard, listed = Semaphore(12), to_do.JobInputs._listed
+
+    def slowly(inputs: to_do.JobInputs) -> Iterator[Source]:
+        for source in listed(inputs):
+            assert heard.acquire(timeout=PATIENCE_S), "nothing reached Ray while finished inputs were skipped"
+            yield source
+
+    monkeypatch.setattr(to_do.JobInputs, "_listed", slowly)
+    output, skipped = Dataset.read(config.output, kind="masks"), 0
+    for outcome in run_stages(
+        [Plan(tmp_path / "begun")], to_do.JobInputs(config).to_do(output, output.take_up())
+    ):
+        skipped += outcome.num_units
+        heard.release(2)
+    assert skipped == 12

@@ -1,5 +1,6 @@
 """Segmenters on a real MLflow server: logged, registered, loaded by MLflow, and used by their names."""
 
+import json
 import sys
 import uuid
 from dataclasses import dataclass, replace
@@ -11,6 +12,8 @@ import mlflow
 import pytest
 
 from gwm.cli import dry_run
+from gwm.cli.last_words import result_lines
+from gwm.cli.main import main
 from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import (
@@ -160,3 +163,48 @@ def test_a_model_of_another_kind_is_refused(registry: Registry, tmp_path: Path) 
     with pytest.raises(GwmError, match=f"{uri} "):
         model_folder(uri, TrackingConfig(uri=registry.server), str(tmp_path / "out"))
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("command", ["train", pytest.param("segment", marks=pytest.mark.slow)])
+def test_a_failed_registration_has_its_reason_and_a_rerun_repairs_it(
+    command: str,
+    mlflow_server: str,
+    rendered_flow: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    request: pytest.FixtureRequest,
+) -> None:
+    name = f"gwm-{uuid.uuid4().hex[:8]}"
+    words = [
+        rendered_flow,
+        "segmenter.architecture=unet",
+        "segmenter.hidden_channels=8",
+        "num_steps=1",
+        "batch_size=1",
+    ]
+    if command == "segment":
+        request.getfixturevalue("dinov2_weights")
+        words = [str(Path(__file__).parents[2] / "released/elk.jpg")]
+    words = [
+        command,
+        *words,
+        f"output={tmp_path}/out",
+        f"tracking.uri={mlflow_server}",
+        f"tracking.registered_model={name}",
+    ]
+
+    def fail(*_: object) -> None:
+        raise FileNotFoundError("the working folder is gone")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("gwm.runtime.mlflow_models._save", fail)
+        patch.setattr("gwm.runtime.tracking.SECONDS_BEFORE_RETRY", 0.0)
+        assert main(words) == 2
+    summary = json.loads(capfd.readouterr().out.splitlines()[-1])
+    said = "The model was not registered: FileNotFoundError: the working folder is gone."
+    assert result_lines(summary, rendered_flow, str(tmp_path), 1.0)[1].startswith(said)
+    for _ in range(2):
+        assert main(words) == 0
+    assert len(mlflow.MlflowClient(mlflow_server).search_model_versions(f"name = '{name}'")) == 1
+    assert "registration_error" not in json.loads((tmp_path / "out/summary.json").read_text())

@@ -25,9 +25,11 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MLFLOW_HTTP_REQUEST_TIMEOUT", "60")  # other work may keep this machine busy
 
 
-def start(output: str, uri: str | None = None, *, videos: str = "in", made_by: str = "this") -> Tracker:
+def start(
+    output: str, uri: str | None = None, *, videos: str = "in", made_by: str = "this", part: str | None = None
+) -> Tracker:
     tracking = TrackingConfig(uri=uri, system_metrics="http" in (uri or ""))
-    config = PrepareConfig(videos=videos, output=output, tracking=tracking)
+    config = PrepareConfig(videos=videos, output=output, tracking=tracking, part=part)
     place = Dataset(url=storage.absolute(output))
     return Tracker.start(Job(command="prepare", config=config, output=place, values={"made by": made_by}))
 
@@ -51,6 +53,10 @@ def test_a_local_run_is_kept_beside_its_output_and_found_again(tmp_path: Path) -
 
     found = runs(f"sqlite:///{output}/mlflow.db", output)
     assert len(found) == 2
+    for part in ("1/2", "2/2", "1/2"):
+        assert start(output, part=part).finish("FINISHED") == 0
+    names = sorted(run.info.run_name for run in runs(f"sqlite:///{output}/mlflow.db", output))
+    assert names == ["prepare out", "prepare out", "prepare out 1/2", "prepare out 2/2"]
     (run,) = [run for run in found if run.data.tags["gwm.fingerprint"] == digest({"made by": "this"})]
     assert run.info.status == "FINISHED"
     assert (run.data.metrics["loss"], run.data.metrics["odd _name_"]) == (1.0, 1.0)
