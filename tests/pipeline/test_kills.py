@@ -189,7 +189,8 @@ def test_killed_workers_and_a_lost_node_take_nothing_along(
     process = job.start()
     for stage in ("decode_clip", "EstimateFlow"):
         for worker in wait_until(lambda stage=stage: workers_of(cluster.list_all_nodes(), stage), process):
-            worker.kill()
+            with suppress(psutil.NoSuchProcess):  # Ray ends idle workers
+                worker.kill()
     wait_until(job.shards, process)
     # The flow worker's machine, if it is not the head.
     lost = max(cluster.worker_nodes, key=lambda node: len(workers_of([node], "EstimateFlow")))
