@@ -17,20 +17,23 @@ import time
 import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pytest
 
 PROJECT = Path(__file__).parents[1]
 START_TIMEOUT_S = 120.0
+LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
 
 os.environ.setdefault("RAY_AUTH_MODE", "disabled")
+os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # on Linux too, Ray then stays on loopback
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 os.environ.setdefault("RAY_USAGE_STATS_REPORT_URL", "none")  # or `ray start` reports there that they are off
 os.environ.setdefault("RAY_worker_niceness", "0")  # 15 by default: the other process would take their cores
@@ -172,6 +175,7 @@ def ray_local(s3_environment: str) -> Iterator[None]:
     local_ray.is_own = True  # as a command's own
     # Nobody reads the logs, and it looks through all of them ten times a second.
     ray._private.worker._global_node.kill_log_monitor()
+    _check_loopback(os.getpid())
     yield
     ray.shutdown()
 
@@ -182,6 +186,8 @@ class RayCluster:
 
     address: str
     """Of the dashboard, where jobs are submitted."""
+    gcs: str
+    """The address at which a driver joins."""
     environment: dict[str, str]
     """Of a process that may use it."""
     metrics: tuple[str, ...]
@@ -196,6 +202,7 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
     environment = {
         **{name: value for name, value in os.environ.items() if not name.startswith("RAY_")},
         "PATH": f"{python}{os.pathsep}{os.environ.get('PATH', '')}",
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RAY_USAGE_STATS_REPORT_URL": "none",
@@ -225,7 +232,12 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
             command = [*common, *words, f"--metrics-export-port={port}"]
             nodes.enter_context(_server(command, log, partial(_says_started, log), started_with))
         exported = tuple(f"http://127.0.0.1:{port}/metrics" for port in metrics)
-        yield RayCluster(address=f"http://127.0.0.1:{dashboard}", environment=environment, metrics=exported)
+        yield RayCluster(
+            address=f"http://127.0.0.1:{dashboard}",
+            gcs=f"127.0.0.1:{gcs}",
+            environment=environment,
+            metrics=exported,
+        )
 
 
 @pytest.fixture(scope="session")
@@ -318,7 +330,9 @@ def _server(
             if process.poll() is not None or time.monotonic() > deadline:
                 pytest.fail(f"{command[0]} did not start:\n{log.read_text(errors='replace')[-3000:]}")
             time.sleep(0.1)
+        _check_loopback(process.pid)
         yield
+        _check_loopback(process.pid)  # some ports open later
     finally:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGTERM)
@@ -327,6 +341,20 @@ def _server(
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
+
+
+def _check_loopback(pid: int) -> None:
+    """Fails if a process or its children listen on another interface, as the admin ports of some builds of weed do."""
+    ports = []
+    with suppress(psutil.NoSuchProcess):
+        for process in (psutil.Process(pid), *psutil.Process(pid).children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                listening = (
+                    each.laddr for each in process.net_connections() if each.status == psutil.CONN_LISTEN
+                )
+                ports += [(process.name(), *each) for each in listening if each.ip not in LOOPBACK]
+    if ports:
+        pytest.fail(f"A server of the tests listens beyond loopback: {ports}")
 
 
 def _free_port() -> int:

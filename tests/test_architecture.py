@@ -56,7 +56,7 @@ def test_folders_stay_small() -> None:
     assert all(count <= MAX_MODULES_OF_A_FOLDER for count in modules.values()), modules
     for package in (GWM, PROJECT / "gwm_model"):
         folders = [folder for folder in modules if package in folder.parents]
-        assert len(folders) <= 11
+        assert len(folders) <= MAX_MODULES_OF_A_FOLDER
         assert all(folder.parent == package for folder in folders)
 
 

@@ -1,6 +1,7 @@
 # Flow as the paper's code has it: RAFT at the frames' own size, to the next two and the previous two frames.
 #   gwm prepare DAVIS2016/JPEGImages/480p flow --config conf/paper/prepare.yaml
 # The order of the gaps matters: sampling.gaps=first_of_pair draws them in 50, 33, 17 and 0 per cent.
+skip_motionless: false
 decode:
   short_side_px: null
 estimate_flow:

@@ -112,6 +112,14 @@ NAMES = {
         "read_guide_and_resized": "read_downscaled_and_resized",
         "read_image_and_guide": "read_image_and_downscaled",
     },
+    "gwm.media.sources": {
+        "A_SUFFIX": "gwm.inputs.kinds:A_SUFFIX",
+        "CONTENTS": "gwm.inputs.kinds:CONTENTS",
+        "FIRST_BYTES": "gwm.inputs.kinds:FIRST_BYTES",
+        "IMAGE_SUFFIXES": "gwm.inputs.kinds:IMAGE_SUFFIXES",
+        "READERS": "gwm.inputs.files:READERS",
+        "VIDEO_SUFFIXES": "gwm.inputs.kinds:VIDEO_SUFFIXES",
+    },
     "gwm.runtime.failures": {
         "in_rounds": "gwm.runtime.engine:in_rounds",
         "is_fault_of_device": "gwm.runtime.workers:is_fault_of_device",

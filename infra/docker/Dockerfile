@@ -2,14 +2,16 @@
 # gwm with Ray, for CPUs or for NVIDIA GPUs:
 #   docker build --file infra/docker/Dockerfile --target cpu --tag gwm:0.1.0-cpu .
 #   docker build --file infra/docker/Dockerfile --target gpu --tag gwm:0.1.0-gpu .
-# torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime.
+# torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime,
+# and a driver for CUDA 13 (580 or newer).
 
 ARG PYTHON=3.11.14-slim-bookworm
 
 FROM python:${PYTHON} AS base
 # wget and procps: what KubeRay's probes and the health check call. libgomp1: OpenMP, for OpenCV and torch.
+# rsync and ssh: `ray up` copies files into the container, and from there the head reaches its workers.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends libgomp1 procps wget \
+    && apt-get install --yes --no-install-recommends libgomp1 openssh-client procps rsync wget \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1000 --create-home ray \
     && echo 'PATH=/opt/gwm/bin:$PATH' > /etc/profile.d/gwm.sh # login shells, as of `ray up`, begin with a PATH of their own

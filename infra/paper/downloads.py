@@ -35,9 +35,9 @@ import numpy as np
 from gwm.common import storage
 from gwm.common.console import Progress, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, UnitError
+from gwm.inputs.kinds import IMAGE_SUFFIXES
 from gwm.media.images import Image, Mask, read_image
 from gwm.media.pictures import encode_png
-from gwm.media.sources import IMAGE_SUFFIXES
 from gwm.scoring.layouts import FBMS_TEST, LAYOUTS, SEGTRACK
 from gwm.scoring.mask_files import read_mask_file
 

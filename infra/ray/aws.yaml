@@ -1,5 +1,5 @@
 # A Ray cluster on AWS machines that grows and shrinks: ray up infra/ray/aws.yaml, ray down infra/ray/aws.yaml.
-# Replace ACCOUNT and REGION. The image is one of infra/docker, pushed to your own registry. The instance profile `gwm`
+# Replace ACCOUNT, REGION and AMI. The image is one of infra/docker, pushed to your own registry. The instance profile `gwm`
 # may read the registry (AmazonEC2ContainerRegistryReadOnly) and read and write the bucket, so no key is on any machine; as
 # the head starts the others, it may also use EC2 (AmazonEC2FullAccess) and pass on its own role (iam:PassRole).
 # `ray get-auth-token --generate` makes the token.
@@ -37,6 +37,9 @@ available_node_types:
     resources: {CPU: 0}  # for the drivers and the dashboard; no stage runs here
     node_config: &machine
       InstanceType: m7i.xlarge
+      # A current "Deep Learning Base OSS Nvidia Driver GPU AMI (Ubuntu)" of your region: it has Docker, and needs driver 580
+      # or newer, for torch's CUDA 13. Ray's default is Ubuntu 18.04, on which torch finds no GPU.
+      ImageId: AMI
       IamInstanceProfile: {Name: gwm}
       MetadataOptions: {HttpTokens: required, HttpPutResponseHopLimit: 2}
       BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 100, VolumeType: gp3}}]

@@ -70,13 +70,16 @@ class DecodeLimits:
     timeout_s: float = 600.0
     """Longest time that one clip, run of frames or image may take to decode."""
     max_bytes: int = 2 * 2**30
-    """Memory for decoding one of them."""
+    """Memory for decoding one of them. An image in an archive or on the web may have an eighth of it."""
+    url_timeout_s: float = 10.0
+    """Longest wait for an image at a web address; every 32 kB that arrive add a second."""
     value_range: tuple[float, ...] = ()
     """Black and white of images with more than 8 bits, as [0,4095]; without them, some images tell which values all
     use."""
 
     def __post_init__(self) -> None:
         require(self.timeout_s > 0, f"timeout_s must be positive, not {self.timeout_s}")
+        require(self.url_timeout_s > 0, f"url_timeout_s must be positive, not {self.url_timeout_s}")
         rises = not self.value_range or (
             len(self.value_range) == 2 and self.value_range[0] < self.value_range[1]
         )
@@ -156,7 +159,7 @@ class PrepareConfig:
     """gwm prepare: videos -> flow shards."""
 
     videos: str
-    """A file, a folder, a glob, a prefix, or a text/CSV/Parquet list; a folder of numbered frames is a video."""
+    """A file, a folder, a glob or a prefix, also of archives or lists; a folder of numbered frames is a video."""
     output: str
     """Folder or bucket prefix of the flow dataset."""
     device: Device = "auto"
@@ -164,6 +167,11 @@ class PrepareConfig:
     decode: DecodeConfig = DecodeConfig()
     estimate_flow: EstimateFlowConfig = EstimateFlowConfig()
     store: StoreConfig = StoreConfig()
+    max_frames: int | None = None
+    """About how many frames get flow in all, in short clips that are spread over the videos; a larger number later adds
+    to them. None takes all. gwm train reads 160,000 by default."""
+    skip_motionless: bool = True
+    """Estimate no flow for clips in which nothing moves."""
     frames: bool | None = None
     """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
     part: str | None = None
@@ -177,6 +185,7 @@ class PrepareConfig:
 
     def __post_init__(self) -> None:
         _check_part(self.part)
+        at_least(1, max_frames=self.max_frames)
         every = self.decode.stride == 1 and self.decode.fps is None
         require(
             every or self.estimate_flow.files is None,
@@ -257,7 +266,7 @@ class AdaptConfig:
     """gwm adapt: photographs or videos -> a segmenter that has learned from them, without labels."""
 
     images: str
-    """Photographs and videos: a file, a folder, a glob, a prefix, or a text/CSV/Parquet list."""
+    """Photographs and videos: a file, a folder, a glob or a prefix, also of archives or lists."""
     output: str
     model: str | None = None
     """A segmenter to start from, as in segment; none starts with what the backbone knows."""
@@ -295,7 +304,7 @@ class SegmentConfig:
     """gwm segment: images or videos and a segmenter -> mask shards."""
 
     images: str
-    """Images or videos: a file, a folder, a glob, a prefix, or a text/CSV/Parquet list."""
+    """Images or videos: a file, a folder, a glob or a prefix, also of archives or lists."""
     output: str
     model: str | None = None
     """A segmenter folder, local or in a bucket, or models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID of an
@@ -318,6 +327,8 @@ class SegmentConfig:
     """Frames that decide which regions are the object, for every 512 frames of a video; at least 4 for a shot."""
     decode: DecodeLimits = DecodeLimits()
     report: ReportConfig = ReportConfig()
+    keep_columns: tuple[str, ...] = ()
+    """Columns of lists and Parquet files, or fields of a tar's samples, that are copied to the masks' rows."""
     write_segments: bool = False
     """Also write the K regions (column segments_rle)."""
     write_objects: bool = False

@@ -1,6 +1,6 @@
 """A command, resolved once when it begins: what its stages and all else below its page are given."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
@@ -36,11 +36,16 @@ class Job(Generic[C]):
     model: Model | None = None
     """The segmenter that `config` names, opened."""
 
-    def begin(self, root: str = "") -> "Job[C]":
-        """The job with its output made, or found to be made by the same values; `root` as in `Dataset.open`."""
+    def begin(self, root: str = "", kept_types: Sequence[tuple[str, str]] = ()) -> "Job[C]":
+        """The job with its output made, or found to be made by the same values; the arguments as in `Dataset.open`."""
         kind, version = OUTPUTS[self.command]
         output = Dataset.open(
-            self.output.url, kind=kind, values=self.values, schema_version=version, root=root
+            self.output.url,
+            kind=kind,
+            values=self.values,
+            schema_version=version,
+            root=root,
+            kept_types=kept_types,
         )
         return replace(self, output=output)
 

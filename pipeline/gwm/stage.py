@@ -14,8 +14,8 @@ import traceback
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Generic, TypeVar
 
-from gwm.common.console import printable
-from gwm.common.errors import UnitError
+from gwm.common.console import printable, without_secrets
+from gwm.common.errors import NothingToDoError, UnitError
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Ended, Failure, Outcome, Timed, Unit, bare
 
@@ -77,10 +77,11 @@ def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
     return Failure(
         unit=bare(unit),
         stage=stage,
-        reason=printable(str(error)),
+        reason=printable(without_secrets(str(error))),
         traceback="".join(traceback.format_exception(error)),
         attempts=error.attempts,
         is_passing=error.is_passing,
+        is_skipped=isinstance(error, NothingToDoError),
     )
 
 
@@ -97,6 +98,8 @@ class LastStage(Stage[In, Outcome]):
 
     def _quarantined(self, failure: Failure) -> Outcome:
         entry = failure.unit.entry()
+        if failure.is_skipped:
+            return Outcome.of(failure.unit, "done", self.output.skip(entry, failure.reason))
         if not failure.is_passing:
             self.output.quarantine(
                 entry,

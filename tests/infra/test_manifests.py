@@ -93,6 +93,11 @@ def test_the_cluster_launcher_takes_its_file() -> None:
     launcher = read(PROJECT / "infra" / "ray" / "aws.yaml")
     ray_schema = json.loads((Path(ray.__file__).parent / "autoscaler" / "ray-schema.json").read_text())
     jsonschema.validate(launcher, ray_schema)
+    assert all("ImageId" in node["node_config"] for node in launcher["available_node_types"].values())
+    installed = (
+        (PROJECT / "infra/docker/Dockerfile").read_text().partition("apt-get install")[2].splitlines()[0]
+    )
+    assert {"rsync", "openssh-client"} <= {*installed.split()}  # Ray calls both in the container
     for command in launcher["head_start_ray_commands"] + launcher["worker_start_ray_commands"]:
         check_ray_words(command)
 

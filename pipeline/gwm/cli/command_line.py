@@ -5,6 +5,7 @@ The usual mistakes with IN and OUT are found here, before anything is written.
 
 import posixpath
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -12,10 +13,12 @@ from gwm.cli.places import FORMATS, RESULTS, beside, first_value, input_of, with
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common import storage
 from gwm.common.console import printable, say
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.datasets.dataset import kind_of
-from gwm.media.sources import IMAGE_SUFFIXES, LIST_SUFFIXES, VIDEO_SUFFIXES, find_images, matched_by
+from gwm.inputs.files import present
+from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
+from gwm.media.sources import LIST_SUFFIXES, find_images, matched_by
 
 MEDIA_COMMANDS = ("prepare", "adapt", "segment")
 """Commands that read the user's own photographs and videos."""
@@ -92,7 +95,7 @@ def _is_input(command: str, place: str) -> bool:
     if command not in MEDIA_COMMANDS:
         return kind == "flow" if command == "train" else kind is not None
     try:
-        return kind is None and next(find_images(place), None) is not None
+        return kind is None and next(find_images(place, archives=True), None) is not None
     except GwmError:
         return False
 
@@ -102,13 +105,19 @@ def _refuse_input(source: str) -> None:
     if storage.is_folder(source) and kind_of(source) is not None:
         raise GwmError(f"{source} was made by gwm: give the photographs or videos themselves.")
     if source.lower().endswith(tuple(LIST_SUFFIXES)) and storage.exists(source):
-        listed = list(islice(find_images(source), LINES_TRIED))
-        if not any(storage.exists(entry.url) for entry in listed):
+        listed = list(islice(find_images(source, archives=True), LINES_TRIED))
+        if not any(is_web(entry.url) or _is_there(entry.url) for entry in listed):
             name = printable(listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
             raise GwmError(
                 f"{source} is read as a list of photographs and videos, and there is no '{shown}'."
             )
+
+
+def _is_there(url: str) -> bool:
+    with suppress(UnitError), present(url):
+        return storage.exists(url)
+    return False
 
 
 def _refuse_output(source: str, output: str, better: str) -> None:

@@ -1,18 +1,22 @@
-"""What a command would do, found out cheaply: inputs are listed and not opened, and nothing is written.
+"""What a command would do, found out cheaply: inputs are listed, a few videos are opened, and nothing is written.
 
 How long it takes is said where an earlier run into the same output left its rate.
 """
 
+import sys
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from math import ceil
 from typing import Any
 
 from gwm.cli.status import read_progress
 from gwm.common import storage
-from gwm.common.errors import GwmError
+from gwm.common.console import say
+from gwm.common.errors import GwmError, UnitError
 from gwm.config import (
     AdaptConfig,
+    DecodeConfig,
     EvaluateConfig,
     PrepareConfig,
     SegmentConfig,
@@ -20,20 +24,22 @@ from gwm.config import (
     TrainConfig,
 )
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.media.sources import Source, find_images, find_videos
+from gwm.datasets.flow_reader import MAX_STEPS, fraction_read, open_flow_dataset, steps_for
+from gwm.media.sandbox import sandboxed
+from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
+from gwm.media.video import kept_frames, probe
 from gwm.runtime.progress import units_in_all
 from gwm.runtime.registered_model import is_registered, lasting_name
+from gwm_model.images import anchor_positions
+
+VIDEOS_OPENED = 8
 
 
 def describe(config: object) -> dict[str, Any]:
     """Inputs found, what is done of them and what is left, for any configuration that runs on Ray."""
     match config:
         case PrepareConfig():
-            return {
-                "command": "prepare",
-                **_shards(config.output, find_videos(config.videos, frames=config.frames)),
-            }
+            return _prepare(config)
         case AdaptConfig():
             return _adapt(config)
         case SegmentConfig():
@@ -45,20 +51,62 @@ def describe(config: object) -> dict[str, Any]:
     raise TypeError(f"no command has a {type(config).__name__}")
 
 
+def _prepare(config: PrepareConfig) -> dict[str, Any]:
+    """Also about how many frames get flow, by some of the videos, and which fraction of them training reads."""
+    some = Spread[Source](VIDEOS_OPENED)
+
+    def noted() -> Iterator[Source]:
+        for source in find_videos(config.videos, frames=config.frames, archives=True):
+            some.add(source)
+            yield source
+
+    found, opened = _shards(config.output, noted()), some.chosen()
+    sizes = [source.size_bytes or 0 for source in opened]
+    times = found["bytes"] / sum(sizes) if all(sizes) else sum(found["sources"].values()) / len(opened)
+    in_all = round(times * sum(_num_frames(source, config.decode) for source in opened))
+    num_frames = min(in_all, config.max_frames or in_all)
+    batch_size = TrainConfig(flow="", output="").batch_size
+    fraction = fraction_read(num_frames, steps_for(num_frames), batch_size)
+    if fraction < 1:
+        say(
+            f"gwm: by default, training reads {100 * fraction:.3g} % of these frames: max_frames="
+            f"{MAX_STEPS * batch_size} computes no more."
+        )
+    return {"command": "prepare", **found, "frames": num_frames, "fraction_read": fraction}
+
+
+def _num_frames(source: Source, decode: DecodeConfig) -> float:
+    """The frames that an input gives; of an archive, by some of its videos."""
+    if source.kind == "archive":
+        videos = [member for member in unpacked([source], decode, sys.maxsize) if member.kind == "video"]
+        some = [videos[place] for place in anchor_positions(len(videos), VIDEOS_OPENED)]
+        return sum(_num_frames(video, decode) for video in some) * len(videos) / max(1, len(some))
+    with suppress(UnitError):
+        num_kept = len(
+            kept_frames(sandboxed(decode, probe, source).pts_s, stride=decode.stride, fps=decode.fps)
+        )
+        return min(num_kept, (decode.max_clips or num_kept) * decode.clip_frames)
+    return 0
+
+
 def _segment(config: SegmentConfig) -> dict[str, Any]:
     model = "learned first" if config.model is None else _model(config.model, config.tracking)
-    found = _shards(config.output, find_images(config.images, frames=config.frames), config.chunk_images)
+    found = _shards(
+        config.output, find_images(config.images, frames=config.frames, archives=True), config.chunk_images
+    )
     return {"command": "segment", "model": model, **found}
 
 
 def _adapt(config: AdaptConfig) -> dict[str, Any]:
     model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
-    sources = Counter(source.kind for source in find_images(config.images, frames=config.frames))
+    sources = Counter(
+        source.kind for source in find_images(config.images, frames=config.frames, archives=True)
+    )
     return {"command": "adapt", **model, "sources": {**sources}, "output": storage.absolute(config.output)}
 
 
 def _train(config: TrainConfig) -> dict[str, Any]:
-    flow = open_flow_dataset(config.flow)
+    flow = open_flow_dataset(config.flow, compact=True)
     num_steps = config.num_steps or flow.steps_needed()
     earlier = read_progress(config.output)
     steps_left = max(0, num_steps - earlier.get("done", 0))
@@ -68,6 +116,7 @@ def _train(config: TrainConfig) -> dict[str, Any]:
         "flow": flow.dataset.url,
         "shards": len(flow.shards),
         "frames": flow.num_frames,
+        "fraction_read": fraction_read(flow.num_frames, num_steps, config.batch_size),
         "output": storage.absolute(config.output),
         "steps": {"done": num_steps - steps_left, "left": steps_left},
         **({"seconds": round(steps_left / rate)} if rate else {}),
@@ -101,7 +150,7 @@ def _shards(output: str, sources: Iterable[Source], chunk_images: int = 1) -> di
     earlier = read_progress(output)
     if not earlier.get("inputs"):
         return {**found, "units": units}
-    num_inputs = kinds["video"] + kinds["frames"] + ceil(kinds["image"] / chunk_images)
+    num_inputs = kinds["video"] + kinds["frames"] + kinds["archive"] + ceil(kinds["image"] / chunk_images)
     in_all = units_in_all(earlier["input_units"], earlier["inputs"], num_inputs)
     left = max(0, in_all - sum(units.values()))
     new, seconds = earlier["units_done"], earlier["seconds"]

@@ -78,7 +78,9 @@ def _command(*words: str) -> str:
 def _what_was_done(summary: Summary, source: str) -> str:
     match summary["command"]:
         case "prepare":
-            return f"Optical flow of {_things(**summary['dataset'])}"
+            still = summary.get("motionless_clips")
+            skipped = f", without {_counted(still, 'motionless clip')}" if still else ""
+            return f"Optical flow of {_things(**summary['dataset'])}{skipped}"
         case "segment":
             return f"Masks of {_things(**summary['dataset'], without=summary['errors'])}"
         case "train" | "adapt":

@@ -51,8 +51,9 @@ from gwm.datasets.model import (
     write_segmenter,
     write_validation,
 )
+from gwm.inputs.web import public_url
 from gwm.job import Job
-from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images
+from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images, unpacked
 from gwm.report.adaptation import write_adaptation_report
 from gwm.runtime.engine import is_little
 from gwm.runtime.registered_model import model_folder
@@ -70,6 +71,8 @@ from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.segmenter import Segmenter
 
+ARCHIVES_OPENED = 32
+"""Archives to learn from, spread over all; with fewer, more members of each are looked at."""
 CLIP_FRAMES = 16
 """Frames of one clip of a video."""
 FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
@@ -107,7 +110,9 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
         objective = objective_of(start.url)
     contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
     contents["model_sha256"] = None if start is None else start.sha256
-    given = iter(find_images(config.images, frames=config.frames) if sources is None else sources)
+    given = iter(
+        find_images(config.images, frames=config.frames, archives=True) if sources is None else sources
+    )
     first = [*islice(given, READ_AT_ONCE)]
     job = resolve("adapt", config, contents, model=start, sources=first)
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
@@ -158,8 +163,14 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
     """Photographs and videos to learn from, each spread evenly over all that there are."""
     photographs = Spread[Source](config.max_photographs)
     videos = Spread[Source](max(1, config.max_frames // CLIP_FRAMES))
+    archives = Spread[Source](ARCHIVES_OPENED)
     for source in sources:
+        {"image": photographs, "archive": archives}.get(source.kind, videos).add(source)
+    members_each = ARCHIVES_OPENED * config.max_photographs // max(1, len(archives.chosen()))
+    for source in unpacked(archives.chosen(), config.decode, members_each):
         (photographs if source.kind == "image" else videos).add(source)
+    if not photographs.chosen() and not videos.chosen():
+        raise GwmError(f"There is no image or video that can be read in {config.images}.")
     return photographs.chosen(), videos.chosen()
 
 
@@ -213,7 +224,7 @@ def learn_from_videos(
     """A model that was trained by the videos' motion, or the given one where that is better."""
     config, work = job.config, storage.join(job.output.url, "work")
     listed, flow, trained = (storage.join(work, name) for name in ("videos.txt", "flow", "model"))
-    storage.write_bytes(listed, "\n".join(video.url for video in videos).encode())
+    storage.write_bytes(listed, "\n".join(public_url(video.url) for video in videos).encode())
     at = config.placement
     clips_each = max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
     prepared = prepare(
@@ -223,13 +234,15 @@ def learn_from_videos(
             device=config.device,
             decode=DecodeConfig(clip_frames=CLIP_FRAMES, max_clips=clips_each),
             estimate_flow=flow_estimator(config),
+            skip_motionless=False,  # they are few, and a model must come of them in any case
             tracking=TrackingConfig(uri="none"),
             placement=PreparePlacement(
                 address=at.address,
                 no_progress_timeout_s=at.no_progress_timeout_s,
                 watched_units=at.watched_units,
             ),
-        )
+        ),
+        urls=[video.url for video in videos],
     )
     if not prepared["dataset"]["num_shards"]:
         raise GwmError(f"None of the videos gave optical flow: {flow}/quarantine has the reasons.")

@@ -32,7 +32,7 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
     draws_overlays = config.write_files  # whatever their number, if somebody asks for files
     if config.write_files is None:
         config = replace(config, write_files=storage.is_local(config.output))
-    job = open_job(config, images).begin(images.root)
+    job = open_job(config, images).begin(images.root, images.kept_types())
 
     soon = is_soon_done(job, images)
     with start_run(job, unit="chunks", place=job.config.placement, is_little=soon) as run:
@@ -55,7 +55,9 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
             **read_validation(str(job.config.model)),
             **registration(config),
         )
-    write_segment_report(job, summary)
+    if not run.entries and not summary["units"]["quarantined"] and config.part is None:
+        raise GwmError(f"There is no image or video in {config.images}.")  # only archives of something else
+    write_segment_report(job, summary, run.entries, images)
     if config.model is None:
         storage.delete_folder(storage.join(str(job.config.model), "work"))
     return summary

@@ -6,10 +6,11 @@ from dataclasses import replace
 from typing import Any
 
 from gwm.common import storage
+from gwm.common.console import say
 from gwm.common.local_ray import is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import flow_of_training, open_flow_dataset
+from gwm.datasets.flow_reader import flow_of_training, fraction_read, open_flow_dataset
 from gwm.datasets.model import Model, describe_backbone, read_validation
 from gwm.job import Job
 from gwm.runtime.progress import write_summary
@@ -31,7 +32,7 @@ from gwm_model.config import CONFIG_FILE
 
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun goes on from the last checkpoint."""
-    flow = open_flow_dataset(config.flow)
+    flow = open_flow_dataset(config.flow, compact=True)
     is_trained = storage.exists(storage.join(config.output, CONFIG_FILE))
     cluster = ClusterPlacement(address=config.placement.address)
     here = config.num_workers == 1 and is_one_machine(cluster)
@@ -49,9 +50,18 @@ def train(config: TrainConfig) -> dict[str, Any]:
         config=replace(job.config, num_steps=num_steps),
         values={**job.values, "num_steps": num_steps},
     )
+    read = {
+        "frames": flow.num_frames,
+        "fraction_read": fraction_read(flow.num_frames, num_steps, config.batch_size),
+    }
     if is_trained:
         state = published_state(job.output.url)
-        return finished(job, {"skipped": 1}, state, 0.0, backbone, **register_again(job, num_steps))
+        return finished(job, {"skipped": 1}, state, 0.0, backbone, **read, **register_again(job, num_steps))
+    if read["fraction_read"] < 1:
+        say(
+            f"gwm: training reads {100 * read['fraction_read']:.3g} % of the {flow.num_frames:,} frames: {num_steps:,} "
+            f"steps (num_steps) of {config.batch_size} (batch_size). gwm prepare max_frames=N computes less flow."
+        )
 
     with start_run(job, unit="steps", total=num_steps, place=None if here else cluster) as run:
         run.tracker.log_dataset(flow.dataset.url, flow.shards, context="training")
@@ -66,7 +76,7 @@ def train(config: TrainConfig) -> dict[str, Any]:
         log.check_finished()
         stored = store_model(run.tracker, job, Model.open(job.output.url).sha256, num_steps)
         seconds = time.monotonic() - run.began
-    return finished(job, {"done": 1}, log.state, seconds, backbone, **stored)
+    return finished(job, {"done": 1}, log.state, seconds, backbone, **read, **stored)
 
 
 def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
@@ -88,7 +98,7 @@ def finished(
     state: TrainingState,
     seconds: float,
     backbone: Mapping[str, str],
-    **others: str,
+    **others: object,
 ) -> dict[str, Any]:
     """Writes and returns the summary."""
     return write_summary(

@@ -7,6 +7,10 @@ class GwmError(Exception):
     """A sentence that says what is wrong and what to do; the command line prints it and exits with 1."""
 
 
+class BadUrlError(GwmError):
+    """A URL that no storage can open; in a list, it costs only its own row."""
+
+
 class UnitError(Exception):
     """This unit cannot be done (a broken video, an unreadable image): it goes to quarantine and the job goes on."""
 
@@ -14,3 +18,7 @@ class UnitError(Exception):
     """How often the unit was tried."""
     is_passing: bool = False
     """Whether a rerun will do it: it does not go to quarantine."""
+
+
+class NothingToDoError(UnitError):
+    """This unit is sound, and has nothing to compute: a clip without motion, an archive without images."""

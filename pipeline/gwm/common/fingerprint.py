@@ -26,6 +26,8 @@ NOT_PART_OF_A_RESULT = (
     "cutouts",
     "decode.timeout_s",
     "decode.max_bytes",
+    "decode.url_timeout_s",
+    "skip_motionless",
     "cache",
     "num_workers",
     "max_bad_batches",
@@ -38,6 +40,8 @@ content, not by its place."""
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "names": None,
+    "keep_columns": "[]",
+    "max_frames": None,
     "write_alpha": False,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,

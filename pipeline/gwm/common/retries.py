@@ -8,6 +8,7 @@ be needed.
 """
 
 import itertools
+import math
 import os
 import random
 import time
@@ -69,14 +70,15 @@ def answered() -> str:
     return " ".join(sorted(_answered))
 
 
-def retried(server: str, operation: Callable[[], T]) -> T:
+def retried(server: str, operation: Callable[[], T], *, at_most_s: float = math.inf) -> T:
     """The operation's result, after as many attempts as may help; raises the last one's error."""
     began_s = time.monotonic()
     for attempt in itertools.count():
         try:
             result = operation()
         except Exception as error:
-            delay_s = seconds_to_wait(server, error, attempt, time.monotonic() - began_s)
+            waited_s = time.monotonic() - began_s
+            delay_s = seconds_to_wait(server, error, attempt, waited_s) if waited_s < at_most_s else None
             if delay_s is None:
                 raise
             time.sleep(delay_s)

@@ -8,10 +8,12 @@ import contextlib
 import dataclasses
 import errno
 import json
+import math
 import os
 import posixpath
 import re
 import shutil
+import stat
 import tempfile
 import time
 import uuid
@@ -27,7 +29,7 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import glob_translate
 
 from gwm.common.console import without_secrets
-from gwm.common.errors import GwmError
+from gwm.common.errors import BadUrlError, GwmError
 from gwm.common.retries import retried
 from gwm.common.storage_errors import explained
 
@@ -38,6 +40,8 @@ TEMPORARY_PREFIX = ".gwm-"
 EMPTY_FOR_S = 5.0
 """A file that is being created on a disk without hard links may be empty for so long."""
 S3 = ("s3", "s3a")
+WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
+"""A web server may be silent or out for so long: a list names many, and some are dead."""
 PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos")
 """Values of configurations that are paths, or patterns of some."""
 
@@ -46,15 +50,15 @@ def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
     """The file system of a URL and the path inside it; fsspec keeps one for each process and thread."""
     protocol, rest = split_protocol(url)
     if protocol in S3 and "@" in rest.partition("/")[0]:
-        raise GwmError(
+        raise BadUrlError(
             f"Credentials do not belong into {without_secrets(url)}: "
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
         )
     with explained(url):
         try:
             filesystem = _filesystem(protocol or "file")
-        except ValueError as error:
-            raise GwmError(
+        except (ValueError, TypeError) as error:  # the latter of those that want more than a URL
+            raise BadUrlError(
                 f"Cannot open {without_secrets(url)}: unknown kind of URL '{protocol}://'."
             ) from error
         return filesystem, str(filesystem._strip_protocol(url))
@@ -65,6 +69,11 @@ def _filesystem(protocol: str) -> fsspec.AbstractFileSystem:
         from gwm.common.s3 import OPTIONS, PatientS3  # s3fs takes a second to import
 
         return PatientS3(**OPTIONS)
+    if protocol in WEB:
+        from aiohttp import ClientTimeout
+
+        limits = {"timeout": ClientTimeout(total=300, sock_connect=WEB_PATIENCE_S, sock_read=WEB_PATIENCE_S)}
+        return fsspec.filesystem(protocol, use_listings_cache=False, client_kwargs=limits)
     return fsspec.filesystem(protocol, use_listings_cache=False)
 
 
@@ -82,7 +91,8 @@ def _retried(url: str, operation: Callable[[], T]) -> T:
     protocol, path = split_protocol(url)
     if is_local(url):
         return operation()
-    return retried(f"{protocol}://{path.partition('/')[0]}", operation)
+    server = f"{protocol}://{path.partition('/')[0]}"
+    return retried(server, operation, at_most_s=WEB_PATIENCE_S if protocol in WEB else math.inf)
 
 
 def is_local(url: str) -> bool:
@@ -171,6 +181,7 @@ def list_file_sizes(url: str, *, is_deep: bool = True) -> Iterator[tuple[str, in
     """
     protocol = split_protocol(url)[0]
     filesystem, path = open_filesystem(url)
+    start = "" if is_local(url) else f"{protocol}://"
     with explained(url):
         if is_local(url):
             found = _files_on_disk(Path(path), is_deep=is_deep)
@@ -180,10 +191,10 @@ def list_file_sizes(url: str, *, is_deep: bool = True) -> Iterator[tuple[str, in
             _forget_listings(filesystem)
             depth = None if is_deep else 1
             entries = _retried(url, lambda: filesystem.find(path, maxdepth=depth, detail=True))
-            found = ((name, int(entry["size"] or 0)) for name, entry in sorted(entries.items()))
+            found = ((name, int(entry.get("size") or 0)) for name, entry in sorted(entries.items()))
         for name, num_bytes in found:
             if not name.endswith("/") and not name.rsplit("/", 1)[-1].startswith(TEMPORARY_PREFIX):
-                yield name if is_local(url) else f"{protocol}://{name}", num_bytes
+                yield start + name, num_bytes
 
 
 def _files_on_disk(
@@ -197,14 +208,25 @@ def _files_on_disk(
     real = os.path.realpath(folder)
     if real in above or not folder.is_dir():
         return
-    for path in sorted(folder.iterdir(), key=lambda path: path.name + "/" * path.is_dir()):
-        if path.is_dir():
-            if is_deep:
-                yield from _files_on_disk(path, is_deep=True, above=above | {real})
-        elif path.is_file():
-            yield path.as_posix(), path.stat().st_size
-        elif not path.exists():
-            yield path.as_posix(), 0
+    with os.scandir(folder) as entries:  # names alone: a folder may have millions
+        names = sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
+    start = f"{folder.as_posix().rstrip('/')}/"
+    for name in names:
+        if not name.endswith("/"):
+            try:
+                found = os.stat(start + name)  # noqa: PTH116  a Path takes longer than the call
+            except OSError:
+                yield start + name, 0
+            else:
+                yield from [(start + name, found.st_size)] if stat.S_ISREG(found.st_mode) else ()
+        elif is_deep:
+            yield from _files_on_disk(folder / name, is_deep=True, above=above | {real})
+
+
+def _is_folder(entry: os.DirEntry[str]) -> bool:
+    with contextlib.suppress(OSError):  # of a link that leads back to itself
+        return entry.is_dir()
+    return False
 
 
 def _s3_objects(

@@ -77,7 +77,7 @@ _BY_STATUS = {
 
 _OWN_CODES = frozenset({"", "403", "AccessDenied", "AllAccessDisabled", "Forbidden", "InvalidObjectState"})
 """Those of a PermissionError that may concern one file; others say that the credentials are wrong."""
-_OWN_ERRNO = frozenset({errno.ELOOP, errno.EIO})
+_OWN_ERRNO = frozenset({errno.ELOOP, errno.EIO, errno.ENAMETOOLONG, errno.ENOTDIR, errno.EISDIR})
 
 DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS})
 """What only the disk of this machine says."""
@@ -116,6 +116,10 @@ def is_about_one_file(error: BaseException | None) -> bool:
     if isinstance(error, PermissionError):
         return server_code(error) in _OWN_CODES
     if error is not None and server_status(error) == HTTPStatus.FORBIDDEN:
+        return True
+    if error is not None and (
+        type(error).__name__ == "ParamValidationError" or server_code(error) == "InvalidBucketName"
+    ):
         return True
     return isinstance(error, FileNotFoundError) or (isinstance(error, OSError) and error.errno in _OWN_ERRNO)
 

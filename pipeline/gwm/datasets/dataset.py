@@ -3,7 +3,8 @@
 <url>/dataset.json              what it is, and the fingerprint of the configuration that made it
 <url>/shards/<unit>.parquet     one for each finished unit; equal bytes whoever writes it
 <url>/quarantine/<unit>.json    one for each unit that cannot be done, with the reason
-<url>/ledger/*.parquet          what these two folders hold, so that a rerun need not read them
+<url>/skipped/<unit>.parquet    one without rows for each unit that had nothing to compute
+<url>/ledger/*.parquet          what these three folders hold, so that a rerun need not read them
 
 Ray Data can resume a job itself, but it counts an input as done when its first row is written. Where a stage makes
 several units of one input, the others are then lost.
@@ -12,11 +13,14 @@ several units of one input, the others are then lost.
 import base64
 import json
 import uuid
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from array import array
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Literal, cast
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -25,7 +29,7 @@ from gwm.common.console import Progress, say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar, digest
 from gwm.datasets import ledger
-from gwm.datasets.ledger import READERS, Ledger, ShardEntry, shard_entry, unit_of, with_rows
+from gwm.datasets.ledger import READERS, Ledger, ShardEntry, ShardIndex, shard_entry, unit_of, with_rows
 from gwm_model.config import CONFIG_FILE
 
 Kind = Literal["flow", "masks", "model"]
@@ -52,6 +56,7 @@ INPUTS = frozenset({"images", "videos"})
 """Those of shards may change too: the names of all inputs count from one root."""
 OWN_FAULT = "UnitError"
 """In the traceback of a unit that is in quarantine by its own fault."""
+SKIPPED = "skipped"
 MAX_DIFFERENCES = 3
 """More say only that everything is different."""
 
@@ -88,6 +93,11 @@ class Dataset:
     """How the files of masks are called that people open."""
     auto_int8: bool = True
     """Whether precision=auto may mean int8: not in masks that a version without it began, so that they stay alike."""
+    has_keys: bool = True
+    """Whether masks have the columns `key`, `archive` and `position`. Those that were begun without go on so, as all
+    shards must have the same columns, and take no archives."""
+    kept_types: tuple[tuple[str, str], ...] = ()
+    """The masks' `keep_columns`, each with its Arrow type."""
 
     @staticmethod
     def found(url: str) -> "Dataset | None":
@@ -99,7 +109,13 @@ class Dataset:
 
     @staticmethod
     def open(
-        url: str, *, kind: Kind, values: Mapping[str, Scalar], schema_version: int, root: str = ""
+        url: str,
+        *,
+        kind: Kind,
+        values: Mapping[str, Scalar],
+        schema_version: int,
+        root: str = "",
+        kept_types: Sequence[tuple[str, str]] = (),
     ) -> "Dataset":
         """The dataset to write into: created here, or one that the same `values` made, all that decides the result.
 
@@ -112,8 +128,8 @@ class Dataset:
                 "bucket."
             )
         naming: Naming = "stem" if "names" in values else "full"
-        dataset = Dataset(url=storage.absolute(url), root=root, naming=naming)
-        description = {
+        dataset = Dataset(url=storage.absolute(url), root=root, naming=naming, kept_types=tuple(kept_types))
+        description: dict[str, Any] = {
             "kind": kind,
             "schema_version": schema_version,
             "fingerprint": digest(_without(values, INPUTS if root else ())),
@@ -122,7 +138,8 @@ class Dataset:
             "names": naming,
         }
         if kind == "masks":
-            description |= {"method": MASK_METHOD, "auto_int8": True}
+            description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True}
+            description |= {"kept_types": [*kept_types]} if kept_types else {}
         text = json.dumps(description, indent=1, sort_keys=True) + "\n"
         if storage.create_bytes(dataset._description_url, text.encode()):
             return dataset
@@ -153,6 +170,8 @@ class Dataset:
             root=str(found.get("root", "")),
             naming=found.get("names", "released"),
             auto_int8=bool(found.get("auto_int8", found["kind"] != "masks")),
+            has_keys=bool(found.get("keys", found["kind"] != "masks")),
+            kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
         )
 
     def description(self) -> dict[str, Any]:
@@ -173,6 +192,10 @@ class Dataset:
         """Where it is written down why a unit cannot be done."""
         return storage.join(self.url, "quarantine", f"{unit}.json")
 
+    def skipped_url(self, unit: str) -> str:
+        """Where it is written down that a unit had nothing to compute."""
+        return storage.join(self.url, SKIPPED, f"{unit}.parquet")
+
     def take_up(self, *, retry: bool = False) -> Ledger:
         """What earlier runs did. What the ledger did not know yet, as after a kill, is read and written down.
 
@@ -182,7 +205,7 @@ class Dataset:
         if retry:
             self._delete(self._quarantine_urls())
         parts, by_size = ledger.part_urls(self.url), ledger.by_size(self.url)
-        known, new = self._shards(by_size)
+        known, new = self._shards(by_size, chain(self.shard_sizes(), self.shard_sizes(SKIPPED)))
         unread = []
         for url in self._quarantine_urls():
             entry = by_size.get((unit_of(url), 0))
@@ -202,15 +225,54 @@ class Dataset:
 
     def entries(self) -> list[ShardEntry]:
         """One for each shard there is, sorted by unit; only shards that the ledger does not know are read."""
-        known, new = self._shards(ledger.by_size(self.url))
+        known, new = self._shards(ledger.by_size(self.url), self.shard_sizes())
         return sorted([*known, *new], key=lambda entry: entry.unit)
 
+    def skipped(self) -> list[ShardEntry]:
+        """One for each unit that had nothing to compute."""
+        files = [*self.shard_sizes(SKIPPED)]
+        return [*chain(*self._shards(ledger.by_size(self.url), files))] if files else []
+
+    def index(self) -> ShardIndex:
+        """`entries` for millions of shards: no object is made for each."""
+        sizes = array("q")
+
+        def listed() -> Iterator[bytes]:
+            for url, num_bytes in self.shard_sizes():
+                sizes.append(num_bytes)
+                yield unit_of(url).encode()
+
+        units = ledger.as_names(listed())
+        order, values, sources = np.argsort(units), np.zeros(len(units), ledger.INDEXED), dict[str, int]()
+        units, values["num_bytes"], values["video"] = units[order], np.array(sizes)[order], -1
+
+        def enter(rows: Mapping[str, Sequence[Any]]) -> None:
+            named = ledger.as_names(unit.encode() for unit in rows["unit"])
+            places = np.searchsorted(units, named).clip(max=len(units) - 1)
+            found = np.flatnonzero(
+                (units[places] == named) & (values["num_bytes"][places] == rows["num_bytes"])
+            )
+            values["num_rows"][places[found]] = np.take(rows["num_rows"], found)
+            values["video"][places[found]] = [
+                sources.setdefault(rows["source"][row], len(sources)) for row in found.tolist()
+            ]
+
+        for rows in ledger.read_batches(self.url) if len(units) else ():
+            enter(rows)
+        unknown = values["video"] < 0
+        urls = [self.shard_url(unit.decode()) for unit in units[unknown]]
+        read = [*_read_shards([*zip(urls, values["num_bytes"][unknown].tolist(), strict=True)])]
+        if read:
+            enter({name: [getattr(entry, name) for entry in read] for name in ledger.SCHEMA.names})
+        is_ours = values["video"] >= 0
+        return ShardIndex(units[is_ours], values[is_ours], [*sources])
+
     def _shards(
-        self, by_size: Mapping[tuple[str, int], ShardEntry]
+        self, by_size: Mapping[tuple[str, int], ShardEntry], files: Iterable[tuple[str, int]]
     ) -> tuple[list[ShardEntry], list[ShardEntry]]:
         """The shards that the ledger knows, and the others, which are read."""
         known, unread = [], []
-        for url, num_bytes in self.shard_sizes():
+        for url, num_bytes in files:
             entry = by_size.get((unit_of(url), num_bytes))
             if entry is None:
                 unread.append((url, num_bytes))
@@ -229,7 +291,7 @@ class Dataset:
 
     def photographs_in(self, entry: ShardEntry) -> list[str]:
         """The names of the photographs whose masks a shard holds; none of a unit in quarantine."""
-        if not entry.is_done:
+        if not entry.num_rows:
             return []
         with storage.open_read(self.shard_url(entry.unit)) as file:
             return [str(source) for source in pq.read_table(file, columns=["source"])["source"].to_pylist()]
@@ -238,7 +300,7 @@ class Dataset:
         """The new entry of a shard that was written again, or one without content for a unit that is gone."""
         gone = ShardEntry(unit=unit, source="")
         if names is None:
-            self._delete([self.shard_url(unit), self.quarantine_url(unit)])
+            self._delete([self.shard_url(unit), self.quarantine_url(unit), self.skipped_url(unit)])
             return gone
         if not storage.exists(self.shard_url(unit)):
             return None
@@ -278,6 +340,17 @@ class Dataset:
         storage.write_bytes(self.shard_url(unit), data)
         return shard_entry(unit, data)
 
+    def skip(self, entry: ShardEntry, reason: str) -> ShardEntry:
+        """Writes down that a unit has nothing to compute, and why."""
+        metadata = ledger.shard_metadata(entry.keys, entry.video_units) | {
+            "source": entry.source,
+            "reason": reason,
+        }
+        sink = pa.BufferOutputStream()
+        pq.write_table(pa.schema({"source": pa.string()}, metadata).empty_table(), sink)
+        storage.write_bytes(self.skipped_url(entry.unit), data := sink.getvalue().to_pybytes())
+        return shard_entry(entry.unit, data)
+
     def quarantine(
         self, entry: ShardEntry, *, stage: str, reason: str, traceback: str = "", attempts: int = 1
     ) -> None:
@@ -293,11 +366,11 @@ class Dataset:
         for url, _ in self.shard_sizes():
             yield url
 
-    def shard_sizes(self) -> Iterator[tuple[str, int]]:
+    def shard_sizes(self, folder: str = "shards") -> Iterator[tuple[str, int]]:
         """URLs of all shards with their sizes in bytes, sorted by name."""
-        root = storage.join(self.url, "shards")
+        root = storage.absolute(storage.join(self.url, folder))
         for url, num_bytes in storage.list_file_sizes(root):
-            if url.endswith(".parquet") and "/" not in storage.relative(url, root):
+            if url.endswith(".parquet") and "/" not in url[len(root) + 1 :]:
                 yield url, num_bytes
 
     def quarantined(self) -> list[dict[str, Any]]:

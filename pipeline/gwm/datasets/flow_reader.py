@@ -3,7 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from io import BytesIO
 from itertools import count, islice
@@ -18,7 +18,7 @@ from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_record import decode_flow, flow_column, has_flow_column, stored_integers
-from gwm.datasets.ledger import ShardEntry, content_digest
+from gwm.datasets.ledger import ShardEntry, ShardIndex, as_names, content_digest
 from gwm.datasets.names import sequence_name
 from gwm.media.images import decode_image
 
@@ -36,6 +36,16 @@ MIN_STEPS, MAX_STEPS = 800, 20_000
 """Few frames need the first of these; the second is the paper's number, and more has not been measured."""
 
 
+def steps_for(num_frames: int) -> int:
+    """Steps that training takes where nobody says how many: one for each frame."""
+    return min(max(MIN_STEPS, num_frames), MAX_STEPS)
+
+
+def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:
+    """The fraction of a dataset's frames that training sees, at most."""
+    return float(f"{min(1.0, num_steps * batch_size / max(1, num_frames)):.3g}")
+
+
 class Frame(NamedTuple):
     """One frame of a flow dataset, decoded."""
 
@@ -51,19 +61,26 @@ class Frame(NamedTuple):
 class FlowDataset:
     """The shards of a flow dataset, in a fixed order, and the gaps they hold."""
 
-    shards: tuple[ShardEntry, ...]
+    shards: Sequence[ShardEntry]
     gaps: tuple[int, ...]
     dataset: Dataset
+    index: ShardIndex = field(init=False, repr=False, compare=False)
+    """The shards as arrays."""
+
+    def __post_init__(self) -> None:
+        is_index = isinstance(self.shards, ShardIndex)
+        object.__setattr__(self, "index", self.shards if is_index else ShardIndex.of(self.shards))
 
     @property
     def num_frames(self) -> int:
         """Frames in all shards."""
-        return sum(shard.num_rows for shard in self.shards)
+        return int(self.index.num_rows.sum(dtype=np.int64))
 
     def first_ids(self) -> npt.NDArray[np.int64]:
         """The id of each shard's first frame: ids number the frames of all shards in order."""
-        rows = np.array([0, *(shard.num_rows for shard in self.shards)], np.int64)
-        return np.cumsum(rows)[:-1]
+        first = np.cumsum(self.index.num_rows, dtype=np.int64)
+        first -= self.index.num_rows
+        return first
 
     def content_digest(self) -> str:
         """Equal for equal shards, wherever they lie."""
@@ -71,7 +88,7 @@ class FlowDataset:
 
     def steps_needed(self) -> int:
         """Steps that training takes where nobody says how many: one for each frame."""
-        return min(max(MIN_STEPS, self.num_frames), MAX_STEPS)
+        return steps_for(self.num_frames)
 
     def sources(self, frame_ids: Sequence[int]) -> list[str]:
         """The inputs that these frames were made from, each once, sorted."""
@@ -87,7 +104,7 @@ class FlowDataset:
         shards, first = generator.permutation(len(self.shards)), self.first_ids()
         for start in range(0, len(shards), SHUFFLE_SHARDS):
             window = shards[start : start + SHUFFLE_SHARDS]
-            ids = np.concatenate([first[shard] + np.arange(self.shards[shard].num_rows) for shard in window])
+            ids = np.concatenate([first[shard] + np.arange(self.index.num_rows[shard]) for shard in window])
             yield from generator.permutation(ids).tolist()
 
     def batches(
@@ -98,23 +115,28 @@ class FlowDataset:
         `by_video` knows no epochs: each frame is one of a video that is drawn whatever its length.
         """
         if by_video:
-            videos = self._videos()
-            for step in count(first_step):
-                generator = np.random.default_rng([seed, step])
-                drawn = generator.integers(len(videos), size=batch_size)
-                yield [int(generator.choice(videos[video])) for video in drawn]
+            yield from self._by_video(seed, batch_size, first_step)
         position = first_step * batch_size
         epoch, skipped = divmod(position, self.num_frames)
         stream = islice(self._epochs(seed, epoch), skipped, None)
         while True:
             yield list(islice(stream, batch_size))
 
-    def _videos(self) -> list[npt.NDArray[np.int64]]:
-        """The frame ids of each video."""
-        videos: dict[str, list[npt.NDArray[np.int64]]] = {}
-        for shard, first in zip(self.shards, self.first_ids(), strict=True):
-            videos.setdefault(shard.source, []).append(first + np.arange(shard.num_rows))
-        return [np.concatenate(ids) for ids in videos.values()]
+    def _by_video(self, seed: int, batch_size: int, first_step: int) -> Iterator[list[int]]:
+        """Videos are numbered in the order of their first shards."""
+        index, first_ids = self.index, self.first_ids()
+        videos = index.videos[np.sort(np.unique(index.videos, return_index=True)[1])]
+
+        def draw(video: int, generator: np.random.Generator) -> int:
+            shards = np.flatnonzero(index.videos == videos[video])
+            stops = np.cumsum(index.num_rows[shards])
+            frame = generator.choice(stops[-1])
+            place = np.searchsorted(stops, frame, side="right")
+            return int(first_ids[shards[place]] + index.num_rows[shards[place]] - stops[place] + frame)
+
+        for step in count(first_step):
+            generator = np.random.default_rng([seed, step])
+            yield [draw(video, generator) for video in generator.integers(len(videos), size=batch_size)]
 
     def _epochs(self, seed: int, epoch: int) -> Iterator[int]:
         while True:
@@ -122,10 +144,10 @@ class FlowDataset:
             epoch += 1
 
 
-def open_flow_dataset(url: str) -> FlowDataset:
-    """The flow dataset at `url`. GwmError if there is none, or if it is empty."""
+def open_flow_dataset(url: str, *, compact: bool = False) -> FlowDataset:
+    """The flow dataset at `url`; with `compact`, its shards are a `ShardIndex`. GwmError if it has none."""
     dataset = Dataset.read(url, kind="flow")
-    shards = tuple(dataset.entries())
+    shards = dataset.index() if compact else tuple(dataset.entries())
     try:
         gaps = tuple(int(gap) for gap in json.loads(dataset.description()["config"]["estimate_flow.gaps"]))
     except (KeyError, TypeError, ValueError) as error:
@@ -141,9 +163,10 @@ def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
     if not storage.exists(url):
         if storage.exists(storage.join(output, FLOW_FILE)):  # an earlier version kept only the digest
             refuse_other_flow(output, flow)
-        storage.create_bytes(url, "".join(f"{shard.unit}\n" for shard in flow.shards).encode())
-    units = {*storage.read_bytes(url).decode(errors="replace").splitlines()}
-    own = replace(flow, shards=tuple(shard for shard in flow.shards if shard.unit in units))
+        storage.create_bytes(url, _lines(flow.index.units()))
+    own, named = flow, storage.read_bytes(url)
+    if named != _lines(flow.index.units()):
+        own = replace(flow, shards=flow.index.only(as_names(map(bytes.strip, BytesIO(named)))))
     refuse_other_flow(output, own)
     if added := flow.num_frames - own.num_frames:
         say(
@@ -151,6 +174,12 @@ def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
             f"them too, train into another output with initial_model={output}."
         )
     return own
+
+
+def _lines(units: Iterator[str]) -> bytes:
+    text = BytesIO()
+    text.writelines(f"{unit}\n".encode() for unit in units)
+    return text.getvalue()
 
 
 def refuse_other_flow(output: str, flow: FlowDataset) -> None:
@@ -235,6 +264,8 @@ class _Part(BytesIO):
         return super().tell() + self.start
 
 
+STILL_SIZE_PX = (16, 16)
+"""Of the zeros that stand for a motionless clip's flow."""
 INDEXED_SHARDS = 4096
 """Shards of which is kept which frames they hold."""
 
@@ -256,11 +287,12 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
     """The flow of a video's frames at these positions; a frame that the dataset left out has none.
 
     The video is known by its source, or else by its last name where one source alone has it. GwmError: the dataset does
-    not hold it. UnitError: none of the frames is there.
+    not hold it. UnitError: none of the frames is there, and no clip of the video was skipped as motionless.
     """
-    by_source, by_name, gaps = _index(url)
-    shards = by_source.get(video) or by_name.get(sequence_name(video))
-    if shards is None:
+    by_source, by_name, gaps, with_skipped = _index(url)
+    shards = by_source.get(video) or by_name.get(sequence_name(video), ())
+    may_be_still = sequence_name(video) in with_skipped
+    if not shards and not may_be_still:
         raise GwmError(f"flow={url} holds no video {video}.")
     places = {position: place for place, position in enumerate(positions)}
     frames = {
@@ -268,9 +300,9 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
         for shard in shards
         for position, flow, has_flow in _frames(shard, gaps, places)
     }
-    if not frames:
+    if not frames and not may_be_still:
         raise UnitError(f"flow={url} holds none of these frames of {video}")
-    shape = next(iter(frames.values()))[0].shape
+    shape = next((flow.shape for flow, _ in frames.values()), (len(gaps), 2, *STILL_SIZE_PX))
     found = VideoFlow(
         np.zeros((len(positions), *shape), np.float16), np.zeros((len(positions), len(gaps)), np.bool_)
     )
@@ -282,15 +314,21 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
 @lru_cache(maxsize=2)
 def _index(
     url: str,
-) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...]]:
-    """The shards of each source, those of each last name that one source alone has, and the gaps."""
+) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...], set[str]]:
+    """Shards by source, and by each last name that one source alone has; the gaps; last names with skipped clips."""
     dataset = open_flow_dataset(url)
     by_source: dict[str, list[str]] = {}
     for entry in dataset.shards:
         by_source.setdefault(entry.source, []).append(dataset.dataset.shard_url(entry.unit))
     num_sources = Counter(map(sequence_name, by_source))
     by_name = {sequence_name(source): shards for source, shards in by_source.items()}
-    return by_source, {name: by_name[name] for name in by_name if num_sources[name] == 1}, dataset.gaps
+    by_name = {name: by_name[name] for name in by_name if num_sources[name] == 1}
+    return (
+        by_source,
+        by_name,
+        dataset.gaps,
+        {sequence_name(entry.source) for entry in dataset.dataset.skipped()},
+    )
 
 
 def _frames(

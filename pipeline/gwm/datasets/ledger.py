@@ -10,13 +10,17 @@ that removes a file makes the commits of all others fail.
 
 import base64
 import hashlib
+import json
 import time
 import uuid
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import NamedTuple
+from functools import cached_property
+from itertools import islice
+from typing import Any, NamedTuple, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -24,8 +28,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common import storage
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
+from gwm.inputs.files import present
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, suffix_of
 
 FOLDER = "ledger"
 READERS = 16
@@ -39,6 +45,8 @@ KEY = np.dtype([("name", "<u8"), ("size", "<u4")])
 """What the ledger keeps of an input: a hash of its name, and its size."""
 ANY_SIZE = 2**31 - 1
 """Stands for a size that is not known, as in a list."""
+INDEXED = np.dtype([("num_bytes", "<i8"), ("num_rows", "<i4"), ("video", "<i4")])
+UUID_LENGTH, ROWS_AT_ONCE = 36, 2**16
 HAS_ERROR = 2**31
 """Added to the size of an image that has no mask."""
 
@@ -58,9 +66,21 @@ class ShardEntry:
     sha256: str = ""
     """Empty where a killed run left the shard, until `gwm verify` has read it."""
     keys: bytes = b""
-    """`input_key` of each of its photographs, or of its video."""
+    """`input_key` of each of its photographs, or of its video, or of the archive that holds them."""
     video_units: int = 0
-    """How many units its video has in all; 0 for photographs."""
+    """How many units its video or its archive has in all; 0 for photographs that are files of their own."""
+
+    @property
+    def is_video(self) -> bool:
+        """Whether its rows are frames. The `source` of an archive's photographs is the archive."""
+        return self.video_units > 0 and suffix_of(self.source.partition("?")[0]) not in ARCHIVE_SUFFIXES
+
+    @property
+    def input_name(self) -> str:
+        """Where it has `video_units`: the name of its video, or of the archive that holds it."""
+        parts = self.source.split("/")
+        names = ("/".join(parts[:count]) for count in range(len(parts), 0, -1))
+        return next((name for name in names if self.keys.startswith(name_digest(name))), self.source)
 
     @property
     def is_done(self) -> bool:
@@ -101,13 +121,15 @@ def totals(entries: Iterable[ShardEntry]) -> DatasetTotals:
         num_shards=len(done),
         num_rows=sum(entry.num_rows for entry in done),
         num_bytes=sum(entry.num_bytes for entry in done),
-        num_photographs=sum(entry.num_rows for entry in done if not entry.video_units),
-        num_videos=len({entry.source for entry in done if entry.video_units}),
+        num_photographs=sum(entry.num_rows for entry in done if not entry.is_video),
+        num_videos=len({entry.source for entry in done if entry.is_video}),
     )
 
 
 def content_digest(entries: Iterable[ShardEntry]) -> str:
     """Equal for equal shards, wherever they lie: a unit's name stands for its input and all that decides the result."""
+    if isinstance(entries, ShardIndex):
+        return entries.digest
     return digest({entry.unit: entry.num_bytes for entry in entries})
 
 
@@ -208,6 +230,16 @@ def read_parts(url: str) -> list[ShardEntry]:
         except GwmError as error:
             if not isinstance(error.__cause__, FileNotFoundError):
                 raise  # or else another job has just put the parts together
+
+
+def read_batches(url: str) -> Iterator[dict[str, list[Any]]]:
+    """Some columns of all parts, some rows at a time; a part that is damaged, or has just gone, counts as missing."""
+    for part in part_urls(url):
+        with suppress(pa.ArrowException, OSError, UnitError), present(part), storage.open_read(part) as file:
+            batches = pq.ParquetFile(file).iter_batches(
+                ROWS_AT_ONCE, columns=["unit", "source", "num_rows", "num_bytes"]
+            )
+            yield from (batch.to_pydict() for batch in batches)
 
 
 def part_urls(url: str) -> list[str]:
@@ -346,3 +378,89 @@ class Ledger:
         while last < len(self._names) and self._names[last] == hashed:
             last += 1
         return range(first, last)
+
+
+class ShardIndex(Sequence[ShardEntry]):
+    """Shards as training needs them, in 32 bytes each: entries have only their unit, source, rows and bytes."""
+
+    def __init__(
+        self, units: npt.NDArray[np.bytes_], values: npt.NDArray[np.void], sources: Sequence[str]
+    ) -> None:
+        """`values` has the fields of INDEXED for each unit."""
+        text = units.tobytes()
+        digits = text.replace(b"-", b"")
+        is_packed = units.itemsize == UUID_LENGTH and len(digits) == 32 * len(units) and _are_uuids(text)
+        self._units = np.frombuffer(bytes.fromhex(digits.decode()), "V16") if is_packed else units
+        self._values, self._sources = values, pa.array(sources, pa.string())
+
+    @property
+    def num_rows(self) -> npt.NDArray[np.int32]:
+        """The frames of each shard."""
+        return self._values["num_rows"]
+
+    @property
+    def videos(self) -> npt.NDArray[np.int32]:
+        """The number of each shard's source."""
+        return self._values["video"]
+
+    @staticmethod
+    def of(entries: Iterable[ShardEntry]) -> "ShardIndex":
+        """The index of these shards, in their order."""
+        entries, sources = [*entries], dict[str, int]()
+        values = [
+            (each.num_bytes, each.num_rows, sources.setdefault(each.source, len(sources))) for each in entries
+        ]
+        units = np.array([each.unit.encode() for each in entries], np.bytes_)
+        return ShardIndex(units, np.array(values, INDEXED), [*sources])
+
+    def __len__(self) -> int:
+        return len(self._units)
+
+    @overload
+    def __getitem__(self, number: int) -> ShardEntry: ...
+    @overload
+    def __getitem__(self, number: slice) -> Sequence[ShardEntry]: ...
+    def __getitem__(self, number: int | slice) -> ShardEntry | Sequence[ShardEntry]:
+        if isinstance(number, slice):
+            return [self[each] for each in range(len(self))[number]]
+        num_bytes, num_rows, video = self._values[number].item()
+        unit, source = self._unit(self._units[number].item()), self._sources[video].as_py()
+        return ShardEntry(unit=unit, source=source, num_rows=num_rows, num_bytes=num_bytes)
+
+    def units(self) -> Iterator[str]:
+        """The names of all units."""
+        for start in range(0, len(self), ROWS_AT_ONCE):
+            yield from map(self._unit, self._units[start : start + ROWS_AT_ONCE].tolist())
+
+    def _unit(self, stored: bytes) -> str:
+        if self._units.dtype.kind == "S":
+            return stored.decode()
+        digits = stored.hex()
+        return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+    def only(self, units: npt.NDArray[np.bytes_]) -> "ShardIndex":
+        """The index of those shards that are named."""
+        own = as_names(unit.encode() for unit in self.units())
+        is_named = np.isin(own, units)
+        return ShardIndex(own[is_named], self._values[is_named], self._sources)
+
+    @cached_property
+    def digest(self) -> str:
+        """The `content_digest` of an index that is sorted by unit, without a copy of it as text."""
+        hashed, sizes = hashlib.sha256(b"{"), zip(self.units(), self._values["num_bytes"], strict=True)
+        for number, (unit, num_bytes) in enumerate(sizes):
+            hashed.update(f"{', ' if number else ''}{json.dumps(unit)}: {num_bytes}".encode())
+        hashed.update(b"}")
+        return hashed.hexdigest()[:32]
+
+
+def as_names(names: Iterable[bytes]) -> npt.NDArray[np.bytes_]:
+    """Millions of names as one array, without a list of them all."""
+    names = iter(names)
+    batches = iter(lambda: [*islice(names, ROWS_AT_ONCE)], [])
+    return np.concatenate([np.empty(0, "S1"), *(np.array(batch, np.bytes_) for batch in batches)])
+
+
+def _are_uuids(text: bytes) -> bool:
+    has_dashes = all(not text[place::UUID_LENGTH].strip(b"-") for place in (8, 13, 18, 23))
+    return has_dashes and not text.translate(None, b"0123456789abcdef-")

@@ -1,7 +1,7 @@
 """The mask record: one row for each image or video frame, masks as COCO run lengths at the source's size."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import PurePosixPath
@@ -15,11 +15,15 @@ from pycocotools import mask as coco
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.datasets.dataset import MASK_METHOD
+from gwm.datasets.dataset import MASK_METHOD, Dataset
+from gwm.inputs.columns import KEY, column_of
+from gwm.inputs.files import shown
+from gwm.inputs.kinds import VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
 from gwm.media.frames import FrameList
 from gwm.media.images import encode_image, read_jpeg
+from gwm.media.lists import name_today
 from gwm.media.sandbox import sandboxed
-from gwm.media.sources import LIST_SUFFIXES, VIDEO_SUFFIXES, Source, find_images, frame_urls, input_root
+from gwm.media.sources import LIST_SUFFIXES, find_images, frame_urls, input_root
 
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"
@@ -55,6 +59,12 @@ class MaskRow:
     """The object's opacity with soft edges, a grey PNG with no side above 854 px; by option."""
     error: str | None = None
     """Why this image has no mask."""
+    key: str | None = None
+    """What its archive or its list calls it, or else `source`; none in outputs that were begun without this column."""
+    archive: str | None = None
+    """The tar, zip or Parquet file that holds it, named as `source` is."""
+    position: int | None = None
+    """Where it lies in there, as in `Member`."""
 
 
 def mask_schema(*, source: str, segments: bool, objects: bool = False, alpha: bool = False) -> pa.Schema:
@@ -88,6 +98,28 @@ def mask_table(rows: Sequence[MaskRow], *, source: str, segments: bool, **column
     schema = schema.with_metadata({**schema.metadata, NUM_ERRORS: str(num_errors).encode()})
     values = {name: [getattr(row, name) for row in rows] for name in schema.names}
     return pa.table(values, schema=schema)
+
+
+def with_input_columns(
+    table: pa.Table, inputs: Sequence[Source], archive: str | None, output: Dataset
+) -> pa.Table:
+    """A shard's table with the columns by which people find their own rows; `inputs` has a source for each row."""
+    if not output.has_keys:
+        return table
+    members = (member_at(source.url) if archive else None for source in inputs)
+    columns = {
+        KEY: pa.array([source.name if source.key is None else source.key for source in inputs], pa.string()),
+        "archive": pa.array([archive] * len(inputs), pa.string()),
+        "position": pa.array([member and member.position for member in members], pa.int64()),
+    }
+    rows = [dict(source.columns) for source in inputs]
+    for name, type_name in output.kept_types:
+        if name != KEY:
+            own_name = f"input_{name}" if name in MaskRow.__slots__ else name
+            columns[own_name] = column_of((row.get(name) for row in rows), type_name)
+    for name, column in columns.items():
+        table = table.append_column(name, column)
+    return table
 
 
 def mask_rows(table: pa.Table) -> list[MaskRow]:
@@ -136,12 +168,17 @@ FRAMES_AT_ONCE = 16
 class Inputs:
     """The images and videos that masks were made of, found by the sources that the masks' rows name."""
 
-    def __init__(self, spec: str, limits: DecodeLimits, root: str | None = None) -> None:
-        self._spec = spec
+    def __init__(
+        self,
+        spec: str,
+        limits: DecodeLimits,
+        root: str | None = None,
+        sources: Iterable[Source] | None = None,
+    ) -> None:
+        """`sources` are those of `spec`, or the needed ones, where somebody has listed them."""
+        self._spec, self._limits = spec, limits
         self._root = input_root(spec) if root is None else root
-        is_list = PurePosixPath(spec).suffix.lower() in LIST_SUFFIXES
-        self._listed = {source.name: source.url for source in find_images(spec, root)} if is_list else {}
-        self._limits = limits
+        self._prefix, self._listed = _listed(spec, root, sources)
 
     def file_names(self, rows: Sequence[MaskRow]) -> list[str]:
         """Paths of the rows' images below the input; all rows are of one source. Frames of a video get a number."""
@@ -150,7 +187,7 @@ class Inputs:
             return [source]
         if self._is_video_file(rows[0]):
             return [frame_path(row) for row in rows]
-        names = [url.rsplit("/", 1)[-1] for url in self._frame_urls(source, rows)]
+        names = [url.rsplit("/", 1)[-1] for url in self._frame_urls(rows)]
         return [f"{source}/{name}" for name in names]
 
     def jpegs(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
@@ -164,23 +201,22 @@ class Inputs:
     def video(self, row: MaskRow) -> Source:
         """The video of a frame: a file, or a folder of frames."""
         is_file = self._is_video_file(row)
-        return Source(url=self._url(row.source), name=row.source, kind="video" if is_file else "frames")
+        return Source(url=self._url(row), name=row.source, kind="video" if is_file else "frames")
 
     def frame_list(self, rows: Sequence[MaskRow]) -> FrameList:
         """The rows' images; all rows are of one source."""
-        source = rows[0].source
         if self._is_video_file(rows[0]):
             numbers = tuple(row.frame_index or 0 for row in rows)
-            return FrameList(kind="video", urls=(self._url(source),), numbers=numbers)
+            return FrameList(kind="video", urls=(self._url(rows[0]),), numbers=numbers)
         is_image = rows[0].frame_index is None
-        urls = [self._url(source)] if is_image else self._frame_urls(source, rows)
+        urls = [self._url(rows[0])] if is_image else self._frame_urls(rows)
         return FrameList(kind="files", urls=tuple(urls))
 
     def _images(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
         for url, row in zip(self.frame_list(rows).urls, rows, strict=True):
             jpeg, size = sandboxed(self._limits, read_jpeg, url)
             if size != (row.height_px, row.width_px):
-                raise UnitError(f"{url} is not of its mask's size")
+                raise UnitError(f"{shown(url)} is not of its mask's size")
             yield jpeg
 
     def _video_frames(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
@@ -190,8 +226,9 @@ class Inputs:
             for frame in self.frame_list(some).read(*size, self._limits):
                 yield encode_image(np.ascontiguousarray(frame.transpose(1, 2, 0)))
 
-    def _frame_urls(self, source: str, rows: Sequence[MaskRow]) -> list[str]:
-        urls = frame_urls(Source(url=self._url(source), name=source, kind="frames"))
+    def _frame_urls(self, rows: Sequence[MaskRow]) -> list[str]:
+        source = rows[0].source
+        urls = frame_urls(Source(url=self._url(rows[0]), name=source, kind="frames"))
         positions = [row.frame_index or 0 for row in rows]
         if max(positions) >= len(urls):
             raise GwmError(f"images={self._spec}: {source} has {len(urls)} frames and more masks.")
@@ -199,18 +236,46 @@ class Inputs:
 
     def _is_video_file(self, row: MaskRow) -> bool:
         """Whether a row's source is a video file, and no folder of frames or image."""
+        if row.frame_index is None:
+            return False
         suffix = PurePosixPath(row.source).suffix.lower()
-        is_nameless = row.frame_index is not None and not suffix
-        return suffix in VIDEO_SUFFIXES or (is_nameless and not storage.is_folder(self._url(row.source)))
+        if suffix in VIDEO_SUFFIXES or is_web(self._url(row)):
+            return True
+        return not suffix and not storage.is_folder(self._url(row))
 
-    def _url(self, source: str) -> str:
-        """A source's place; a folder of frames that is itself the input is named like it."""
-        if source in self._listed:
-            return self._listed[source]
-        url = storage.follow(self._root, source)
-        if self._root.rsplit("/", 1)[-1] == source and not storage.exists(url):
+    def _url(self, row: MaskRow) -> str:
+        if row.archive is None:
+            return self._place(row.source)
+        return Member(self._place(row.archive), row.position or 0, row.source[len(row.archive) + 1 :]).url
+
+    def _place(self, name: str) -> str:
+        """An input's URL; a folder of frames that is itself the input is named like it."""
+        if self._prefix is not None:
+            return self._listed.get(name) or self._listed.get(name_today(name)) or f"{self._prefix}{name}"
+        url = storage.follow(self._root, name)
+        if self._root.rsplit("/", 1)[-1] == name and not storage.exists(url):
             return self._root
         return url
+
+
+def _listed(
+    spec: str, root: str | None, sources: Iterable[Source] | None
+) -> tuple[str | None, dict[str, str]]:
+    """What makes URLs of the names in lists, and the URLs that begin otherwise; None where inputs are not listed."""
+    is_named = suffix_of(spec) in LIST_SUFFIXES
+    if sources is None:
+        may_be = is_named or storage.is_folder(spec)
+        sources = find_images(spec, root, frames=False, archives=True) if may_be else ()
+    prefix, others = None, {}
+    with nullcontext() if is_named else suppress(GwmError):  # a folder may be empty by now
+        for source in sources:
+            if prefix is None and source.size_bytes is not None:
+                break
+            if prefix is None:
+                prefix = source.url.removesuffix(source.name) if source.url.endswith(source.name) else ""
+            if source.url != f"{prefix}{source.name}":
+                others[source.name] = source.url
+    return prefix, others
 
 
 def frame_path(row: MaskRow) -> str:

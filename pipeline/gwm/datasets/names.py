@@ -15,9 +15,9 @@ from PIL import Image
 
 from gwm.common import storage
 from gwm.datasets.dataset import Dataset, Naming
+from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
-from gwm.media.sources import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source
 
 T = TypeVar("T")
 
@@ -111,7 +111,9 @@ def file_url(
 def film_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4") -> str:
     """`file_url` of what is made of a video; that of `walk/` is `walk.video.mp4` if there is a `walk.mp4`."""
     is_bare = posixpath.splitext(video.name)[1].lower() not in VIDEO_SUFFIXES
-    is_second = is_bare and naming != "released" and storage.exists(f"{video.url}.mp4")
+    is_second = (
+        is_bare and naming != "released" and not is_web(video.url) and storage.exists(f"{video.url}.mp4")
+    )
     return file_url(f"{video.name}.video" if is_second else video.name, output, suffix, naming)
 
 

@@ -1,24 +1,39 @@
 """What is left to do: the inputs of a job, listed once, less those that earlier runs have settled."""
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import chain, islice
+from typing import get_args
 
 import numpy as np
+import numpy.typing as npt
 
 from gwm.common import storage
+from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import HAS_ERROR, KEY, Held, Ledger, ShardEntry, name_hash
+from gwm.datasets.ledger import HAS_ERROR, KEY, READERS, Held, Ledger, ShardEntry, name_hash
 from gwm.datasets.names import delete_files, file_url
 from gwm.datasets.units import Input, Outcome, Settled, Status
-from gwm.media.sources import Source, find_images, find_videos, input_root, matched_by
+from gwm.inputs.columns import type_of
+from gwm.inputs.kinds import Kind, Source, is_web
+from gwm.inputs.web import is_signed, public_url
+from gwm.media.lists import ListedSources, name_today
+from gwm.media.sources import find_images, find_videos, input_root, matched_by, unpacked
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
 MOST_KEPT = 1_000_000
 """Sources that are kept in memory; whoever asks again for more has them listed again."""
+MOST_KEPT_ROWS = 50_000
+"""The same of lists, which are soon read again."""
+ROWS_TYPED = 1000
+NEAR_ENOUGH = 0.02
+"""So small a rest of the frame budget is not worth another round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,14 +51,19 @@ class JobInputs:
     A folder of numbered pictures stays what it was, photographs or a video, when more pictures join it.
     """
 
-    def __init__(self, config: Config) -> None:
-        """GwmError where a new output would have no inputs."""
+    def __init__(self, config: Config, urls: Sequence[str] | None = None) -> None:
+        """`urls` stand for the list that the configuration names. GwmError where a new output would have no inputs."""
         found = Dataset.found(config.output)
         self.config = config
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
         self.root = (found and found.root) or input_root(self.spec)
+        self.kinds: set[Kind] = {*get_args(Kind)}
+        """The kinds that inputs may have; after a whole listing, those that they have."""
+        self._kinds_seen = set[Kind]()
+        self._urls, self._takes_archives = urls, found is None or found.has_keys
         self._ledger: Ledger | None = None
         self._kept: list[Source] = []
+        self._is_full = False
         self._others: Iterator[Source] | None = None
         if found is None:
             next(iter(self), None)
@@ -51,18 +71,80 @@ class JobInputs:
     def __iter__(self) -> Iterator[Source]:
         """All of them; GwmError where there are none."""
         yield from self._kept
-        if self._others is None or len(self._kept) == MOST_KEPT:
-            self._others = islice(self._listed(), len(self._kept), None)
+        if self._others is None or self._is_full:
+            mine = (
+                source
+                for source in self._listed()
+                if self.config.part is None or self.is_mine(name_hash(source.name))
+            )
+            self._others = islice(mine, len(self._kept), None)
         for source in self._others:
-            if len(self._kept) < MOST_KEPT:
+            self._kinds_seen.add(source.kind)
+            if not self._is_full:
                 self._kept.append(source)
+                self._is_full = len(self._kept) >= (
+                    MOST_KEPT_ROWS if source.size_bytes is None else MOST_KEPT
+                )
             yield source
+        self.kinds = self._kinds_seen
 
     def _listed(self) -> Iterator[Source]:
-        find = find_videos if isinstance(self.config, PrepareConfig) else find_images
-        frames = self._was_video if self.config.frames is None else self.config.frames
-        sources = find(self.spec, self.root, frames=frames)
-        return (source for source in sources if self.is_mine(name_hash(source.name)))
+        """The inputs of all parts."""
+        config = self.config
+        frames = self._was_video if config.frames is None else config.frames
+        if self._urls is not None:
+            return ListedSources(usual="video").of(((url, {}) for url in self._urls), self.root, self.root)
+        if isinstance(config, PrepareConfig):
+            return find_videos(self.spec, self.root, frames=frames, archives=True)
+        return find_images(
+            self.spec,
+            self.root,
+            frames=frames,
+            archives=self._takes_archives,
+            keep_columns=config.keep_columns,
+        )
+
+    def kept_types(self) -> list[tuple[str, str]]:
+        """The types of `keep_columns` by the first rows, for a new output; GwmError if none of these has one."""
+        config = self.config
+        if isinstance(config, PrepareConfig) or not config.keep_columns or Dataset.found(config.output):
+            return []
+        first = unpacked(islice(self._listed(), ROWS_TYPED), config.decode, ROWS_TYPED, config.keep_columns)
+        rows = [dict(source.columns) for source in islice(first, ROWS_TYPED)]
+        if missing := [name for name in config.keep_columns if not any(name in row for row in rows)]:
+            raise GwmError(
+                f"keep_columns: the first rows of {self.spec} have no column {', '.join(missing)}."
+            )
+        return [(name, type_of(row.get(name) for row in rows)) for name in dict.fromkeys(config.keep_columns)]
+
+    def clips_allowed(self, ledger: Ledger) -> dict[str, int] | None:
+        """How many more clips each video or archive gets, by name; None without a frame budget.
+
+        Those that have had the fewest come first. What a short or motionless video leaves, the next call gives away.
+        """
+        config, self._ledger = self.config, ledger
+        if not isinstance(config, PrepareConfig) or config.max_frames is None:
+            return None
+        budget = config.max_frames // int((config.part or "1/1").partition("/")[2])
+        num_frames, unfinished = 0, []
+        for source in self:
+            held = [unit.entry for unit in ledger.find(source.name, source.size_bytes) if unit.is_current]
+            num_frames += sum(entry.num_rows for entry in held)
+            if not held or len(held) < held[0].video_units:
+                unfinished.append(
+                    (
+                        name_hash(source.name),
+                        source.name,
+                        len(held),
+                        held[0].video_units if held else budget + 1,
+                    )
+                )
+        num_clips = max(0 if num_frames else 1, (budget - num_frames) // config.decode.clip_frames)
+        if not unfinished or (num_frames and budget - num_frames < NEAR_ENOUGH * budget):
+            return {}
+        _, names, have, most = zip(*sorted(unfinished), strict=True)
+        more = levelled(np.array(have), np.array(most), num_clips)
+        return {name: count for name, count in zip(names, more.tolist(), strict=True) if count}
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
         """Whether a folder of pictures was taken for a video before; None where it is new."""
@@ -87,22 +169,25 @@ class JobInputs:
     def to_do(
         self, dataset: Dataset, ledger: Ledger, *, retry: bool = False, tidy: bool = False
     ) -> Iterator[Input | Outcome]:
-        """Each video and each group of photographs to do, and between them counts of what is settled.
+        """Each video, archive and group of photographs to do, and between them counts of what is settled.
 
         With `retry`, photographs that have no mask are tried again. `tidy` removes what the dataset holds of inputs
         whose files were replaced, before they are done again, and with `prune` what it holds of inputs that are gone.
         """
-        self._ledger = ledger
+        allowed = self.clips_allowed(ledger)
         known, photographs = _Known(dataset, ledger, retry=retry), list[Source]()
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         for source in known.without_plain(iter(self)):
             found = None
             if source is None:  # a long run of finished inputs must not look like a listing that hangs
                 yield from known.flush(tidy=tidy)
-            elif source.kind != "image":
-                settled = known.begun_video(source)
-                found = None if settled is None else Input(sources=[source], settled=settled)
-            elif not known.has_photograph(source):
+            elif (before := known.as_before(source)).kind != "image":
+                max_units = None if allowed is None else allowed.get(source.name, 0)
+                settled = known.begun_video(before, has_enough=max_units == 0)
+                found = (
+                    None if settled is None else Input(sources=[before], settled=settled, max_units=max_units)
+                )
+            elif not known.has_photograph(before):
                 photographs.append(source)
                 if len(photographs) == group_size:
                     found, photographs = Input(sources=photographs), []
@@ -117,6 +202,18 @@ class JobInputs:
             yield Input(sources=photographs)
 
 
+def levelled(have: npt.NDArray[np.int64], most: npt.NDArray[np.int64], count: int) -> npt.NDArray[np.int64]:
+    """Shares out `count`, each one to whoever has the fewest and is below its most; among equals, to the first."""
+
+    def up_to(level: int) -> npt.NDArray[np.int64]:
+        return np.asarray(np.clip(level, have, most) - have)
+
+    level = bisect_right(range(int(most.max()) + 1), count, key=lambda level: int(up_to(level).sum())) - 1
+    more = up_to(level)
+    more[np.flatnonzero(up_to(level + 1) > more)[: count - more.sum()]] += 1
+    return more
+
+
 def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:
     """The photographs that lack a file in one of the folders: somebody has deleted it, or did not want it before.
 
@@ -126,7 +223,7 @@ def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> It
     there = {url for url in storage.list_files(output.url) if url.endswith(".png")}
     by_stem: dict[str, str] = {}
     lost = set[int]()
-    for source in inputs:
+    for source in inputs if "image" in inputs.kinds else ():
         if source.kind != "image":
             continue
         urls = [file_url(source.name, folder, ".png", output.naming) for folder in folders]
@@ -136,11 +233,41 @@ def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> It
             stem = urls[0]
             lost |= {name_hash(name) for name in (source.name, by_stem.get(stem)) if name and stem in by_stem}
             by_stem[stem] = source.name
-    for entry in output.entries() if lost else ():
+    entries = output.entries() if lost or "archive" in inputs.kinds else []
+    for entry in entries if lost else ():
         keys = np.frombuffer(entry.keys, KEY)
         names = lost.intersection(keys["name"][keys["size"] < HAS_ERROR].tolist())
         if names and not entry.video_units:
             yield LostFiles(entry.unit, frozenset(names))
+    archives = (
+        {source.name for source in inputs if source.kind == "archive"} if "archive" in inputs.kinds else ()
+    )
+    yield from _lost_of_archives(
+        [entry for entry in entries if entry.source in archives], output, folders, there
+    )
+
+
+def _lost_of_archives(
+    entries: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], there: set[str]
+) -> Iterator[LostFiles]:
+    """Only shards know the names of an archive's photographs; they are read where its folder has too few files."""
+    num_masks = Counter[str]()
+    for entry in entries:
+        num_masks[entry.source] += entry.num_rows - entry.num_errors
+    urls = sorted(there) if entries else []
+
+    def num_files(folder: str) -> int:
+        return bisect_right(urls, f"{folder}0") - bisect_right(urls, f"{folder}/")  # "0" follows "/"
+
+    for entry in entries:
+        if any(num_files(storage.join(folder, entry.source)) < num_masks[entry.source] for folder in folders):
+            names = frozenset(
+                name_hash(name)
+                for name in output.photographs_in(entry)
+                if not there.issuperset(file_url(name, folder, ".png", output.naming) for folder in folders)
+            )
+            if names:
+                yield LostFiles(entry.unit, names)
 
 
 class _Known:
@@ -171,11 +298,38 @@ class _Known:
             yield from (source for source, place in zip(some, places, strict=True) if place < 0)
             yield None
 
+    def as_before(self, source: Source) -> Source:
+        """A web address as earlier runs know it: under a name with its signature, or as a video without a suffix."""
+        if source.size_bytes is not None or not len(self._ledger) or not is_web(source.url):
+            return source
+        if public_url(source.url) != source.url and not self._ledger.knows(source.name):
+            source = replace(source, name=self._former_names.get(source.name, source.name))
+        is_video = source.kind == "image" and any(unit.entry.video_units for unit in self._find(source))
+        return replace(source, kind="video") if is_video else source
+
+    @cached_property
+    def _former_names(self) -> dict[str, str]:
+        """The names that versions gave which kept a URL's query, by today's names."""
+        entries = self._ledger.units_at(np.arange(len(self._ledger)))
+        names = [entry.input_name for entry in entries if entry.video_units]
+        if not self._dataset.has_keys:
+            with ThreadPoolExecutor(READERS) as threads:
+                of_photographs = (entry for entry in entries if not entry.video_units)
+                names += chain.from_iterable(threads.map(self._dataset.photographs_in, of_photographs))
+        return {name_today(name): name for name in names if "?" in name or "@" in name}
+
     def has_photograph(self, source: Source) -> bool:
-        """Whether a unit holds it as it is now. Any other that holds it is to lose it."""
+        """Whether a unit holds it as it is now. Any other that holds it is to lose it.
+
+        A signed URL that has failed is tried again, for it may have been signed anew.
+        """
         held = self._find(source)
         held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done))
-        has_it = bool(held) and held[0].is_current and not (held[0].has_error and self._retry)
+        has_it = (
+            bool(held)
+            and held[0].is_current
+            and not (held[0].has_error and (self._retry or is_signed(source.url)))
+        )
         for unit in held[has_it:]:
             hashes = self._outdated.setdefault(unit.entry.unit, set())
             if hashes is not None:
@@ -190,14 +344,14 @@ class _Known:
         self._counted.update(entry.unit for entry in new)
         self._count(new, num_inputs=len(new), num_errors=num_errors)
 
-    def begun_video(self, source: Source) -> Settled | None:
-        """The units of a video that are settled; None where all are. Those of a replaced file are to go."""
+    def begun_video(self, source: Source, *, has_enough: bool = False) -> Settled | None:
+        """The settled units of a video or an archive; None if no others are wanted. A replaced file loses all."""
         held = self._find(source)
         self._outdated |= {unit.entry.unit: None for unit in held if not unit.is_current}
         entries = [unit.entry for unit in held if unit.is_current]
         if self._retry:
             entries = [entry for entry in entries if not entry.num_errors]
-        if entries and len(entries) >= entries[0].video_units:
+        if has_enough or (entries and len(entries) >= entries[0].video_units):
             self._count(entries, num_inputs=1, num_errors=sum(entry.num_errors for entry in entries))
             return None
         return {entry.unit: (_status_of(entry), entry.num_errors) for entry in entries}
@@ -214,22 +368,29 @@ class _Known:
         def is_named(name: str) -> bool:
             return matches(storage.follow(self._dataset.root, name))
 
+        counted = set[int]()
         for entry, missing in self._ledger.not_found(self._was_found):
             hashes = {hashed for hashed in missing if inputs.is_mine(hashed)}
             if prune and hashes:
                 hashes = self._prune(entry, hashes, is_named)
-            elif not all(map(is_named, [entry.source] if entry.video_units else entry.source.split(" to "))):
+            elif not all(
+                map(is_named, [entry.input_name] if entry.video_units else entry.source.split(" to "))
+            ):
                 continue  # its photographs lie between those two, and so within what the job names
-            self._counts["skipped"].update(gone=len(hashes))
+            self._counts["skipped"].update(gone=len(hashes - counted))
+            counted |= hashes if entry.video_units else set()
 
     def _prune(self, entry: ShardEntry, missing: set[int], is_named: Callable[[str], bool]) -> set[int]:
         """Lets those go that the job names; only the shard itself knows the names of its photographs."""
-        names = [entry.source] if entry.video_units else self._dataset.photographs_in(entry)
+        names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
         gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
         if gone:
             self._outdated[entry.unit] = None if entry.video_units else {*gone}
-        for name in gone.values():
-            delete_files(name, self._dataset.url, self._dataset.naming, is_video=entry.video_units > 0)
+        names = [*gone.values()]
+        if names and entry.video_units:
+            names = [entry.source] if entry.is_video else self._dataset.photographs_in(entry)
+        for name in names:
+            delete_files(name, self._dataset.url, self._dataset.naming, is_video=entry.is_video)
         return {*gone}
 
     def flush(self, *, tidy: bool) -> Iterator[Outcome]:

@@ -28,15 +28,17 @@ Settled = Mapping[str, tuple[Status, int]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
-    """A video, or a group of photographs, of which something is left to do."""
+    """A video, an archive or a group of photographs, of which something is left to do."""
 
     sources: Sequence[Source]
     settled: Settled = field(default_factory=dict)
-    """Units of the video that need no work."""
+    """Units of the video or the archive that need no work."""
+    max_units: int | None = None
+    """How many of its other units the frame budget allows."""
 
     @property
     def is_video(self) -> bool:
-        """Whether it is a video file or a folder of frames, and no photographs."""
+        """Whether it is a video file, a folder of frames or an archive, whose units a worker must find out."""
         return self.sources[0].kind != "image"
 
     @property
@@ -65,7 +67,7 @@ class Unit(Timed):
     keys: bytes = b""
     """Hashes of its photographs or its video, by which the ledger finds it again."""
     video_units: int = 0
-    """How many units its video has in all; 0 for photographs."""
+    """As in `ShardEntry`."""
     input_units: int = 0
     """The number of units of its input, in the first of these; 0 in the others."""
 
@@ -146,6 +148,10 @@ class Chunk(Unit):
     width_px: int = 0
     is_continued: bool = False
     """Whether the worker that decodes it goes on with the next chunk."""
+    inputs: Sequence[Source] = ()
+    """The photographs or the video, with their keys and columns."""
+    archive: str | None = None
+    """The name of the archive that holds them."""
     loaded: "LoadedImages | None" = None
     regions: "Regions | None" = None
     """Only where the masks are refined by a stage of their own."""
@@ -214,6 +220,8 @@ class Failure:
     attempts: int = 1
     is_passing: bool = False
     """As in `UnitError`."""
+    is_skipped: bool = False
+    """Whether it has only nothing to compute."""
 
 
 @dataclass(slots=True, kw_only=True)

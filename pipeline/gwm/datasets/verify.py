@@ -21,8 +21,8 @@ from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 OURS = re.compile(
-    r"dataset\.json|ledger/[^/]+\.parquet|summary\.json|progress[-\w]*\.json|shards/[^/]+\.parquet|quarantine/[^/]+\.json"
-    r"|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4)"
+    r"dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
+    r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
 )
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0
@@ -112,9 +112,9 @@ def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[P
         if entries is None:
             problems.append(Problem(part, "damaged", "remove"))
         for entry in entries or ():
-            if entry.is_done:
+            if entry.num_rows:
                 expected.setdefault(entry.unit, []).append(entry)
-            else:  # it was removed since, or it went into quarantine
+            else:  # it was removed since, went into quarantine or was skipped
                 expected.pop(entry.unit, None)
     return expected, problems
 

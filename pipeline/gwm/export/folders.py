@@ -118,7 +118,8 @@ def _write_tar(config: ExportConfig, inputs: Inputs, shard: str) -> Counter[str]
         tarfile.open(fileobj=file, mode="w") as archive,
     ):
         for number, (row, jpeg) in enumerate(zip(rows, images, strict=True)):
-            description = json.dumps({name: getattr(row, name) for name in DESCRIPTION}).encode()
+            key = {} if row.key in (None, row.source) else {"key": row.key}
+            description = json.dumps({name: getattr(row, name) for name in DESCRIPTION} | key).encode()
             mask = encode_mask_png(mask_of(row, config.decode))
             for suffix, data in {"jpg": jpeg, "mask.png": mask, "json": description}.items():
                 member = tarfile.TarInfo(f"{unit}-{number:05d}.{suffix}")

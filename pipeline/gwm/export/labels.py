@@ -36,6 +36,7 @@ from gwm.export.objects import (
     objects_of,
 )
 from gwm.export.shards import by_source, each_shard, mask_dataset, read_masks
+from gwm.inputs.web import public_url
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import input_root
 
@@ -126,10 +127,17 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
         raise GwmError(
             f"format=label_studio has images only, and {rows[0].source} is a video: give its frames to gwm segment."
         )
+    if rows[0].archive is not None:
+        raise GwmError(
+            f"format=label_studio needs images that are files of their own, and {rows[0].archive} is an archive: "
+            "format=yolo writes them out, with their labels."
+        )
     return [
         f"/data/local-files/?d={quote(storage.path_from(url, folder), errors='surrogateescape')}"
         if storage.is_local(url)
         else without_secrets(url)
+        if public_url(url) != url
+        else url
         for url in images.urls
     ]
 

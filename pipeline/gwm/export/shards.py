@@ -46,7 +46,9 @@ def read_masks(
 
     Columns with regions and separate objects are read only if `more` names them.
     """
-    columns = read_columns(shard, (*COLUMNS, *more), config.decode, optional=["quality"])
+    columns = read_columns(
+        shard, (*COLUMNS, *more), config.decode, optional=["quality", "key", "archive", "position"]
+    )
     rows = [
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
     ]

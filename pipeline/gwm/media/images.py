@@ -5,8 +5,8 @@ Grey, CMYK, 16 bits and palettes become RGB; of transparency the colours remain,
 
 import io
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from itertools import pairwise
 
 import cv2
@@ -17,8 +17,11 @@ from PIL.ExifTags import Base
 
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
-from gwm.common.storage_errors import is_about_one_file, was_replaced
-from gwm.media.sandbox import VALUES_VARIABLE
+from gwm.config import DecodeLimits
+from gwm.inputs.files import present as present
+from gwm.inputs.files import read_input, shown
+from gwm.inputs.kinds import is_web, member_at
+from gwm.media.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm_model.decoding import (
     AS_STORED,
     IN_COLOUR,
@@ -71,6 +74,14 @@ def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple
 def read_downscaled(url: str) -> tuple[bytes, tuple[int, int]]:
     """The downscaled image as a JPEG, and the original height and width; UnitError if it cannot be read."""
     return decode_downscaled(url, _bytes_of(url))
+
+
+def downscale_fetched(image: tuple[str, bytes | UnitError | None]) -> tuple[bytes, tuple[int, int]]:
+    """`read_downscaled` of a URL, with what fetching it has given, or None if it is yet to be read."""
+    url, content = image
+    if isinstance(content, UnitError):
+        raise content
+    return read_downscaled(url) if content is None else decode_downscaled(url, content)
 
 
 def decode_downscaled(name: str, encoded: bytes, *, is_single: bool = False) -> tuple[bytes, tuple[int, int]]:
@@ -180,27 +191,9 @@ def _stated(start: bytes) -> tuple[tuple[int, int], bool]:
         return size, bool(exif.get(Base.Make) or exif.get(Base.Model))
 
 
-@contextmanager
-def present(url: str) -> Iterator[None]:
-    """Turns the errors of a missing or unreadable file into UnitError, so that they do not end the job.
-
-    Every error of a web server counts as such, because a list may name files of many servers.
-    """
-    try:
-        yield
-    except GwmError as error:
-        is_replaced = was_replaced(error.__cause__)
-        if not (is_replaced or is_about_one_file(error.__cause__) or url.startswith(("http://", "https://"))):
-            raise
-        sentence = str(error).rstrip(".")
-        of_unit = UnitError(sentence[:1].lower() + sentence[1:])
-        of_unit.is_passing = is_replaced
-        raise of_unit from error
-
-
 def _bytes_of(url: str) -> bytes:
-    with present(url):
-        return storage.read_bytes(url)
+    timeout_s = float(os.environ.get(URL_TIMEOUT_VARIABLE, DecodeLimits().url_timeout_s))
+    return read_input(url, max_bytes=_most_pixels(), timeout_s=timeout_s)
 
 
 def _decoded(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
@@ -208,7 +201,7 @@ def _decoded(name: str, encoded: bytes, flags: int, *, is_single: bool = False) 
     given = os.environ.get(VALUES_VARIABLE)
     value_range = None if given is None or (is_single and not given) else tuple(map(float, given.split()))
     try:
-        return decode_file(name, encoded, flags, value_range, _most_pixels())
+        return decode_file(shown(name), encoded, flags, value_range, _most_pixels())
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error
 
@@ -223,8 +216,8 @@ def used_values(urls: Sequence[str]) -> tuple[float, float] | None:
     found = []
     for url in urls:
         with suppress(GwmError, UnitError, cv2.error):  # a stage reports what cannot be read
-            start = storage.read_bytes(url, 0, 25)
-            if not start.startswith(PNG_MARK) or start[24:] > b"\x08":  # bits of a PNG
+            start = _bytes_of(url) if is_web(url) or member_at(url) else storage.read_bytes(url, 0, 25)
+            if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
                 image = cv2.imdecode(np.frombuffer(_bytes_of(url), np.uint8), AS_STORED)
                 found += [values_of(image)] if image is not None and image.dtype != np.uint8 else []
     return common_range(found)

@@ -41,6 +41,7 @@ Answer = tuple[Exception | None, object]
 ATTEMPTS = 2
 VALUES_VARIABLE = "_GWM_VALUE_RANGE"
 """Tells the child which values of images with more than 8 bits are black and white; empty where all are used."""
+URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
 PIPE_BYTES = 2**20
 """The most that Linux allows every user: large arrays arrive faster."""
 
@@ -70,6 +71,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
         **os.environ,
         "OPENCV_IO_MAX_IMAGE_PIXELS": str(limits.max_pixels),
         VALUES_VARIABLE: " ".join(map(str, limits.value_range)),
+        URL_TIMEOUT_VARIABLE: str(limits.url_timeout_s),
     }
     call = pickle.dumps((limits.timeout_s, function, args, kwargs))
     reason = ""
@@ -94,11 +96,11 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
 
 
 def each_sandboxed(
-    limits: DecodeLimits, function: Callable[..., T], of: Sequence[str], *args: object, num_threads: int
+    limits: DecodeLimits, function: Callable[..., T], of: Sequence[object], *args: object, num_threads: int
 ) -> list[T | UnitError]:
     """What the function returns, or the UnitError that it raises, for each of these; in several children at a time."""
 
-    def call(each: str) -> T | UnitError:
+    def call(each: object) -> T | UnitError:
         try:
             return sandboxed(limits, function, each, *args)
         except UnitError as error:

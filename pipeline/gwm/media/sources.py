@@ -4,62 +4,45 @@ import posixpath
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from math import inf
-from typing import Generic, Literal, TypeVar
+from typing import Generic, TypeVar
 
 from gwm.common import storage
 from gwm.common.console import printable, say_once, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.media.images import are_unlike, look_at_image, present, used_values
+from gwm.inputs.columns import KEY
+from gwm.inputs.files import READ_AT_ONCE as READ_AT_ONCE
+from gwm.inputs.files import present, read_contents, with_kinds
+from gwm.inputs.kinds import (
+    ARCHIVE_SUFFIXES,
+    FRAME_SUFFIXES,
+    KINDS,
+    PARQUET,
+    SIDE_FILES,
+    Kind,
+    is_web,
+    member_at,
+    suffix_of,
+)
+from gwm.inputs.kinds import Source as Source
+from gwm.inputs.web import public_url
+from gwm.media.images import are_unlike, look_at_image, used_values
+from gwm.media.lists import ListedSources
 from gwm.media.sandbox import sandboxed
 from gwm.media.tables import LIST_SUFFIXES as LIST_SUFFIXES
-from gwm.media.tables import read_list
-from gwm_model.decoding import HEIF_MARK
+from gwm.media.tables import BadListError, has_bytes, read_rows
 from gwm_model.images import anchor_positions
+from gwm_model.released import add_former_names
 
-VIDEO_SUFFIXES = frozenset(
-    (
-        *(".mp4", ".m4v", ".mov", ".avi", ".mkv", ".webm", ".mpg", ".mpeg", ".mts", ".m2ts", ".ts", ".wmv"),
-        *(".flv", ".3gp", ".3g2", ".ogv", ".vob", ".mxf", ".dv"),
-    )
-)
-FRAME_SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"))
-"""Of images that may be the frames of a video; a GIF beside them is not one."""
-IMAGE_SUFFIXES = FRAME_SUFFIXES | {
-    *(".heic", ".heif", ".avif", ".gif", ".jp2", ".jfif", ".jpe", ".mpo"),
-}
-KINDS: dict[str, "Kind"] = {
-    **dict.fromkeys(IMAGE_SUFFIXES, "image"),
-    **dict.fromkeys(VIDEO_SUFFIXES, "video"),
-}
 DEEP_SUFFIXES = frozenset((".png", ".tif", ".tiff", ".pgm", ".ppm", ".jp2"))
 """Of images that may have more than 8 bits."""
 IMAGES_MEASURED = 8
-CONTENTS: dict["Kind", re.Pattern[bytes]] = {
-    "image": re.compile(
-        rb"\xff\xd8\xff|\x89PNG|GIF8|RIFF....WEBP|BM....\0\0\0\0|II\*\0|MM\0\*|P[2356]\s\d|\0\0\0\x0cjP"
-        rb"|" + HEIF_MARK.pattern,
-        re.DOTALL,
-    ),
-    "video": re.compile(
-        rb"....(?:ftyp|moov|mdat|wide)|\x1aE\xdf\xa3|RIFF....AVI |OggS|FLV\x01|\0\0\x01[\xb3\xba]|G.{187}G|....G.{191}G"
-        rb"|0&\xb2u\x8ef\xcf\x11|\x06\x0e\x2b\x34\x02\x05|\x1f\x07\0",
-        re.DOTALL,
-    ),
-}
-"""How files begin, for those whose names do not say what they are."""
-A_SUFFIX = re.compile(r"\.\w*[a-z]\w*")
-"""`.txt`, but not the end of `12.30` or `at 3.15.22 PM`."""
-FIRST_BYTES = 256
-READERS, READ_AT_ONCE = 32, 1000
-"""Threads that look into files without a suffix, and files that are listed before they do."""
-SIDE_FILES = re.compile(r"(?:^|/)(?:\.|(?:@eaDir|__MACOSX|#recycle|\$RECYCLE\.BIN)/)")
-"""In paths: hidden files and folders, thumbnails of network drives, side files of macOS, and waste bins."""
+TABLES_TRIED = 4
+"""Parquet files of a folder that are opened to see whether they have images: the others are taken to be like them."""
 EVERYTHING = ""
 """The pattern of a whole folder."""
 FORMATS_NAMED = 5
@@ -73,23 +56,10 @@ MAX_FRAMES = 200_000
 LISTING_LIMITS = DecodeLimits(timeout_s=60.0)
 """Limits for files that are read while inputs are listed."""
 
-Kind = Literal["video", "frames", "image"]
 Frames = bool | Callable[[str, Sequence[str]], bool | None] | None
 """Whether folders of numbered pictures are videos; with None, `_are_frames` decides. A function gets a folder's URL and
 those of its pictures, and returns what the folder was in an earlier run, or None for a new one."""
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Source:
-    """One video file, one folder of numbered frames, or one image."""
-
-    url: str
-    name: str
-    """Path relative to the input root (`a/b.mp4`; `blackswan` for a folder of frames); stable across runs."""
-    kind: Kind
-    size_bytes: int | None = None
-    """None for the entries of a list."""
 
 
 class Spread(Generic[T]):
@@ -112,7 +82,9 @@ class Spread(Generic[T]):
         return [self._kept[place] for place in anchor_positions(len(self._kept), self._at_most)]
 
 
-def find_videos(spec: str, root: str | None = None, *, frames: Frames = None) -> Iterator[Source]:
+def find_videos(
+    spec: str, root: str | None = None, *, frames: Frames = None, archives: bool = False
+) -> Iterator[Source]:
     """The videos of `videos=`: video files, and folders that hold the frames of one (one source of kind `frames` each).
 
     A folder is a video if the names of its pictures differ only by a number that increases steadily, and if they have
@@ -120,25 +92,37 @@ def find_videos(spec: str, root: str | None = None, *, frames: Frames = None) ->
     pictures whose names differ only by a number is a video; with False, none is. Two sequences in one folder are never
     videos, because a video of frames is identified by its folder.
 
+    With `archives`, each tar, zip and Parquet file with bytes is a source too, and is not opened. The lists of a folder
+    count only where it has nothing else: beside images or archives, they describe these.
+
     Names are relative to `root`, if it is given, and not to the input's own folder. Raises GwmError where nothing is
     there, or nothing of it is a video.
     """
-    return _find(spec, root, images=False, frames=frames)
+    return _find(spec, root, _Search(images=False, frames=frames, archives=archives))
 
 
-def find_images(spec: str, root: str | None = None, *, frames: Frames = None) -> Iterator[Source]:
+def find_images(
+    spec: str,
+    root: str | None = None,
+    *,
+    frames: Frames = None,
+    archives: bool = False,
+    keep_columns: Sequence[str] = (),
+) -> Iterator[Source]:
     """The images and videos of `images=`; names, errors and what is a video are as in `find_videos`.
 
     Photographs, and the images of a list, are one source each.
     """
-    return _find(spec, root, images=True, frames=frames)
+    return _find(
+        spec, root, _Search(images=True, frames=frames, archives=archives, keep_columns=keep_columns)
+    )
 
 
-def _find(spec: str, root: str | None, *, images: bool, frames: Frames) -> Iterator[Source]:
+def _find(spec: str, root: str | None, search: "_Search") -> Iterator[Source]:
     other_root = root if root and root != input_root(spec) else None
-    search, source = _Search(images=images, frames=frames), None
+    images, source = search.images, None
     for source in map(_escaped, search.sources(spec)):
-        yield replace(source, name=storage.path_from(source.url, other_root)) if other_root else source
+        yield _named_from(other_root, source) if other_root else source
     left_out = search.left_out_in_words()
     if source is None:
         what = "image or video" if images else "video"
@@ -154,14 +138,34 @@ def _find(spec: str, root: str | None, *, images: bool, frames: Frames) -> Itera
         )
 
 
+def _named_from(root: str, source: Source) -> Source:
+    """The source with its name counted from another folder; a list's entry in another storage keeps its own."""
+    is_apart = is_web(source.url) or storage.is_local(source.url) != storage.is_local(root)
+    if source.size_bytes is None and is_apart:
+        return source
+    return replace(source, name=storage.path_from(source.url, root))
+
+
+def unpacked(
+    sources: Iterable[Source], limits: DecodeLimits, at_most: int, keep_columns: Sequence[str] = ()
+) -> Iterator[Source]:
+    """The sources with at least the first members of each archive in its place; a stage reports one that is broken."""
+    for source in sources:
+        if source.kind != "archive":
+            yield source
+            continue
+        with suppress(UnitError):
+            yield from sandboxed(limits, read_contents, source, keep_columns, at_most).members
+
+
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
     """The values that are black and white in images with more than 8 bits, by a look at some of the first ones."""
     deep, num_folders = Spread[str](IMAGES_MEASURED), 0
-    for source in islice(sources, READ_AT_ONCE):
+    for source in islice(unpacked(islice(sources, READ_AT_ONCE), limits, READ_AT_ONCE), READ_AT_ONCE):
         url = source.url
         if source.kind == "frames" and num_folders < IMAGES_MEASURED:
             num_folders, url = num_folders + 1, next(iter(frame_urls(source)), "")
-        if _suffix(url) in DEEP_SUFFIXES:
+        if suffix_of(url) in DEEP_SUFFIXES:
             deep.add(url)
     with suppress(UnitError):  # what cannot be decoded is reported by a stage
         return sandboxed(limits, used_values, deep.chosen()) if deep.chosen() else None
@@ -175,7 +179,7 @@ def input_root(spec: str) -> str:
         return searched[0]
     if not storage.exists(spec):
         raise GwmError(f"There is no file or folder {spec}.")
-    return posixpath.dirname(storage.absolute(spec))
+    return posixpath.dirname(storage.absolute(without_secrets(spec) if is_web(spec) else spec))
 
 
 def matched_by(spec: str) -> Callable[[str], bool]:
@@ -198,19 +202,26 @@ def frame_urls(source: Source) -> list[str]:
 
 
 def with_size(source: Source) -> Source:
-    """The source with its size, which entries of a list lack; a file that is missing has none."""
+    """The source with its size, which entries of a list lack; a missing file and an archive's member have none."""
     if source.size_bytes is not None:
         return source
-    if source.kind == "frames":
-        sizes = [size for _, size in storage.list_file_sizes(source.url, is_deep=False)]
-        return replace(source, size_bytes=sum(sizes))
     with suppress(UnitError), present(source.url):
-        return replace(source, size_bytes=storage.size_bytes(source.url))
+        if source.kind == "frames":
+            sizes = [size for _, size in storage.list_file_sizes(source.url, is_deep=False)]
+            return replace(source, size_bytes=sum(sizes))
+        if member_at(source.url) is None:
+            return replace(source, size_bytes=storage.size_bytes(source.url))
     return source
 
 
 def _searched(spec: str) -> tuple[str, str] | None:
     """The folder to search, and the pattern that files below it match; None for a single file, or where nothing is."""
+    if (
+        is_web(spec)
+        and suffix_of(spec) in KINDS.keys() | ARCHIVE_SUFFIXES | LIST_SUFFIXES
+        and "*" not in spec
+    ):
+        return None
     if _has_glob(spec) and not storage.exists(spec):
         return _split_glob(spec)
     if storage.is_folder(spec):
@@ -218,48 +229,6 @@ def _searched(spec: str) -> tuple[str, str] | None:
     if storage.is_local(spec) or storage.exists(spec):
         return None
     return _split_glob(f"{spec}*")  # a prefix of keys that is no folder: s3://bucket/videos/2024-
-
-
-def _listed(entries: Iterable[str], folder: str) -> Iterator[Source]:
-    """The sources of a list; a path is relative to the list's folder."""
-
-    def places() -> Iterator[tuple[str, str]]:
-        for entry in entries:
-            labelled = re.fullmatch(r"(.+\.\w+)\s+\d+", entry)  # `photo.jpg 3`, as in lists of data sets
-            if labelled and _suffix(labelled[1]) in KINDS:
-                entry = labelled[1]
-            anchored = "://" in entry or entry.startswith(("/", "~"))
-            url = storage.absolute(entry if anchored else storage.join(folder, entry))
-            name = re.sub(r"^[a-z0-9]+://", "", url).lstrip("/") if anchored else posixpath.normpath(entry)
-            yield url, name
-
-    for url, name, kind in _with_kinds(places()):
-        yield Source(url=url, name=name, kind=kind or "frames")
-
-
-def _with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | None]]:
-    """What each file is: by its suffix, or by its content where it has none; None where neither says it."""
-    files = iter(files)
-    with ThreadPoolExecutor(READERS) as threads:
-        while some := list(islice(files, READ_AT_ONCE)):
-            suffixes = [_suffix(url) for url, _ in some]
-            nameless = [
-                url
-                for (url, _), suffix in zip(some, suffixes, strict=True)
-                if suffix not in KINDS and not A_SUFFIX.fullmatch(suffix)
-            ]
-            found = dict(zip(nameless, threads.map(_look_into, nameless), strict=True))
-            for (url, other), suffix in zip(some, suffixes, strict=True):
-                yield url, other, KINDS.get(suffix) or found.get(url)
-
-
-def _look_into(url: str) -> Kind | None:
-    """What a file without a suffix is; None for a folder, and for what is missing."""
-    if not (storage.is_local(url) and storage.is_folder(url)):
-        with suppress(UnitError), present(url):
-            start = storage.read_bytes(url, 0, FIRST_BYTES)
-            return next((kind for kind, begins in CONTENTS.items() if begins.match(start)), None)
-    return None
 
 
 @dataclass(slots=True)
@@ -278,7 +247,7 @@ class _Folder:
         """Adds the next image; returns whether all of them may still be frames."""
         self.images.append((url, num_bytes))
         if not self.was_video:
-            if _suffix(url) in FRAME_SUFFIXES:
+            if suffix_of(url) in FRAME_SUFFIXES:
                 self.label = _label(url) if self.label is None else self.label
                 self.is_sequence = _number(url) is not None and _label(url) == self.label
             self.is_sequence &= len(self.images) <= max_frames
@@ -292,6 +261,14 @@ class _Search:
     images: bool
     """Whether photographs count."""
     frames: Frames
+    archives: bool = False
+    keep_columns: Sequence[str] = ()
+    tables: list[Source] | None = field(default_factory=list)
+    """Files that may be lists, as long as nothing else was found."""
+    broken: list[Source] = field(default_factory=list)
+    """Parquet files that cannot be opened; as archives, they go to quarantine."""
+    tables_have_bytes: dict[str, list[bool]] = field(default_factory=dict)
+    """Of the Parquet files that were opened, by folder."""
     guessed: list[str] = field(default_factory=list)
     """Folders of pictures that are videos though nobody has said so."""
     side_files: int = 0
@@ -308,34 +285,76 @@ class _Search:
             files = (
                 each for each in storage.list_file_sizes(folder) if _is_matched(each[0], folder, pattern)
             )
-            yield from self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None)
+            for source in self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None):
+                self.tables = None
+                yield source
+            lists = [
+                each
+                for each in self.tables or ()
+                if suffix_of(each.url) != ".txt" or suffix_of(pattern) == ".txt"
+            ]
+            yield from self._of_lists(lists if self.archives else (), folder, is_one=False)
+            yield from self.broken
         elif not storage.exists(spec):
             raise GwmError(f"There is no file or folder {spec}.")
-        elif _suffix(spec) in LIST_SUFFIXES:
-            url = storage.absolute(spec)
-            for source in _listed(read_list(url, LISTING_LIMITS), posixpath.dirname(url)):
-                if self.images or source.kind != "image":
-                    yield source
         else:
-            url = storage.absolute(spec)
-            ((_, num_bytes, kind),) = _with_kinds([(url, storage.size_bytes(url))])
-            yield from self._one(url, posixpath.basename(url), kind, num_bytes)
+            url = spec if is_web(spec) else storage.absolute(spec)
+            name = posixpath.basename(public_url(url))
+            if suffix_of(url) in LIST_SUFFIXES:
+                table = Source(url=url, name=name, kind="archive")
+                yield from self._of_lists([table], input_root(spec), is_one=True)
+            else:
+                ((_, num_bytes, kind),) = with_kinds([(url, storage.size_bytes(url))])
+                yield from self._one(url, name, kind, num_bytes)
+
+    def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
+        """The sources that lists name. Of several lists, one that cannot be read is a source, which then fails."""
+        usual: Kind = "image" if self.images else "video"
+        listed = ListedSources(usual=usual, keep_columns=self.keep_columns, archives=self.archives)
+        for table in tables:
+            self.unread -= Counter([suffix_of(table.url)])
+            try:
+                if self.archives and suffix_of(table.url) == PARQUET and has_bytes(table.url, LISTING_LIMITS):
+                    yield with_size(table)
+                    continue
+                rows = read_rows(table.url, LISTING_LIMITS, (KEY, *self.keep_columns))
+                sources = listed.of(rows, posixpath.dirname(without_secrets(table.url)), root)
+                yield from (source for source in sources if self.images or source.kind != "image")
+            except BadListError:
+                if is_one:
+                    raise
+                yield table
 
     def _one(self, url: str, name: str, kind: Kind | None, num_bytes: int) -> Iterator[Source]:
         """The source of one file, if it counts."""
-        if kind is None:
-            self.unread[_suffix(url)] += 1
-        elif kind == "image" and not self.images:
+        source = Source(url=url, name=name, kind=kind or "archive", size_bytes=num_bytes)
+        if kind == "image" and not self.images:
             self.photographs += 1
-        else:
-            yield Source(url=url, name=name, kind=kind, size_bytes=num_bytes)
+            self.tables = None
+        elif kind is not None or (self.archives and self._is_archive(source)):
+            yield source
+        elif source not in self.broken[-1:]:
+            self.unread[suffix_of(url)] += 1
+            if self.tables is not None and suffix_of(url) in LIST_SUFFIXES:
+                self.tables.append(source)
+
+    def _is_archive(self, file: Source) -> bool:
+        if suffix_of(file.url) != PARQUET:
+            return suffix_of(file.url) in ARCHIVE_SUFFIXES
+        opened = self.tables_have_bytes.setdefault(file.url.rpartition("/")[0], [])
+        if not any(opened) and len(opened) < TABLES_TRIED:
+            try:
+                opened.append(has_bytes(file.url, LISTING_LIMITS))
+            except BadListError:
+                self.broken.append(file)
+        return any(opened)
 
     def _group(self, files: Iterable[tuple[str, int]], root: str, *, takes_all: bool) -> Iterator[Source]:
         """Sources of a sorted stream of files; waits for at most the open folders' numbered images."""
         open_folders: list[_Folder] = []
         start = len(root.rstrip("/")) + 1  # of names in URLs
         own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
-        for url, num_bytes, kind in _with_kinds(own):
+        for url, num_bytes, kind in with_kinds(own):
             folder = url.rpartition("/")[0]
             while open_folders and not f"{folder}/".startswith(f"{open_folders[-1].url}/"):
                 yield from self._close(open_folders.pop(), root)
@@ -360,18 +379,20 @@ class _Search:
         for url, num_bytes in files:
             if start is None or not SIDE_FILES.search(url, start):
                 yield url, num_bytes
-            elif _suffix(url) in KINDS:
+            elif suffix_of(url) in KINDS:
                 self.side_files += 1
 
     def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
         """A folder's frames as one source, and its other images one by one."""
         start, images = len(root.rstrip("/")) + 1, folder.images
-        frames = [each for each in images if _suffix(each[0]) in FRAME_SUFFIXES] if folder.is_sequence else []
+        frames = (
+            [each for each in images if suffix_of(each[0]) in FRAME_SUFFIXES] if folder.is_sequence else []
+        )
         if frames and self._is_video(folder.url, [url for url, _ in frames]):
             name = posixpath.basename(root) if folder.url == root else folder.url[start:]
             num_bytes = sum(size for _, size in frames)
             yield Source(url=folder.url, name=name, kind="frames", size_bytes=num_bytes)
-            images = [each for each in images if _suffix(each[0]) not in FRAME_SUFFIXES]
+            images = [each for each in images if suffix_of(each[0]) not in FRAME_SUFFIXES]
         for url, num_bytes in images:
             yield from self._one(url, url[start:], "image", num_bytes)
         folder.images.clear()
@@ -452,10 +473,6 @@ def _has_glob(text: str) -> bool:
     return any(character in text for character in "*?[")
 
 
-def _suffix(url: str) -> str:
-    return posixpath.splitext(url)[1].lower()
-
-
 def _number(url: str) -> int | None:
     """The number at the end of an image's name (`00012.jpg`, `frame_12.png`), or None."""
     stem, suffix = posixpath.splitext(posixpath.basename(url))
@@ -466,3 +483,6 @@ def _number(url: str) -> int | None:
 def _label(url: str) -> str:
     """An image's name without its number: `frame_` of `frame_12.png`."""
     return posixpath.splitext(posixpath.basename(url))[0].rstrip("0123456789")
+
+
+add_former_names(__name__)

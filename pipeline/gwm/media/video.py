@@ -26,7 +26,8 @@ from av.video.stream import VideoStream
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.common.storage_errors import server_status
-from gwm.media.images import look_at_image, present
+from gwm.inputs.files import open_input, present
+from gwm.media.images import look_at_image
 from gwm.media.mp4 import Tables
 from gwm.media.sandbox import allow_more_time
 from gwm.media.sources import Source, frame_urls
@@ -99,7 +100,7 @@ def probe(source: Source) -> VideoIndex:
     """The index of a video or of a folder of frames; UnitError says why there is none."""
     if source.kind == "frames":
         return _probe_folder(source)
-    with _errors_of(source.url), storage.open_read(source.url) as file:
+    with _errors_of(source.url), open_input(source.url) as file:
         return _probe_file(source, file)
 
 
@@ -304,7 +305,8 @@ def close_video() -> None:
 
 
 def _probe_folder(source: Source) -> VideoIndex:
-    urls = frame_urls(source)
+    with present(source.url):
+        urls = frame_urls(source)
     if not urls:
         raise UnitError(
             f"{source.name} is no video or image that gwm reads, and no folder of numbered images"
@@ -328,7 +330,7 @@ def open_video(
     url: str, num_threads: int = 1, version: str = ""
 ) -> Iterator[tuple[InputContainer, VideoStream]]:
     """Opens a video file; yields the container and its video stream. UnitError: it is not the one of this `version`."""
-    with _errors_of(url), storage.open_read(url) as file:
+    with _errors_of(url), open_input(url) as file:
         if version and storage.version_of(file) != version:
             replaced = UnitError(f"{url} was replaced while it was read")
             replaced.is_passing = True
@@ -359,18 +361,18 @@ def _container(
 @contextmanager
 def _errors_of(url: str) -> Iterator[None]:
     """Turns errors of the codec and the container into UnitErrors that name the file."""
-    try:
-        with present(url):
+    with present(url):
+        try:
             yield
-    except MemoryError:
-        raise
-    except av.error.FFmpegError as error:
-        raise UnitError(f"{url} is not a video that can be read ({error.strerror})") from error
-    except OSError as error:
-        if error.errno != errno.EINVAL or server_status(error):
+        except MemoryError:
             raise
-        # FFmpeg has searched before the start of a file that is too short for its format's header
-        raise UnitError(f"{url} is not a video that can be read (it is too short)") from error
+        except av.error.FFmpegError as error:
+            raise UnitError(f"{url} is not a video that can be read ({error.strerror})") from error
+        except OSError as error:
+            if error.errno != errno.EINVAL or server_status(error):
+                raise
+            # FFmpeg has searched before the start of a file that is too short for its format's header
+            raise UnitError(f"{url} is not a video that can be read (it is too short)") from error
 
 
 Times = tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], int]

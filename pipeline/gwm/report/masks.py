@@ -1,6 +1,6 @@
 """The report of gwm segment."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -9,10 +9,12 @@ from gwm.common.console import version
 from gwm.common.fingerprint import digest
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import content_digest
+from gwm.datasets.ledger import ShardEntry, content_digest
 from gwm.datasets.masks import Inputs
 from gwm.datasets.names import file_url
+from gwm.inputs.kinds import Source
 from gwm.job import Job
+from gwm.media.lists import name_today
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, update_report
 from gwm.report.samples import (
@@ -27,28 +29,48 @@ RANKED_BY = "quality"
 """The column of that name."""
 
 
-def write_segment_report(job: Job[SegmentConfig], summary: Mapping[str, Any]) -> None:
-    """Writes report.html beside finished masks; one that shows the same masks is left as it is."""
+def write_segment_report(
+    job: Job[SegmentConfig],
+    summary: Mapping[str, Any],
+    entries: Sequence[ShardEntry] | None = None,
+    sources: Iterable[Source] | None = None,
+) -> None:
+    """Writes report.html beside finished masks; one that shows the same masks is left as it is.
+
+    `entries` and `sources` are the output's shards and the job's inputs, where somebody has listed them.
+    """
     config, output = job.config, job.output
     if config.report.num_samples == 0:
         return
-    links = overlay_links(output) if config.write_files else []
+    entries = output.entries() if entries is None else entries
+    links = overlay_links(output, entries) if config.write_files else []
     shown = {
-        "shards": content_digest(output.entries()),
+        "shards": content_digest(entries),
         "failures": str([*storage.list_files(storage.join(output.url, "quarantine"))]),
         "links": str(links),
     }
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
     update_report(
-        storage.join(output.url, NAME), state, lambda: _segment_report(config, output, summary, links)
+        storage.join(output.url, NAME),
+        state,
+        lambda: _segment_report(config, output, summary, links, entries, sources),
     )
 
 
 def _segment_report(
-    config: SegmentConfig, dataset: Dataset, summary: Mapping[str, Any], links: Sequence[str]
+    config: SegmentConfig,
+    dataset: Dataset,
+    summary: Mapping[str, Any],
+    links: Sequence[str],
+    entries: Sequence[ShardEntry],
+    sources: Iterable[Source] | None,
 ) -> Report:
-    inputs = Inputs(config.images, config.decode, dataset.root)
-    samples = [mask_to_draw(row, inputs) for row in chosen_masks(dataset, config.report.num_samples)]
+    rows = chosen_masks(dataset, config.report.num_samples, entries)
+    names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
+    inputs = Inputs(
+        config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
+    )
+    samples = [mask_to_draw(row, inputs) for row in rows]
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     return Report(
         title="Masks",
@@ -67,16 +89,22 @@ def _segment_report(
         samples=draw_samples(samples, config.decode, config.flow),
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
-        failures=quarantined_units(dataset) + (images_without_mask(dataset) if summary["errors"] else []),
+        failures=quarantined_units(dataset)
+        + (images_without_mask(dataset, entries) if summary["errors"] else []),
         num_failures=num_quarantined + summary["errors"],
         commands=[summary],
         links=links,
     )
 
 
-def overlay_links(masks: Dataset) -> list[str]:
+def _needed(sources: Iterable[Source], names: set[str]) -> Iterator[Source]:
+    """The first source, which tells whether they come from lists, and those with these names."""
+    return (source for number, source in enumerate(sources) if not number or source.name in names)
+
+
+def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[str]:
     """The first videos that are there with their objects marked, as paths in the dataset."""
-    sources = dict.fromkeys(entry.source for entry in masks.entries() if entry.video_units)
+    sources = dict.fromkeys(entry.source for entry in entries or masks.entries() if entry.is_video)
     names = (name for source in islice(sources, MAX_LINKS) for name in (source, f"{source}.video"))
     overlays = dict.fromkeys(file_url(name, masks.url, ".mp4", masks.naming) for name in names)
     return [storage.relative(url, masks.url) for url in overlays if storage.exists(url)]

@@ -1,18 +1,19 @@
 """Overlays: when gwm segment has made all masks, each video is written again with its masks drawn over it."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gwm.common import storage
 from gwm.common.console import Progress, say
+from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.names import CUTOUTS, cutout_url, overlay_url
 from gwm.datasets.to_do import JobInputs
-from gwm.media.sources import Source
+from gwm.inputs.kinds import Member, Source
 from gwm.runtime.engine import run_stages
 from gwm.runtime.run import Run
-from gwm.stages.write_overlay import Overlay, WriteOverlay
+from gwm.stages.write_overlay import Overlay, WriteOverlay, read_masks
 
 MAX_FRAMES = 2 * 60 * 60 * 25
 """Overlays of more frames, about two hours, are drawn only where somebody asks for them: it takes longer than masks."""
@@ -29,9 +30,7 @@ def write_overlays(run: Run, inputs: JobInputs, *, is_asked: bool, cut_out: bool
     videos: dict[str, Source] = {}  # by the URLs of their overlays
     reasons: list[str] = []
     outcomes: Counter[str] = Counter(written=0, skipped=0, failed=0)
-    for source in inputs:
-        if source.kind == "image":
-            continue
+    for source in _videos(inputs, job.output):
         url = url_of(source, job.output)
         if url in videos:
             reasons.append(f"{source.name}: the overlay of another video has its name")
@@ -60,6 +59,23 @@ def write_overlays(run: Run, inputs: JobInputs, *, is_asked: bool, cut_out: bool
         **({"reason": reasons[0]} if reasons else {}),
         "look_at": look_at if storage.exists(look_at) else "",
     }
+
+
+def _videos(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
+    """The job's videos; those in archives are known by their shards, so that no archive is searched."""
+    archives = {}
+    for source in inputs if inputs.kinds != {"image"} else ():
+        if source.kind == "archive":
+            archives[source.name] = source.url
+        elif source.kind != "image":
+            yield source
+    shards = {entry.source: entry for entry in masks.entries() if entry.is_video} if archives else {}
+    for name, entry in shards.items():
+        if (archive := entry.input_name) in archives:
+            position = next(read_masks(masks.shard_url(entry.unit)))[0].position or 0
+            yield Source(
+                url=Member(archives[archive], position, name[len(archive) + 1 :]).url, name=name, kind="video"
+            )
 
 
 def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:

@@ -20,13 +20,15 @@ MAX_LISTED = 200
 """Failures of each kind; also the shards that are looked at for images without a mask."""
 
 
-def chosen_masks(dataset: Dataset, num_samples: int) -> list[MaskRow]:
+def chosen_masks(
+    dataset: Dataset, num_samples: int, entries: Sequence[ShardEntry] | None = None
+) -> list[MaskRow]:
     """Rows of a mask dataset: all of a small one, and always the same ones.
 
     Of a larger one a half is spread evenly over its inputs, in the order of their names. Each brings along the row of
     the lowest quality around it, as far as its shard goes: no other shards are read.
     """
-    entries = sorted(dataset.entries(), key=lambda entry: (entry.source, entry.unit))
+    entries = sorted(entries or dataset.entries(), key=lambda entry: (entry.source, entry.unit))
     if not entries:
         return []
     stops = np.cumsum([entry.num_rows for entry in entries])
@@ -90,10 +92,11 @@ def _read_record(url: str) -> Failure:
         return Failure(source=url, stage="", reason="this record of quarantine is damaged")
 
 
-def images_without_mask(dataset: Dataset) -> list[Failure]:
+def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:
     """The images and frames of the first shards whose rows say why they have no mask."""
+    shards = (dataset.shard_url(entry.unit) for entry in entries or dataset.entries() if entry.num_errors)
     with ThreadPoolExecutor(READERS) as threads:
-        found = threads.map(_errors_of, islice(dataset.shards(), MAX_LISTED))
+        found = threads.map(_errors_of, islice(shards, MAX_LISTED))
         return list(islice(chain.from_iterable(found), MAX_LISTED))
 
 

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import joblib
@@ -28,6 +28,10 @@ FEW_PHOTOGRAPHS = 512
 """One process does so many on all its cores before Ray's workers have caught up: these take 20 s to start."""
 FEW_VIDEO_BYTES = 8 * 2**20
 """The same of videos, all together: clips of some seconds."""
+USUAL_PHOTOGRAPH_BYTES = 50_000
+"""In an archive that is not yet opened."""
+UNITS_COUNTED = 10_000
+"""Without Ray, so many units are listed before the first is done: progress wants to know how many there are."""
 MOST_IN_VAIN = 5
 """Rounds in a row that get nothing done: a healthy worker that begins late may have had no unit in the first ones."""
 UNITS_TO_BE_SURE = 3
@@ -50,6 +54,8 @@ def is_little(sources: Iterable[Source], place: ClusterPlacement) -> bool:
     for source in sources:
         if source.kind == "image":
             photographs += 1
+        elif source.kind == "archive" and source.size_bytes is not None:
+            photographs += 1 + source.size_bytes // USUAL_PHOTOGRAPH_BYTES
         elif source.size_bytes is not None:
             num_bytes += source.size_bytes
         elif storage.is_local(source.url) and not storage.is_folder(source.url):
@@ -68,10 +74,14 @@ def run_stages(stages: Stages, units: Iterable[Any], placement: object = None) -
     already. Others are taken as they come, in the background, while stages work.
     """
     if not is_running():
-        units = [*units]  # they are few, and progress wants to know how many
-        if all(isinstance(unit, Ended) for unit in units):
-            yield from units
+        others = iter(units)
+        while first := [*islice(others, UNITS_COUNTED)]:
+            if not all(isinstance(unit, Ended) for unit in first):
+                break
+            yield from first
+        else:
             return
+        units = chain(first, others)
     stages = stages() if callable(stages) else stages
     placed = [(stage, getattr(placement, stage.name(), TaskPlacement())) for stage in stages]
     if is_running():

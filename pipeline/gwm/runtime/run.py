@@ -5,7 +5,7 @@ import math
 import os
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
@@ -18,7 +18,7 @@ from gwm.common.local_ray import can_start, is_one_machine
 from gwm.common.placement import ClusterPlacement
 from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import PartWriter
+from gwm.datasets.ledger import PartWriter, ShardEntry
 from gwm.datasets.ledger import totals as sums_of
 from gwm.datasets.model import Model, check_precision, with_shared_weights
 from gwm.datasets.to_do import MOST_KEPT, JobInputs
@@ -57,6 +57,8 @@ def resolve(
     if isinstance(config, AdaptConfig):
         # Photographs are learned in one piece, so no model mixes two precisions.
         del values["precision"]
+    if isinstance(config, PrepareConfig):
+        values.pop("max_frames", None)  # a larger one adds to the same output
     placed = with_devices(config) if has_network else config
     if model is not None and isinstance(placed, AdaptConfig | SegmentConfig | EvaluateConfig):
         check_precision(placed.precision, model, torch_device(network_stage(placed)[1]))
@@ -128,6 +130,8 @@ class Run:
     totals: UnitTotals = field(default_factory=UnitTotals)
     failures: deque[bool] = field(default_factory=deque)
     """Whether the last units that ended have failed, as many as are watched."""
+    entries: Sequence[ShardEntry] = ()
+    """The output's shards, once `sum_up` has listed them."""
     began: float = field(default_factory=time.monotonic)
 
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
@@ -149,8 +153,14 @@ class Run:
             to_do = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
             return run_stages(stages, self.progress.counted(self.totals, to_do), config.placement)
 
+        def has_budget_left() -> bool:
+            if getattr(config, "max_frames", None) is None:
+                return False
+            ledger.write()
+            return bool(inputs.clips_allowed(self.job.output.take_up()))
+
         try:
-            for outcome in in_rounds(one_round):
+            for outcome in _repeated(one_round, has_budget_left):
                 if outcome.entry is not None:
                     ledger.add(outcome.entry)
                 elif outcome.reason:
@@ -186,7 +196,7 @@ class Run:
 
     def sum_up(self) -> dict[str, Any]:
         """What the summary says of the output, with what this run and others have added."""
-        entries = self.job.output.entries()
+        self.entries = entries = self.job.output.entries()
         self.tracker.log_dataset(self.job.output.url, entries, context="output")
         gone = {"gone": self.totals.num_gone} if self.totals.num_gone else {}
         return {"bytes": self.totals.num_bytes, **gone, "dataset": asdict(sums_of(entries))}
@@ -195,6 +205,19 @@ class Run:
         """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
         return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values)
+
+
+def _repeated(
+    one_round: Callable[[], Iterator[Any]], has_budget_left: Callable[[], bool]
+) -> Iterator[Outcome]:
+    """The outcomes of all rounds, also of those that spend what short and motionless videos have left of a budget."""
+    while True:
+        has_added = False
+        for outcome in in_rounds(one_round):
+            has_added |= outcome.entry is not None
+            yield outcome
+        if not (has_added and has_budget_left()):
+            return
 
 
 @contextmanager

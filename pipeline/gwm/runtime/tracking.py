@@ -18,7 +18,7 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry, content_digest
+from gwm.datasets.ledger import ShardEntry, ShardIndex, content_digest
 from gwm.datasets.model import Model
 from gwm.job import Job
 from gwm.runtime.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
@@ -146,7 +146,9 @@ class Tracker:
                 url=storage.absolute(url),
                 digest=content_digest(shards),
                 num_shards=len(shards),
-                num_rows=sum(shard.num_rows for shard in shards),
+                num_rows=int(shards.num_rows.sum())
+                if isinstance(shards, ShardIndex)
+                else sum(shard.num_rows for shard in shards),
                 context=context,
             )
             self._put(lambda run: run.log_dataset(use))

@@ -11,6 +11,7 @@ import re
 import socket
 import time
 import traceback
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -319,7 +320,7 @@ def _write_pages(file: Path, units: Iterable[Any], is_over: Event) -> None:
     with file.open("ab") as pages:
 
         def write(content: object) -> None:
-            pages.write(pickle.dumps(content))
+            pages.write(pickle.dumps(zlib.compress(pickle.dumps(content), 1)))  # the disk holds all inputs
             pages.flush()
 
         try:
@@ -375,7 +376,7 @@ def _read_pages(file: Path) -> Iterator[Block]:
         while True:
             start = pages.tell()
             try:
-                page = pickle.load(pages)  # noqa: S301
+                page = pickle.loads(zlib.decompress(pickle.load(pages)))  # noqa: S301
             except (EOFError, pickle.UnpicklingError):  # the rest of it is still to come
                 pages.seek(start)
                 time.sleep(SECONDS_BETWEEN_LOOKS)

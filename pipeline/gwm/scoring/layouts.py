@@ -17,7 +17,7 @@ from pathlib import PurePosixPath
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.media.sources import IMAGE_SUFFIXES, SIDE_FILES
+from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
 
 AUTO = "auto"
 IMAGES = "images"

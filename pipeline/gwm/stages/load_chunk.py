@@ -6,14 +6,16 @@ from typing import Any
 
 import numpy as np
 
-from gwm.common.console import printable
+from gwm.common.console import printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
 from gwm.datasets.units import Chunk, LoadedImages
+from gwm.inputs.kinds import is_web, member_at
+from gwm.inputs.web import fetch_all
 from gwm.job import Job
 from gwm.media.frames import FrameList
-from gwm.media.images import Image, encode_image, read_downscaled, read_downscaled_and_resized
+from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
 from gwm.media.sandbox import each_sandboxed, sandboxed
 from gwm.media.video import close_video
 from gwm.stage import Stage
@@ -139,8 +141,13 @@ class ChunkLoader:
 
 
 def load_stills(files: FrameList, limits: DecodeLimits, num_threads: int = 1) -> LoadedImages:
-    """Reads still images, downscaled; one that cannot be read has its error."""
-    return _collected(each_sandboxed(limits, read_downscaled, files.urls, num_threads=num_threads))[0]
+    """Reads still images, downscaled, and those on the web all at once; one that cannot be read has its error."""
+    web = [url for url in files.urls if is_web(url) and member_at(url) is None]
+    fetched = dict(
+        zip(web, fetch_all(web, timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels), strict=True)
+    )
+    images = [(url, fetched.get(url)) for url in files.urls]
+    return _collected(each_sandboxed(limits, downscale_fetched, images, num_threads=num_threads))[0]
 
 
 def load_frames(
@@ -182,7 +189,7 @@ def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedIm
     for result in results:
         if isinstance(result, UnitError):
             sizes.append((0, 0))
-            errors.append(printable(str(result)))
+            errors.append(printable(without_secrets(str(result))))
             continue
         picture, size, *image = result
         sizes.append(size)

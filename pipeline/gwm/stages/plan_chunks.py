@@ -2,21 +2,33 @@
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
 from gwm.common import storage
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.ledger import input_key
 from gwm.datasets.names import cutout_url, overlay_url
-from gwm.datasets.units import Chunk, Failure, Input, Unit
+from gwm.datasets.units import Chunk, Input, Unit
 from gwm.job import Job
 from gwm.media.frames import FrameList, all_frames
-from gwm.media.runs import RUN_FRAMES, WINDOW_CHUNKS, Numbers, keyframes_before
+from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
 from gwm.media.video import probe
 from gwm.stage import Stage
-from gwm.stages.plan_clips import Run, check_size, clip_spans, missing_end, planned
+from gwm.stages.plan_clips import (
+    Plan,
+    Run,
+    attempted,
+    check_size,
+    clip_spans,
+    in_runs,
+    missing_end,
+    opened,
+    planned,
+)
 
 
 class PlanChunks(Stage[Input, Run[Chunk]]):
@@ -31,29 +43,53 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
 
     def work(self, unit: Input) -> Iterator[Run[Chunk]]:
-        """The chunk of some photographs, or those of a video, in runs."""
+        """The chunk of some photographs, or those of a video or an archive, in runs."""
         if not unit.is_video:
-            yield [self._photographs(unit)]
+            keys = b"".join(input_key(source.name, source.size_bytes) for source in unit.sources)
+            yield [replace(self._photographs(unit.sources, unit.name), keys=keys, input_units=1)]
             return
         source = with_size(unit.sources[0])
-        video = Unit(
+        whole = Unit(
             unit=input_unit([source], self._fingerprint),
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
         )
-        yield from planned(self.name(), video, lambda: self._plan(source, video.unit), unit.settled)
+        if source.kind == "archive":
+            yield from in_runs(self.name(), whole, self._of_archive(source, whole), unit.settled)
+        else:
+            yield from planned(self.name(), whole, lambda: self._plan(source, whole.unit), unit.settled)
 
-    def _photographs(self, unit: Input) -> Chunk:
+    def _photographs(self, sources: Sequence[Source], name: str, archive: str | None = None) -> Chunk:
         return Chunk(
-            unit=input_unit(unit.sources, self._fingerprint),
-            source=unit.name,
-            keys=b"".join(input_key(source.name, source.size_bytes) for source in unit.sources),
-            input_units=1,
-            names=[source.name for source in unit.sources],
-            files=FrameList(kind="files", urls=tuple(source.url for source in unit.sources)),
+            unit=input_unit(sources, self._fingerprint),
+            source=name,
+            names=[source.name for source in sources],
+            files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
+            inputs=sources,
+            archive=archive,
         )
 
-    def _plan(self, source: Source, video: str) -> tuple[list[Chunk], list[Failure], Numbers]:
+    def _of_archive(self, archive: Source, whole: Unit) -> list[Plan[Chunk]]:
+        """A run of photographs is long enough that little is read in vain to reach its first one."""
+        config = self._config
+        contents, plans = opened(self.name(), whole, archive, config.decode, config.keep_columns)
+        members = [replace(each, columns=(*archive.columns, *each.columns)) for each in contents.members]
+        photographs = [member for member in members if member.kind == "image"]
+        chunks = [
+            self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)
+            for start in range(0, len(photographs), config.chunk_images)
+        ]
+        length = min(MOST_UNITS, 1 + max(RUN_FRAMES, 4 * contents.seek_cost) // config.chunk_images)
+        plans += [(chunks[start : start + length], [], None) for start in range(0, len(chunks), length)]
+        for member in members:
+            if member.kind == "video":
+                video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
+                plans.append(
+                    attempted(self.name(), video, partial(self._plan, member, video.unit, archive.name))
+                )
+        return plans
+
+    def _plan(self, source: Source, video: str, archive: str | None = None) -> Plan[Chunk]:
         index = sandboxed(self._config.decode, probe, source)
         check_size(source, index.height_px, index.width_px, self._config.decode)
         files = all_frames(source, index)
@@ -74,6 +110,8 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
                     window_start=window,
                     height_px=index.height_px,
                     width_px=index.width_px,
+                    inputs=[source],
+                    archive=archive,
                 )
             )
         self._forget_films(source)

@@ -1,31 +1,37 @@
 """A video becomes clips: the units of work, each a run of kept frames with the neighbours its pairs need.
 
-`planned` and `missing_end` also serve `plan_chunks.py`.
+The functions below the stage also serve `plan_chunks.py`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
-from typing import TypeVar
+from dataclasses import replace
+from functools import partial
+from itertools import count, pairwise, zip_longest
+from typing import Any, TypeVar
 
-import numpy as np
-
-from gwm.common.errors import UnitError
+from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeConfig, DecodeLimits, PrepareConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.ledger import input_key
 from gwm.datasets.units import Chunk, Clip, Failure, Input, Outcome, Settled, Status, Unit
+from gwm.inputs.files import Contents, read_contents
 from gwm.job import Job
 from gwm.media.frames import all_frames
 from gwm.media.runs import Numbers, continued, keyframes_before
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
-from gwm.media.video import VideoIndex, fitted_size, kept_frames, probe
+from gwm.media.video import SLOWEST_BYTES_PER_S, VideoIndex, fitted_size, kept_frames, probe
 from gwm.stage import Stage, failed
 from gwm_model.images import anchor_positions
 
+T = TypeVar("T")
 U = TypeVar("U", Clip, Chunk)
 Run = Sequence[U | Failure | Outcome]
 """Units that one worker decodes, one after another."""
+Plan = tuple[list[U], list[Failure], Numbers | None]
+"""A video's units, those that have failed already, and where the decoding of each frame begins; without the latter,
+the units are one run."""
+GOLDEN_RATIO = (5**0.5 - 1) / 2
 STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 
 
@@ -40,19 +46,27 @@ class PlanClips(Stage[Input, Run[Clip]]):
         self._config, self._fingerprint = job.config, job.unit_fingerprint
 
     def work(self, unit: Input) -> Iterator[Run[Clip]]:
-        """The clips of a video, in runs."""
+        """The clips of a video, or of an archive's videos, in runs."""
         source = with_size(unit.sources[0])
-        video = Unit(
+        whole = Unit(
             unit=self._unit(source, "video"),
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
         )
-        return planned(self.name(), video, lambda: self._plan(source), unit.settled)
+        if source.kind != "archive":
+            plans = [attempted(self.name(), whole, partial(self._plan, source))]
+        else:
+            contents, plans = opened(self.name(), whole, source, self._config.decode)
+            for member in contents.members:
+                if member.kind == "video":
+                    video = Unit(unit=self._unit(member, "video"), source=member.name)
+                    plans.append(attempted(self.name(), video, partial(self._plan, member)))
+        return in_runs(self.name(), whole, plans, unit.settled, unit.max_units)
 
     def _unit(self, source: Source, *part: str | int) -> str:
         return unit_id(source.name, source.size_bytes or 0, self._fingerprint, *part)
 
-    def _plan(self, source: Source) -> tuple[list[Clip], list[Failure], Numbers]:
+    def _plan(self, source: Source) -> Plan[Clip]:
         index = sandboxed(self._config.decode, probe, source)
         clips = list(self._clips(source, index))
         end = Unit(unit=self._unit(source, "end"), source=source.name)
@@ -127,34 +141,92 @@ def check_size(source: Source, height_px: int, width_px: int, limits: DecodeLimi
         raise UnitError(f"{source.name} has frames of {size}, more than decode.max_bytes allows")
 
 
-def planned(
-    stage: str, video: Unit, plan: Callable[[], tuple[list[U], list[Failure], Numbers]], settled: Settled
-) -> Iterator[Run[U]]:
-    """The units of a video in runs, and counts of those that earlier runs have `settled`.
-
-    `plan` makes the units and those that have failed already, and says where the decoding of each frame begins.
-    `video` is the unit that fails where it raises a UnitError. What comes first also counts the video.
-    """
-    units: list[U] = []
-    failures: list[Failure]
+def opened(
+    stage: str, whole: Unit, archive: Source, limits: DecodeLimits, keep_columns: Sequence[str] = ()
+) -> tuple[Contents, list[Plan[Any]]]:
+    """What an archive holds, and the failure of `whole` if it cannot be read to its end."""
+    contents, failures = Contents([], "", 1), []
     try:
-        units, failures, keyframes = plan()
+        slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
+        contents = sandboxed(
+            replace(limits, timeout_s=limits.timeout_s + slow_s), read_contents, archive, keep_columns
+        )
+        if contents.damage:
+            raise UnitError(contents.damage)  # noqa: TRY301
     except UnitError as error:
-        failures, keyframes = [failed(video, stage, error)], np.empty(0, np.int64)
-    every: list[Unit] = [*units, *(failure.unit for failure in failures)]
+        failures = [failed(whole, stage, error)]
+    return contents, [([], failures, None)] if failures else []
+
+
+def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
+    """A video's plan; `video` is the unit that fails where planning raises a UnitError."""
+    try:
+        return plan()
+    except UnitError as error:
+        return [], [failed(video, stage, error)], None
+
+
+def planned(stage: str, video: Unit, plan: Callable[[], Plan[U]], settled: Settled) -> Iterator[Run[U]]:
+    """`in_runs` for one video."""
+    return in_runs(stage, video, [attempted(stage, video, plan)], settled)
+
+
+def in_runs(
+    stage: str, whole: Unit, plans: Sequence[Plan[U]], settled: Settled, max_units: int | None = None
+) -> Iterator[Run[U]]:
+    """The units of a video or an archive in runs, and counts of those that earlier runs have `settled`.
+
+    Of the others it takes `max_units`, spread evenly. What comes first also counts the input, `whole`.
+    """
+    plans = plans or [
+        ([], [failed(whole, stage, NothingToDoError("it has nothing that this command reads"))], None)
+    ]
+    failures: list[Failure] = [failure for _, own, _ in plans for failure in own]
+    every: list[Unit] = [
+        *(unit for units, _, _ in plans for unit in units),
+        *(each.unit for each in failures),
+    ]
     for unit in every:
-        unit.keys, unit.video_units = video.keys, len(every)
-    units = [unit for unit in units if unit.unit not in settled]
-    others: list[Failure] = [failure for failure in failures if failure.unit.unit not in settled]
+        unit.keys, unit.video_units = whole.keys, len(every)
+    by_turns: Iterator[tuple[Unit | None, ...]] = zip_longest(
+        *spread([spread(units) for units, _, _ in plans])
+    )
+    wanted: set[str] = {
+        *[unit.unit for turn in by_turns for unit in turn if unit and unit.unit not in settled][:max_units]
+    }
+    failures = [failure for failure in failures if failure.unit.unit not in settled]
     known: list[tuple[Status, int]] = [settled[unit.unit] for unit in every if unit.unit in settled]
-    counts: list[Outcome] = [*_counts(video.source, known)]
-    own: list[Unit] = [*units, *(failure.unit for failure in others)]
+    counts: list[Outcome] = [*_counts(whole.source, known)]
+    own: list[Unit] = [
+        *(unit for unit in every if unit.unit in wanted),
+        *(failure.unit for failure in failures),
+    ]
     if own:
-        own[0].input_units = len(every)
+        own[0].input_units = len(own) + len(known)
     else:
-        counts[0].num_inputs, counts[0].input_units = 1, len(every)
+        counts[0].num_inputs, counts[0].input_units = 1, len(known)
+    for units, _, keyframes in plans:
+        yield from _runs([unit for unit in units if unit.unit in wanted], keyframes)
+    yield from ([failure] for failure in failures)
+    yield from ([each] for each in counts)
+
+
+def spread(items: Sequence[T]) -> list[T]:
+    """The items in an order of which every beginning is spread over all; the last, of another length, stays last."""
+    places: dict[int, None] = {}
+    for step in count():
+        if len(places) >= len(items) - 1:
+            break
+        places[int((0.5 + step * GOLDEN_RATIO) % 1 * (len(items) - 1))] = None
+    return [*(items[place] for place in places), *items[-1:]]
+
+
+def _runs(units: list[U], keyframes: Numbers | None) -> Iterator[Run[U]]:
+    if keyframes is None:
+        yield from [units] if units else []
+        return
     spans = [(unit.frame_index[0], unit.frame_index[-1] + 1) for unit in units]
-    run: list[U | Failure | Outcome] = []
+    run: list[U] = []
     for unit, goes_on in zip(
         units, continued(spans, [unit.window_start for unit in units], keyframes), strict=True
     ):
@@ -163,8 +235,6 @@ def planned(
         if not goes_on:
             yield run
             run = []
-    yield from ([failure] for failure in others)
-    yield from ([count] for count in counts)
 
 
 def _counts(source: str, settled: Sequence[tuple[Status, int]]) -> Iterator[Outcome]:

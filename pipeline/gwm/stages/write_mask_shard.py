@@ -9,10 +9,11 @@ from gwm.common.console import printable, say
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.ledger import name_hash, shard_metadata, with_errors
-from gwm.datasets.masks import Inputs, MaskRow, decode_mask, mask_table
+from gwm.datasets.masks import Inputs, MaskRow, decode_mask, mask_table, with_input_columns
 from gwm.datasets.names import CUTOUTS, namesakes, write_mask, write_png
 from gwm.datasets.to_do import LostFiles
 from gwm.datasets.units import Chunk, Outcome
+from gwm.inputs.kinds import Source
 from gwm.job import Job
 from gwm.media.images import Image, read_image
 from gwm.media.pictures import encode_cutout
@@ -42,11 +43,13 @@ class WriteMaskShard(LastStage[Chunk]):
         columns = {"objects": config.write_objects, "alpha": config.write_alpha}
         table = mask_table(masks, source=unit.source, segments=config.write_segments, **columns)
         errors = [mask.error for mask in masks]
-        keys = unit.keys if unit.is_video else with_errors(unit.keys, list(map(bool, errors)))
-        inputs = shard_metadata(keys, unit.video_units)
-        entry = self.output.write_shard(
-            unit.unit, table.replace_schema_metadata({**table.schema.metadata, **inputs})
+        inputs = unit.inputs or [Source(url="", name=name, kind="image") for name in unit.names]
+        table = with_input_columns(
+            table, [*inputs] * (len(masks) if unit.is_video else 1), unit.archive, self.output
         )
+        keys = unit.keys if unit.is_video or unit.archive else with_errors(unit.keys, list(map(bool, errors)))
+        metadata = {**table.schema.metadata, **shard_metadata(keys, unit.video_units)}
+        entry = self.output.write_shard(unit.unit, table.replace_schema_metadata(metadata))
         yield Outcome.of(unit, "done", entry, reason=next(filter(None, errors), ""))
 
 
@@ -102,7 +105,7 @@ class WriteLostFiles(Stage[LostFiles, str]):
     def work(self, unit: LostFiles) -> Iterator[str]:
         """The photographs whose files were written."""
         for masks in read_masks(self._job.output.shard_url(unit.unit)):
-            lost = [mask for mask in masks if name_hash(mask.source) in unit.names]
+            lost = [mask for mask in masks if name_hash(mask.source) in unit.names and not mask.error]
             urls = [self._inputs.frame_list([mask]).urls[0] for mask in lost]
             PhotographFiles(self._job).write(zip(lost, urls, strict=True), self._num_threads)
             yield from (mask.source for mask in lost)

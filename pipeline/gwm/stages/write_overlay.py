@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common import storage
-from gwm.common.console import printable
+from gwm.common.console import printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask, indexed_objects, mask_rows
@@ -86,7 +86,7 @@ class WriteOverlay(Stage[Source, Overlay]):
             for num_frames in self._write(unit, url):
                 yield Overlay(source=unit.name, status="drawing", num_frames=num_frames)
         except UnitError as error:
-            yield Overlay(source=unit.name, status="failed", reason=printable(str(error)))
+            yield Overlay(source=unit.name, status="failed", reason=printable(without_secrets(str(error))))
             return
         yield Overlay(source=unit.name, status="written")
 

@@ -1,8 +1,7 @@
 """Reads the frames that make a fixed camera's background; the method is `gwm_model/learning/fixed_camera.py`."""
 
-from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, lru_cache
+from functools import lru_cache
 
 import numpy as np
 
@@ -21,29 +20,24 @@ class Backgrounds:
     def __init__(self, reader: FrameReader, size: tuple[int, int]):
         self.reader, self.size = reader, size
         self.background = lru_cache(maxsize=2 * KNOWN_SHARDS)(self._background)
+        self.of_video = lru_cache(maxsize=KNOWN_SHARDS)(self._of_video)
 
     def pseudo_label(self, frame_id: int, picture: Image, prior: Map) -> Label | None:
         """What moves in a frame without its bars; None if the camera moves, or the video is too short to tell."""
         shard = self.reader.shard_of(frame_id)
-        video = self.background(self._videos[self.reader.flow.shards[shard].source])
+        video = self.of_video(int(self.reader.flow.index.videos[shard]))
         if video is None:
             return None
         return pseudo_label(resize_image(picture, *self.size), video, self.background((shard,)), prior)
 
-    @cached_property
-    def _videos(self) -> dict[str, tuple[int, ...]]:
-        """Some shards of each video, spread over all that it has."""
-        videos = defaultdict[str, list[int]](list)
-        for number, shard in enumerate(self.reader.flow.shards):
-            videos[shard.source].append(number)
-        return {
-            video: tuple(shards[place] for place in anchor_positions(len(shards), MOST_FRAMES))
-            for video, shards in videos.items()
-        }
+    def _of_video(self, video: int) -> Background | None:
+        """From some of its shards, spread over all that it has."""
+        shards = np.flatnonzero(self.reader.flow.index.videos == video)
+        return self.background(tuple(shards[anchor_positions(len(shards), MOST_FRAMES)].tolist()))
 
     def _background(self, shards: tuple[int, ...]) -> Background | None:
-        first_ids, entries = self.reader.first_ids, self.reader.flow.shards
-        ids = np.concatenate([first_ids[shard] + np.arange(entries[shard].num_rows) for shard in shards])
+        first_ids, num_rows = self.reader.first_ids, self.reader.flow.index.num_rows
+        ids = np.concatenate([first_ids[shard] + np.arange(num_rows[shard]) for shard in shards])
         if len(ids) < FEWEST_FRAMES:
             return None
         with ThreadPoolExecutor(MOST_FRAMES) as threads:

@@ -113,11 +113,16 @@ class BatchLoader:
     def batch(self, ids: list[int], step: int, share: Share, frames: Frames = NO_FRAMES) -> TrainBatch:
         """One rank's part of the batch of `step`, on the CPU; frames that are not among `frames` are read now."""
 
-        def sample(frame_id: int) -> Sample:
-            frame = frames[frame_id].result() if frame_id in frames else self.reader.read(frame_id)
-            return self.sample(frame, frame_id)
+        def made(some: Sequence[int]) -> list[Sample]:
+            read = [frames[id_].result() if id_ in frames else self.reader.read(id_) for id_ in some]
+            return self.samples(read, some)
 
-        samples = [self.cache.get(frame_id, sample) for frame_id in share.part(ids)]
+        own = share.part(ids)
+        if not self.cache.like:  # it learns the size of a sample
+            self.cache.get(own[0], lambda id_: made([id_])[0])
+        together = [id_ for id_ in dict.fromkeys(own) if self._joins_batch(id_)]
+        ready = dict(zip(together, made(together), strict=True))
+        samples = [self.cache.get(id_, lambda id_: ready.get(id_) or made([id_])[0]) for id_ in own]
         flow = [
             self.shown_flow(each, step, place)
             for each, place in zip(samples, share.part(range(len(ids))), strict=True)
@@ -143,31 +148,54 @@ class BatchLoader:
             return sample.flow[[generator.choice(existing, min(2, len(existing)), replace=False).min()]]
         return sample.flow[np.resize(existing, len(sample.flow))]
 
-    @torch.no_grad()
+    def _joins_batch(self, frame_id: int) -> bool:
+        """Whether a frame passes the backbone together with the others of its step.
+
+        Its last bits may depend on these. So on CPUs, where a resumed run is exact, one that the cache takes does not.
+        """
+        if self.device.type == "cpu":
+            return not self.cache.has_place(frame_id)
+        return not self.cache.holds(frame_id)
+
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
-        """A frame without bars, resized and passed through the frozen backbone; with its id, also its pseudo-label."""
-        content = WHOLE if self.config.objective.is_published else find_content(frame.image)
-        picture = content.crop(frame.image)
-        pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None]
-        image = (
-            self.segmenter.resize(pixels.to(self.device), self.input_size).mul(255.0).round().clamp(0, 255)
-        )
-        flow = flow_for_loss(
-            torch.from_numpy(content.crop_maps(frame.flow)), self.mask_size, self.config.objective
-        )
+        """`samples` for one frame."""
+        return self.samples([frame], [frame_id])[0]
+
+    @torch.no_grad()
+    def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[Sample]:
+        """Frames without bars, resized and passed through the frozen backbone; those with an id get a pseudo-label."""
+        if not frames:
+            return []
+        contents = [
+            WHOLE if self.config.objective.is_published else find_content(each.image) for each in frames
+        ]
+        pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
+        images = torch.cat([*map(self._resized, pictures)])
         with autocast(self.device, self.config.precision):
-            maps = self.segmenter.features(image / 255.0) if self.keeps_features else []
-        label = None
-        if frame_id is not None and may_be_fixed(flow.numpy()):
-            label = self._pseudo_label(frame_id, picture, maps)
-        return Sample(
-            image[0].byte().cpu().numpy(),
-            # Contiguous as in the cache: from another layout a convolution computes other last bits.
-            [each[0].half().cpu().contiguous().numpy() for each in maps],
-            flow.half().numpy(),
-            frame.has_flow,
-            np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label,
+            maps = self.segmenter.features(images / 255.0) if self.keeps_features else []
+        # Contiguous as in the cache: from another layout a convolution computes other last bits.
+        features, pixels = (
+            [each.half().cpu().contiguous().numpy() for each in maps],
+            images.byte().cpu().numpy(),
         )
+        samples = []
+        for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
+            stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
+            flow = flow_for_loss(stored, self.mask_size, self.config.objective)
+            label = None
+            if frame_id is not None and may_be_fixed(flow.numpy()):
+                label = self._pseudo_label(
+                    frame_id, pictures[place], [each[place : place + 1] for each in maps]
+                )
+            label = np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label
+            own = [each[place] for each in features]
+            samples.append(Sample(pixels[place], own, flow.half().numpy(), frame.has_flow, label))
+        return samples
+
+    def _resized(self, picture: Image) -> Tensor:
+        """[1, 3, h, w] at the input size, in whole levels."""
+        pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
+        return self.segmenter.resize(pixels, self.input_size).mul(255.0).round().clamp(0, 255)
 
     def _pseudo_label(self, frame_id: int, picture: Image, maps: list[Tensor]) -> Label | None:
         """What moves before a fixed camera. The residual head learns from it; other heads are only checked by it."""

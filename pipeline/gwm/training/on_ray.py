@@ -23,7 +23,6 @@ from gwm.training.batches import Share
 from gwm.training.log import Event
 from gwm.training.loop import CHECKPOINTS, Ranks, TrainJob, train_worker
 from gwm.training.sample_cache import shared_by_machine
-from gwm_model.networks.segmenter import Segmenter
 
 SECONDS_BETWEEN_LOOKS = 0.5
 
@@ -73,11 +72,9 @@ class RayRanks(Ranks):
         return ray.train.get_preemption_info()
 
 
-def train_rank(job: TrainJob, segmenter: "ray.ObjectRef[Segmenter | None] | None" = None) -> None:
-    """Trains one rank; the initial segmenter comes through Ray's object store, once for each machine."""
-    if segmenter is not None:
-        job = replace(job, segmenter=ray.get(segmenter))
-    train_worker(job, RayRanks())
+def train_rank(job: "TrainJob | ray.ObjectRef[TrainJob]") -> None:
+    """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
+    train_worker(job if isinstance(job, TrainJob) else ray.get(job), RayRanks())
 
 
 def train_on_ray(job: TrainJob) -> None:
@@ -96,7 +93,7 @@ def trainer(job: TrainJob) -> TorchTrainer:
     gpus = {"GPU": place.num_gpus} if place.num_gpus else {}
     filesystem, path = storage.arrow_filesystem(config.output)
     return TorchTrainer(
-        partial(train_rank, replace(job, segmenter=None), ray.put(job.segmenter)),
+        partial(train_rank, ray.put(job)),
         scaling_config=ScalingConfig(
             num_workers=config.num_workers,
             use_gpu=bool(place.num_gpus),

@@ -76,15 +76,17 @@ class SampleCache:
         if not self.like:
             self.like = sample.arrays()
             self.sample_bytes = sum(array.nbytes for array in self.like)
-        if self._start(frame_id + 1) <= self.max_bytes and self._has_room():
+        if self.has_place(frame_id) and self._has_room():
             self._keep(frame_id, sample)
         return sample
 
+    def has_place(self, frame_id: int) -> bool:
+        """Whether `max_bytes` reach as far as this frame; that is known once there was a first sample."""
+        return self._start(frame_id + 1) <= self.max_bytes
+
     def holds(self, frame_id: int) -> bool:
         """Whether the sample is kept; never before this process has made a first one."""
-        if (
-            not self.like or self._start(frame_id + 1) > self.max_bytes
-        ):  # file systems refuse to seek very far
+        if not self.like or not self.has_place(frame_id):  # file systems refuse to seek very far
             return False
         self.file.seek(self._start(frame_id) + self.sample_bytes)
         return self.file.read(1) == b"\1"

@@ -1,5 +1,8 @@
 """Flow datasets as training reads them: every frame once an epoch, in an order that a resumed run finds again."""
 
+import pickle
+import shutil
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -10,10 +13,11 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.common.s3 import PatientS3
-from gwm.datasets.dataset import Dataset
+from gwm.datasets.dataset import Dataset, unit_id
 from gwm.datasets.flow_reader import FlowDataset, FrameReader, open_flow_dataset
 from gwm.datasets.flow_record import decode_flow, stored_integers
-from gwm.datasets.ledger import ShardEntry
+from gwm.datasets.ledger import ShardEntry, ShardIndex
+from gwm.datasets.verify import verify
 from gwm.media.images import decode_image
 from tests.fault_proxy import Faults, fault_proxy
 
@@ -119,3 +123,30 @@ def test_what_holds_no_flow_is_refused(stages, make_video, tmp_path: Path) -> No
     make_video(num_frames=1)  # one frame has no flow: its video is in quarantine
     with pytest.raises(GwmError, match="is empty"):
         open_flow_dataset(prepared(stages, stages.config()))
+
+
+def test_the_compact_index_is_the_same_dataset(rendered_flow: str, tmp_path: Path) -> None:
+    """Also without a ledger, and with a shard that somebody has named otherwise."""
+    copy = Path(shutil.copytree(rendered_flow, tmp_path / "flow"))
+    for is_renamed in (False, True):
+        if is_renamed:
+            next((copy / "shards").iterdir()).rename(copy / "shards/copy.parquet")
+        else:
+            assert verify(str(copy)) == []  # it writes the ledger
+        whole, compact = open_flow_dataset(str(copy)), open_flow_dataset(str(copy), compact=True)
+        assert [*compact.shards] == [
+            replace(each, sha256="", keys=b"", video_units=0) for each in whole.shards
+        ]
+        assert compact.content_digest() == whole.content_digest()
+
+
+def test_an_index_takes_few_bytes_and_draws_by_video_as_lists_of_frames_would() -> None:
+    entries = [ShardEntry(unit=unit_id(n), source=f"v{n * 7 % 30}", num_rows=1 + n % 5) for n in range(3000)]
+    flow = FlowDataset(ShardIndex.of(entries), (1,), Dataset(url=""))
+    assert len(pickle.dumps(flow)) < 33 * len(entries)
+    videos: dict[str, list[int]] = {}
+    for entry, first in zip(entries, flow.first_ids(), strict=True):
+        videos.setdefault(entry.source, []).extend(range(first, first + entry.num_rows))
+    generator = np.random.default_rng([3, 11])
+    expected = [generator.choice([*videos.values()][video]) for video in generator.integers(30, size=50)]
+    assert next(flow.batches(3, 50, 11, by_video=True)) == expected

@@ -13,6 +13,7 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.retries import retried, seconds_to_wait
 from gwm.config import DecodeLimits
@@ -73,7 +74,7 @@ def test_errors_of_the_job_arrive_as_they_are(tmp_path):
     assert caught.value.attempts == 1
     assert "pipeline/gwm/media/video.py" in caught.value.__notes__[0]
     with pytest.raises(GwmError, match="unknown kind of URL"):
-        sandboxed(LIMITS, probe, Source(url="nowhere://a.mp4", name="a.mp4", kind="video"))
+        sandboxed(LIMITS, storage.read_bytes, "nowhere://a.mp4")
 
 
 def time_left_after_planning(source):

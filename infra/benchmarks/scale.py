@@ -1,0 +1,217 @@
+"""Jobs of full size, as whole commands, at N and 10 N: `scale.py [index] [rows] [tars] [urls] [ranks]`.
+
+Shards and images are repeated, and masks come from a tiny network: what is measured is all that surrounds it.
+"""
+
+import io
+import json
+import os
+import pickle
+import signal
+import sys
+import tarfile
+import tempfile
+import time
+import tracemalloc
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import cv2
+import psutil
+import pyarrow as pa
+import pyarrow.parquet as pq
+from common import DATA, davis_frames, report, rounded
+
+from gwm.commands.segment import open_job
+from gwm.config import SegmentConfig
+from gwm.datasets.dataset import unit_id
+from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
+from gwm.datasets.ledger import Ledger, write_part
+from gwm.datasets.masks import MaskRow
+from gwm.datasets.to_do import JobInputs
+from gwm.stages.plan_chunks import PlanChunks
+from gwm.stages.write_mask_shard import WriteMaskShard
+
+PROJECT = Path(__file__).parents[2]
+sys.path.append(str(PROJECT))
+from tests.web_server import web_server  # noqa: E402
+
+TINY_MODEL = str(PROJECT / "tests/released/model")
+MIB, MOST_LINKS = 2**20, 60_000
+
+
+def gwm(*words: object, until: Callable[[], bool] = lambda: False, cores: str = "") -> dict[str, Any]:
+    """Runs a command, to its end or `until` something holds: its exit code, seconds, peak memory and progress."""
+    command = [*(["taskset", "-c", cores] if cores else []), sys.executable, "-m", "gwm", *map(str, words)]
+    began, peak = time.perf_counter(), 0
+    with tempfile.TemporaryFile("w+") as said:
+        process = psutil.Popen([*command, "tracking.uri=none"], stdout=said, stderr=said)
+        while process.poll() is None:
+            peak = max(peak, process.memory_info().rss)
+            if until():
+                process.send_signal(signal.SIGINT)
+                process.wait()
+            time.sleep(0.2)
+        said.seek(0)
+        lines = said.read().splitlines()
+    assert process.returncode != 1, lines[-5:]
+    news = [json.loads(line) for line in lines if line.startswith("{")]
+    return {"code": process.returncode, "s": time.perf_counter() - began, "mib": peak / MIB, "news": news}
+
+
+def small_jpeg() -> bytes:
+    return bytes(cv2.imencode(".jpg", cv2.resize(cv2.imread(str(davis_frames("camel")[0])), (96, 64)))[1])
+
+
+def index(folder: Path) -> None:
+    """The default network takes steps on a dataset whose shards are links to one of 32 frames."""
+    flow = folder / "flow"
+    gwm("prepare", DATA / "videos/blackswan.mp4", flow, "estimate_flow.estimator=dis", "decode.max_clips=2")
+    opened = open_flow_dataset(str(flow))
+    entry, num_shards = next(each for each in opened.shards if each.num_rows == 32), 0
+    content = Path(opened.dataset.shard_url(entry.unit)).read_bytes()
+    for num_frames in (9_000_000, 90_000_000):
+        while 32 * num_shards < num_frames:
+            (copy := folder / f"copy-{num_shards}").write_bytes(content)
+            numbers = range(num_shards, min(num_shards + MOST_LINKS, num_frames // 32))
+            entries = [replace(entry, unit=unit_id(n), source=f"videos/{n // 47:07d}.mp4") for n in numbers]
+            for each in entries:
+                os.link(copy, f"{flow}/shards/{each.unit}.parquet")
+            write_part(str(flow), entries)
+            num_shards += len(entries)
+        done = gwm("train", flow, folder / f"model-{num_frames}", "num_steps=3")
+        case = f"training on {done['news'][-1]['frames']:,} frames"
+        report(
+            "scale",
+            case,
+            "steps",
+            done["news"][-1]["steps"],
+            **rounded(seconds=done["s"], peak_mib=done["mib"]),
+        )
+        sent = pickle.dumps(open_flow_dataset(str(flow), compact=True))
+        tracemalloc.start()
+        reader = FrameReader(pickle.loads(sent))
+        for frames in islice(reader.flow.batches(0, 8, 0), 3):
+            reader.read(frames[0])
+        held = tracemalloc.get_traced_memory()[1] + pa.total_allocated_bytes()
+        tracemalloc.stop()
+        report("scale", case, "MiB of a rank's index, at most", held / MIB, at_most=200)
+
+
+def rows(folder: Path) -> None:
+    """A Parquet list of web addresses, until the driver has read all of it."""
+    with web_server(small_jpeg()) as server:
+        for num_rows in (1_000_000, 10_000_000):
+            listed, output = folder / f"{num_rows}.parquet", folder / f"masks-{num_rows}"
+            urls = [f"{server.url}/photographs/{number:09d}.jpg" for number in range(num_rows)]
+            pq.write_table(pa.table({"id": range(num_rows), "url": urls}), listed)
+            del urls
+
+            def is_listed(progress: Path = output / "progress.json") -> bool:
+                return progress.exists() and json.loads(progress.read_text())["total"] is not None
+
+            began = time.time()
+            words = (f"model={TINY_MODEL}", "keep_columns=[id]", "write_files=false")
+            done = gwm("segment", listed, output, *words, until=is_listed)
+            first_s = min(shard.stat().st_mtime for shard in output.glob("shards/*.parquet")) - began
+            case = f"a list of {num_rows:,} rows"
+            report(
+                "scale",
+                case,
+                "seconds to the first mask",
+                first_s,
+                at_most=60,
+                **rounded(all_read_s=done["s"]),
+            )
+            report("scale", case, "MiB of the driver, at most", done["mib"], at_most=1024)
+
+
+def tars(folder: Path) -> None:
+    """A rerun over tars that are finished. They are zeros by then, so that opening one would fail the run."""
+    jpeg, content = small_jpeg(), io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as tar:
+        for number in range(4):
+            member = tarfile.TarInfo(f"{number}.jpg")
+            member.size = len(jpeg)
+            tar.addfile(member, io.BytesIO(jpeg))
+    for num_tars in (1_000, 10_000):
+        (inputs := folder / f"tars-{num_tars}").mkdir()
+        for number in range(num_tars):
+            (inputs / f"{number:05d}.tar").write_bytes(content.getvalue())
+        config = SegmentConfig(
+            images=str(inputs), output=f"{inputs}-masks", model=TINY_MODEL, write_files=False
+        )
+        images = JobInputs(config)
+        job = open_job(config, images).begin(images.root)
+        for left in images.to_do(job.output, Ledger([])):
+            for (chunk,) in PlanChunks(job)(left):
+                chunk.masks = [
+                    MaskRow(source=name, height_px=1, width_px=1, mask_rle=b"1") for name in chunk.names
+                ]
+                next(WriteMaskShard(job)(chunk))
+        words = ("segment", inputs, config.output, f"model={TINY_MODEL}", "write_files=false")
+        gwm(*words)  # it writes the ledger and the report
+        for path in inputs.iterdir():
+            path.write_bytes(bytes(path.stat().st_size))
+        done = gwm(*words)
+        assert done["news"][-1]["units"] == {"done": 0, "skipped": num_tars, "quarantined": 0}
+        report("scale", f"a rerun over {num_tars:,} tars", "seconds", done["s"], at_most=60)
+
+
+def urls(folder: Path) -> None:
+    """Each address takes 100 ms, and every tenth is dead, never answers, or answers 403."""
+    with web_server(small_jpeg(), delay_s=0.1) as server:
+        for num_urls in (100, 1000):
+            names = (("dead", "slow", "expired")[n % 3] if n % 10 == 0 else "good" for n in range(num_urls))
+            listed, output = folder / f"{num_urls}.txt", folder / f"masks-{num_urls}"
+            listed.write_text("".join(f"{server.url}/{name}-{n}.jpg\n" for n, name in enumerate(names)))
+            done = gwm("segment", listed, output, f"model={TINY_MODEL}")
+            errors = pq.read_table(output / "shards")["error"]
+            counts = {"reasons": len(errors) - errors.null_count, "exit_code": done["code"]}
+            case = f"{num_urls:,} web addresses"
+            report(
+                "scale",
+                case,
+                "masks",
+                errors.null_count,
+                at_least=0.9 * num_urls,
+                **counts,
+                **rounded(seconds=done["s"]),
+            )
+
+
+def ranks(folder: Path) -> None:
+    """The default network without a cache: one worker on one core, then two on two."""
+    gwm(
+        "prepare",
+        DATA / "DAVIS2016/JPEGImages/480p",
+        folder / "flow",
+        "estimate_flow.estimator=dis",
+        "max_frames=192",
+    )
+    rates = {}
+    for workers, cores in ((1, "0"), (2, "0,1")):
+        words = (f"num_workers={workers}", f"batch_size={8 * workers}", "placement.train_worker.num_cpus=1")
+        output = folder / f"model-{workers}"
+        done = gwm("train", folder / "flow", output, *words, "num_steps=50", "cache.max_bytes=0", cores=cores)
+        first, *_, last = (each for each in done["news"] if 5 <= each.get("done", 0) < 48)
+        rates[workers] = 8 * workers * (last["done"] - first["done"]) / (last["seconds"] - first["seconds"])
+    details = rounded(one_frames_per_s=rates[1], two_frames_per_s=rates[2])
+    report(
+        "scale", "uncached training", "two workers against one", rates[2] / rates[1], at_least=1.7, **details
+    )
+
+
+def main() -> None:
+    """Prints a row for each target."""
+    cases = {case.__name__: case for case in (index, rows, tars, urls, ranks)}
+    for name in sys.argv[1:] or cases:
+        with tempfile.TemporaryDirectory() as folder:
+            cases[name](Path(folder))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,61 @@
+"""The columns of people's tables that reach the masks: the key, and `keep_columns`."""
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+
+import pyarrow as pa
+
+from gwm.inputs.kinds import Columns, Value, is_web
+from gwm.inputs.web import public_url
+
+KEY = "key"
+"""A column of this name is the input's key, as in the tables of img2dataset."""
+TYPES = ("bool", "int64", "uint64", "double")
+"""Of kept columns, the narrowest first; what fits none of them is text."""
+
+
+def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
+    """Those of the named values that a row has."""
+    return tuple((name, plain(row[name])) for name in names if name in row)
+
+
+def plain(value: object) -> Value:
+    """A number as it is, a web address without secrets, and anything else as text."""
+    if isinstance(value, str):
+        text = value.encode(errors="backslashreplace").decode()
+        return public_url(text) if is_web(text) else text
+    if value is None or isinstance(value, int | float):
+        return value
+    if isinstance(value, list | dict):
+        return json.dumps(_nested(value), ensure_ascii=False)
+    return value.hex() if isinstance(value, bytes) else str(value)
+
+
+def _nested(value: object) -> object:
+    if isinstance(value, dict):
+        return {str(plain(name)): _nested(each) for name, each in value.items()}
+    return [*map(_nested, value)] if isinstance(value, list) else plain(value)
+
+
+def type_of(values: Iterable[Value]) -> str:
+    """The name of the Arrow type that holds all these values."""
+    given = [value for value in values if value is not None]
+    return next((name for name in TYPES if given and all(_fits(value, name) for value in given)), "string")
+
+
+def column_of(values: Iterable[Value], type_name: str) -> pa.Array:
+    """The values as a column of this type; one that it cannot hold is null."""
+    if type_name == "string":
+        return pa.array([each if each is None else str(each) for each in values], pa.string())
+    return pa.array(
+        [each if _fits(each, type_name) else None for each in values], pa.type_for_alias(type_name)
+    )
+
+
+def _fits(value: Value, type_name: str) -> bool:
+    if isinstance(value, bool):
+        return type_name == "bool"
+    if isinstance(value, int):
+        ranges = {"int64": range(-(2**63), 2**63), "uint64": range(2**64), "double": range(-(2**53), 2**53)}
+        return value in ranges.get(type_name, ())
+    return isinstance(value, float) and type_name == "double"

@@ -1,0 +1,239 @@
+"""Opens an input wherever it lies, so that what is wrong with it costs nothing but itself."""
+
+import posixpath
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from typing import BinaryIO, NamedTuple, TypeVar, cast
+
+import pyarrow as pa
+
+from gwm.common import storage
+from gwm.common.console import without_secrets
+from gwm.common.errors import BadUrlError, GwmError, UnitError
+from gwm.common.storage_errors import is_about_one_file, was_replaced
+from gwm.inputs.archives import BROKEN, TarReader, ZipReader
+from gwm.inputs.kinds import (
+    A_SUFFIX,
+    ARCHIVE_SUFFIXES,
+    FIRST_BYTES,
+    KINDS,
+    PARQUET,
+    Kind,
+    Member,
+    Source,
+    is_web,
+    kind_by_content,
+    member_at,
+    suffix_of,
+)
+from gwm.inputs.parquet import ElsewhereError, ParquetReader
+from gwm.inputs.web import fetch_all, too_large
+from gwm_model.errors import first_line
+
+Reader = TarReader | ZipReader | ParquetReader
+T = TypeVar("T")
+
+STORAGES = (*storage.S3, "gs", "gcs", "hf", "az", "abfs", "abfss")
+"""Where a fault that is not about one file ends the job."""
+READERS, READ_AT_ONCE = 32, 1000
+"""Threads that look into files without a suffix, and files that are listed before they do."""
+TRUSTED_FOR_S = 1.0
+"""An open archive in a bucket is taken to be unchanged for so long."""
+
+
+@contextmanager
+def present(url: str) -> Iterator[None]:
+    """Turns the errors of a missing or unreadable file into UnitError, so that they do not end the job.
+
+    Every error of a server that is no storage counts as such, because a list may name files of many servers.
+    """
+    if "\0" in url:
+        raise UnitError(f"{without_secrets(url)} is no name of a file")
+    is_foreign = not storage.is_local(url) and url.partition("://")[0] not in STORAGES
+    try:
+        yield
+    except GwmError as error:
+        cause = error.__cause__
+        is_own = isinstance(error, BadUrlError) or is_about_one_file(cause) or was_replaced(cause)
+        if not (is_own or is_foreign) or (is_web(url) and isinstance(cause, ImportError)):
+            raise
+        sentence = str(error).rstrip(".")
+        of_unit = UnitError(sentence[:1].lower() + sentence[1:])
+        of_unit.is_passing = was_replaced(cause)
+        raise of_unit from error
+    except (UnitError, MemoryError):
+        raise
+    except Exception as error:
+        if not is_foreign:
+            raise
+        raise UnitError(f"{shown(url)} cannot be read from its server ({type(error).__name__})") from None
+
+
+def is_nameless(url: str) -> bool:
+    """Whether a file's name has no suffix."""
+    suffix = suffix_of(url)
+    return suffix not in KINDS and suffix not in ARCHIVE_SUFFIXES and not A_SUFFIX.fullmatch(suffix)
+
+
+def with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | None]]:
+    """Whether each file is an image or a video: by its suffix, or by its content where it has none; else None."""
+    files = iter(files)
+    with ThreadPoolExecutor(READERS) as threads:
+        while some := list(islice(files, READ_AT_ONCE)):
+            kinds = {url: KINDS.get(suffix_of(url)) for url, _ in some}
+            nameless = [url for url, kind in kinds.items() if kind is None and is_nameless(url)]
+            kinds |= zip(nameless, threads.map(_look_into, nameless), strict=True)
+            yield from ((url, other, kinds[url]) for url, other in some)
+
+
+def _look_into(url: str) -> Kind | None:
+    """What a file without a suffix is; None for a folder, and for what is missing."""
+    with suppress(UnitError), present(url):
+        return kind_by_content(storage.read_bytes(url, 0, FIRST_BYTES))
+    return None
+
+
+def read_input(url: str, *, max_bytes: int, timeout_s: float) -> bytes:
+    """The bytes of an image; UnitError if there are none. The limits hold for archives and for the web."""
+    member = member_at(url)
+    if member is None and is_web(url):
+        (content,) = fetch_all([url], timeout_s=timeout_s, max_bytes=max_bytes)
+        if isinstance(content, UnitError):
+            raise content
+        return content
+    if member is None:
+        with present(url):
+            return storage.read_bytes(url)
+    try:
+        with _errors_of(url):
+            file, size_bytes = held_reader(member.archive).open(member.position, member.name)
+            content = file.read(size_bytes) if size_bytes <= max_bytes else b""
+    except ElsewhereError as error:
+        return read_input(_beside(member, str(error)), max_bytes=max_bytes, timeout_s=timeout_s)
+    if size_bytes > max_bytes:
+        raise UnitError(too_large(shown(url), max_bytes))
+    return content
+
+
+@contextmanager
+def open_input(url: str) -> Iterator[BinaryIO]:
+    """A video as a seekable file."""
+    member = member_at(url)
+    with ExitStack() as opened:
+        file = opened.enter_context(storage.open_read(member.archive if member else url))
+        if member is None:
+            yield file
+            return
+        try:
+            with _errors_of(url):
+                file = cast("BinaryIO", _reader(member.archive, file).open(member.position, member.name)[0])
+        except ElsewhereError as error:
+            file = opened.enter_context(storage.open_read(_beside(member, str(error))))
+        try:
+            yield file
+        except BROKEN as error:
+            raise UnitError(f"{shown(url)} cannot be read: {first_line(error)}") from error
+
+
+def shown(url: str) -> str:
+    """An input's URL for people: without secrets, and a member as a path below its archive."""
+    member = member_at(url)
+    return without_secrets(url) if member is None else f"{without_secrets(member.archive)}/{member.name}"
+
+
+class Contents(NamedTuple):
+    """The images and videos of an archive; `damage` and `seek_cost` are those of its `archives.Index`."""
+
+    members: list[Source]
+    damage: str
+    seek_cost: int
+
+
+def read_contents(archive: Source, keep_columns: Sequence[str] = (), at_most: int | None = None) -> Contents:
+    """What an archive holds, or at least its first `at_most` members; UnitError if it cannot be opened.
+
+    A member is named by its path below the archive's name. A second one of that path gets a folder, by its position.
+    """
+    with _errors_of(archive.url), storage.open_read(archive.url) as file:
+        index = _reader(archive.url, file).index(keep_columns, at_most)
+    members: dict[str, Source] = {}
+    for entry in index.entries:
+        name = f"~{entry.position}/{entry.name}" if entry.name in members else entry.name
+        members[name] = Source(
+            url=Member(archive.url, entry.position, name).url,
+            name=f"{archive.name}/{name}",
+            kind=entry.kind,
+            key=entry.key,
+            columns=entry.columns,
+        )
+    return Contents([*members.values()], index.damage and f"{archive.name} {index.damage}", index.seek_cost)
+
+
+class _Held(NamedTuple):
+    url: str
+    version: str
+    checked_s: float
+    file: BinaryIO
+    reader: Reader
+
+
+_held: _Held | None = None
+
+
+def held_reader(url: str) -> Reader:
+    """The reader of an archive, which stays open in this process: its next member then needs no request."""
+    global _held
+    if (
+        _held
+        and _held.url == url
+        and not storage.is_local(url)
+        and time.monotonic() < _held.checked_s + TRUSTED_FOR_S
+    ):
+        return _held.reader
+    with ExitStack() as opened:
+        file = opened.enter_context(storage.open_read(url))
+        version = storage.version_of(file)
+        if _held and (_held.url, _held.version) == (url, version):
+            _held = _held._replace(checked_s=time.monotonic())
+            return _held.reader
+        before, _held = _held, _Held(url, version, time.monotonic(), file, _reader(url, file))
+        opened.pop_all()
+    if before:
+        before.file.close()
+    return _held.reader
+
+
+def _reader(url: str, file: BinaryIO) -> Reader:
+    if suffix_of(url) == PARQUET:
+        return ParquetReader(file)
+    return ZipReader(file) if suffix_of(url) == ".zip" else TarReader(file)
+
+
+def _beside(member: Member, path: str) -> str:
+    """The URL of a path that a row names."""
+    is_anchored = "://" in path or path.startswith("/")
+    return path if is_anchored else storage.follow(posixpath.dirname(member.archive), path)
+
+
+@contextmanager
+def parser_errors() -> Iterator[None]:
+    """Makes a UnitError of what tarfile, zipfile and Arrow raise for a damaged file."""
+    try:
+        yield
+    except pa.ArrowMemoryError as error:
+        raise MemoryError(str(error)) from error
+    except (*BROKEN, pa.ArrowException, OSError, KeyError, ValueError, NotImplementedError) as error:
+        raise UnitError(first_line(error)) from error
+
+
+@contextmanager
+def _errors_of(url: str) -> Iterator[None]:
+    with present(url):
+        try:
+            with parser_errors():
+                yield
+        except UnitError as error:
+            raise UnitError(f"{shown(url)} cannot be read: {error}") from error

@@ -1,0 +1,136 @@
+"""People's Parquet files, read a few rows at a time: lists, and tables with the bytes of images or videos."""
+
+import io
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import accumulate, chain, islice
+from typing import IO, Any, BinaryIO
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from gwm.common.errors import UnitError
+from gwm.inputs.archives import Entry, Index, clean_name
+from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, kind_by_content, suffix_of
+
+BYTES_COLUMNS = ("image", "jpg", "jpeg", "png", "webp", "img", "image_bytes", "video", "mp4", "webm")
+"""Names of columns with the bytes of files, the likeliest first. In another one, the bytes must tell."""
+KEY_COLUMNS = (KEY, "__key__", "id", "image_id")
+BUFFER_BYTES = 2**20
+FILES_AT_ONCE, ROWS_AT_ONCE = 8, 4096
+"""Rows of a batch, with and without the bytes of files."""
+
+
+class ElsewhereError(Exception):
+    """A row has no bytes but the path of its file, as Hugging Face datasets writes it for local files."""
+
+
+class ParquetReader:
+    """A Parquet file that is read forwards; a row that lies behind is read from the start of its row group."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = pq.ParquetFile(file, buffer_size=BUFFER_BYTES, pre_buffer=False)
+        footer = self._file.metadata
+        self._sizes = [footer.row_group(number).num_rows for number in range(footer.num_row_groups)]
+        self._starts = [0, *accumulate(self._sizes)]
+        self._reading: tuple[Sequence[str], int] | None = None
+        """The columns and the row group of `_batches`."""
+        self._batches: Iterator[pa.RecordBatch] = iter(())
+        self._first, self._batch = 0, pa.record_batch({})
+        self.names: list[str] = self._file.schema_arrow.names
+
+    def rows_from(
+        self, row: int, columns: Sequence[str], at_once: int = ROWS_AT_ONCE
+    ) -> pa.RecordBatch | None:
+        """Some rows, from this one on; None behind the last."""
+        if row >= self._starts[-1]:
+            return None
+        group = bisect_right(self._starts, row) - 1
+        if self._reading != (columns, group) or row < self._first:
+            self._batches = self._file.iter_batches(at_once, [group], columns, use_threads=False)
+            self._first, self._batch = self._starts[group], pa.record_batch({})
+        self._reading = None  # until it has worked
+        while row >= self._first + len(self._batch):
+            self._first, self._batch = self._first + len(self._batch), next(self._batches, None)
+            if self._batch is None:
+                raise UnitError("it has fewer rows than its footer says")
+        self._reading = columns, group
+        return self._batch[row - self._first :]
+
+    @cached_property
+    def bytes_column(self) -> str | None:
+        """The column with images or videos; None in a list, and in gwm's own shards."""
+        if {b"source", b"inputs"} <= (self._file.schema_arrow.metadata or {}).keys():
+            return None
+        found = [field.name for field in self._file.schema_arrow if _holds_bytes(field.type)]
+        named = (name for wanted in BYTES_COLUMNS for name in found if name.lower() == wanted)
+        return next(chain(named, filter(self._kind_by_content, found)), None)
+
+    def _kind_by_content(self, column: str) -> Kind | None:
+        rows = self.rows_from(0, [column], FILES_AT_ONCE)
+        for value in [] if rows is None else rows[column].to_pylist():
+            content, path = _content_and_path(value)
+            if (
+                kind := kind_by_content(content[:FIRST_BYTES])
+                if content
+                else KINDS.get(suffix_of(path or ""))
+            ):
+                return kind
+        return None
+
+    def index(self, keep: Sequence[str], at_most: int | None) -> Index:
+        """An entry for each row, named by its path, its key or its number; the files themselves are not read."""
+        column = self.bytes_column
+        if column is None:
+            raise UnitError("it has no column with the bytes of images or videos")
+        suffix = f".{column.lower()}"
+        if suffix not in KINDS:
+            suffix = ".mp4" if suffix == ".video" else ".jpg"
+            if column.lower() not in BYTES_COLUMNS and self._kind_by_content(column) == "video":
+                suffix = ".mp4"
+        key_column = next((name for name in KEY_COLUMNS if name in self.names), None)
+        kind = self._file.schema_arrow.field(column).type
+        has_paths = pa.types.is_struct(kind) and kind.get_field_index("path") >= 0
+        columns = [
+            name for name in dict.fromkeys((key_column, *keep)) if name in self.names and name != column
+        ]
+        entries = []
+        rows = self._rows([*map(str, columns), *([f"{column}.path"] if has_paths else [])])
+        for number, row in enumerate(islice(rows, at_most)):
+            path = plain((row.pop(column, None) or {}).get("path"))
+            key = plain(row[key_column]) if key_column else path
+            name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
+            name += "" if suffix_of(name) in KINDS else suffix
+            key = None if key is None else str(key)
+            entries.append(Entry(number, name, KINDS[suffix_of(name)], key, kept(row, keep)))
+        return Index(entries=entries, seek_cost=max(self._sizes, default=1))
+
+    def _rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
+        if not columns:
+            return ({} for _ in range(self._starts[-1]))
+        batches = self._file.iter_batches(ROWS_AT_ONCE, columns=columns, use_threads=False)
+        return (row for batch in batches for row in batch.to_pylist())
+
+    def open(self, position: int, name: str) -> tuple[IO[bytes], int]:  # noqa: ARG002
+        """The file in a row, and its size."""
+        rows = self.rows_from(position, [self.bytes_column], FILES_AT_ONCE) if self.bytes_column else None
+        if rows is None:
+            raise UnitError("its archive has changed")
+        content, path = _content_and_path(rows.column(0)[0].as_py())
+        if content is None:
+            raise ElsewhereError(path) if path else UnitError("its row has no bytes")
+        return io.BytesIO(content), len(content)
+
+
+def _holds_bytes(kind: pa.DataType) -> bool:
+    if pa.types.is_struct(kind) and kind.get_field_index("bytes") >= 0:
+        kind = kind.field("bytes").type
+        if pa.types.is_null(kind):
+            return True
+    return bool(pa.types.is_binary(kind) or pa.types.is_large_binary(kind) or pa.types.is_binary_view(kind))
+
+
+def _content_and_path(value: Any) -> tuple[bytes | None, str | None]:
+    return (value["bytes"], value.get("path")) if isinstance(value, dict) else (value, None)

@@ -1,0 +1,107 @@
+"""The inputs that lists name. Rows pass through in batches, so a list may be of any length."""
+
+import posixpath
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import islice
+
+import numpy as np
+import numpy.typing as npt
+
+from gwm.common import storage
+from gwm.config import DecodeLimits
+from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.files import READ_AT_ONCE, is_nameless, with_kinds
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Kind, Source, is_web, kind_by_content, suffix_of
+from gwm.inputs.web import fetch_all, public_url
+
+ADDRESSES_TRIED = 8
+"""Web addresses without a suffix that are looked into. If none is a surprise, no others are."""
+Row = tuple[str, Mapping[str, object]]
+
+
+def listed_name(url: str) -> str:
+    """The name of an input that a list gives by its URL or its absolute path."""
+    return re.sub(r"^[a-z0-9]+://", "", public_url(url)).strip("/")
+
+
+def name_today(name: str) -> str:
+    """The `listed_name` of a web address that an earlier version has named with its whole query."""
+    return listed_name(f"https://{name}")
+
+
+class ListedSources:
+    """Makes sources of the rows of one list or of several; an input that is named again is left out."""
+
+    def __init__(self, *, usual: Kind, keep_columns: Sequence[str] = (), archives: bool = False) -> None:
+        """`usual` is the kind of an entry that does not say what it is."""
+        self._usual, self._keep, self._archives = usual, keep_columns, archives
+        self._is_mixed: bool | None = None
+        self._seen: list[npt.NDArray[np.int64]] = []
+        """Hashes of the names so far, in sorted runs that get shorter: eight bytes for each."""
+
+    def of(self, rows: Iterable[Row], folder: str, root: str) -> Iterator[Source]:
+        """The sources of a list in `folder`, to which its paths are relative; names count from `root`."""
+        rows, below = iter(rows), storage.path_from(folder, root)
+        while some := [_located(row, folder, below) for row in islice(rows, READ_AT_ONCE)]:
+            some = [some[place] for place in self._new([name for _, name, _ in some])]
+            kinds = self._kinds([url for url, _, _ in some])
+            for url, name, (entry, row) in some:
+                key = public_url(entry) if row.get(KEY) is None else row[KEY]
+                yield Source(
+                    url=url, name=name, kind=kinds[url], key=str(plain(key)), columns=kept(row, self._keep)
+                )
+
+    def _new(self, names: Sequence[str]) -> list[int]:
+        """The places of the names that come for the first time."""
+        hashes, places = np.unique(np.array([*map(hash, names)], np.int64), return_index=True)
+        for run in self._seen:
+            is_new = run[np.searchsorted(run, hashes).clip(max=len(run) - 1)] != hashes
+            hashes, places = hashes[is_new], places[is_new]
+        while len(hashes) and self._seen and len(self._seen[-1]) <= len(hashes) < 2**20:
+            hashes = np.sort(np.concatenate([self._seen.pop(), hashes]))
+        self._seen += [hashes] if len(hashes) else []
+        return sorted(places.tolist())
+
+    def _kinds(self, urls: Sequence[str]) -> dict[str, Kind]:
+        kinds: dict[str, Kind] = {}
+        unknown = []
+        for url in urls:
+            suffix = suffix_of(url)
+            kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
+            kinds[url] = kind or self._usual
+            if kind is None:
+                unknown.append(url)
+        for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
+            may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
+            kinds[url] = kind or ("frames" if may_be_folder else self._usual)
+        return kinds | self._kinds_on_web([url for url in unknown if is_web(url) and is_nameless(url)])
+
+    def _kinds_on_web(self, urls: Sequence[str]) -> dict[str, Kind]:
+        if urls and self._is_mixed is None:
+            self._is_mixed = not {*_looked_into(tuple(urls[:ADDRESSES_TRIED])).values()} <= {self._usual}
+        return _looked_into(tuple(urls)) if self._is_mixed else {}
+
+
+def _located(row: Row, folder: str, below: str) -> tuple[str, str, Row]:
+    """URL and name of a row's input, and the row without a label."""
+    entry = row[0]
+    labelled = entry[-1].isdigit() and re.fullmatch(
+        r"(.+\.\w+)\s+\d+", entry
+    )  # `photo.jpg 3`, as in data sets
+    if labelled and suffix_of(labelled[1]) in KINDS:
+        entry = labelled[1]
+    if "://" in entry or entry.startswith(("/", "~")):
+        url = entry if is_web(entry) else storage.absolute(entry)
+        return url, listed_name(url), (entry, row[1])
+    name = posixpath.normpath(posixpath.join(below, entry))
+    return storage.absolute(storage.join(folder, entry)), name, (entry, row[1])
+
+
+@lru_cache(maxsize=1)  # a command begins to read its list several times
+def _looked_into(urls: tuple[str, ...]) -> dict[str, Kind]:
+    """The kinds of those web addresses whose first bytes tell."""
+    starts = fetch_all(urls, timeout_s=DecodeLimits().url_timeout_s, max_bytes=None)
+    kinds = (kind_by_content(start) if isinstance(start, bytes) else None for start in starts)
+    return {url: kind for url, kind in zip(urls, kinds, strict=True) if kind}
