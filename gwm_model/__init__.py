@@ -9,6 +9,7 @@ right; component 1 is dy, positive downwards; both in pixels of the array that h
 `gap` later.
 """
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from gwm_model.learning.objective import motion_loss
     from gwm_model.networks.segmenter import Segmenter, load_segmenter, save_segmenter
     from gwm_model.postprocessing.postprocess import Prediction, postprocess
+
+IMPORTED_BY_PID = os.getpid()
+"""In any other process, the package was inherited by a fork."""
 
 __all__ = [
     "ObjectFinder",

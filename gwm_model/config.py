@@ -1,8 +1,9 @@
 """The method's configs: frozen dataclasses, importable without torch so that a command line can read them at once."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 Motion = Literal["constant", "affine", "quadratic"]
 Objective = Literal["expected", "composite"]
@@ -245,10 +246,11 @@ class MergeConfig:
 class RefineConfig:
     """Postprocessing: from the network's grid to a mask at the image's size. A switch left at none follows `method`."""
 
-    method: Literal["none", "guided_filter", "crf"] = "guided_filter"
+    method: Literal["none", "guided_filter", "crf", "sam2"] = "guided_filter"
     """`guided_filter` and `crf` let the mask follow the image's edges; `none` interpolates between the cells.
 
-    `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that name.
+    `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that name. With `sam2`, SAM 2, which has
+    learned from labels, redraws the masks of `guided_filter`; it needs the extra `sam`.
     """
     radius_cells: int = 2
     """The guided filter's window, in cells of the network's grid to each side."""
@@ -274,10 +276,42 @@ class RefineConfig:
     def runs(self, step: RefineStep) -> bool:
         """Whether a step runs: as its switch says, or else as `method` implies."""
         switch: bool | None = getattr(self, step)
-        implied = self.method != "none" if step == "crop_refinement" else self.method == "guided_filter"
+        implied = (
+            self.method != "none" if step == "crop_refinement" else self.method in ("guided_filter", "sam2")
+        )
         return implied if switch is None else switch
 
     @property
     def needs_image(self) -> bool:
         """Whether any step reads the downscaled image."""
         return self.method != "none" or any(map(self.runs, get_args(RefineStep)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Supervision:
+    """What a model records of the example masks that it has seen. Scores are J, 0 to 1, by leave-one-out."""
+
+    num_examples: int
+    is_fitted: bool
+    """False where the examples showed no gain, so that the model has stayed as it was."""
+    j_before: float
+    """On the examples, of the model that had seen none."""
+    j_expected: float | None
+    """On other images; None if one example cannot tell."""
+    j_spread: float | None
+    """The standard deviation between images."""
+    steps_off: tuple[RefineStep, ...] = ()
+    """Steps of postprocessing that made the examples' masks worse."""
+
+    def applied_to(self, refine: RefineConfig) -> RefineConfig:
+        """The config with those of these steps switched off that it leaves open."""
+        return replace(refine, **{step: False for step in self.steps_off if getattr(refine, step) is None})  # type: ignore[arg-type]
+
+    @staticmethod
+    def of(description: Mapping[str, Any]) -> "Supervision | None":
+        """That in the content of a segmenter.json; TypeError or ValueError if it is damaged."""
+        if (values := description.get("examples")) is None:
+            return None
+        steps_off = tuple(values.get("steps_off", ()))
+        require({*steps_off} <= {*get_args(RefineStep)}, f"steps_off has unknown steps: {steps_off}")
+        return Supervision(**{**values, "steps_off": steps_off})

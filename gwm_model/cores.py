@@ -1,11 +1,14 @@
 """Parallel work on CPUs: one item for each core, because threads that share a small item mostly wait."""
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
 from typing import TypeVar
 
 import torch
+
+import gwm_model
 
 Given = TypeVar("Given")
 Made = TypeVar("Made")
@@ -15,6 +18,19 @@ MOST_AT_ONCE = 8
 
 _dividing = Lock()
 """Held while torch's threads are divided: a second caller would restore the divided number afterwards."""
+
+
+def survive_fork(device: str = "cpu") -> None:
+    """In a forked process, makes torch compute in one thread: it would wait for ever for those of its parent.
+
+    RuntimeError for a GPU, which cannot be used there.
+    """
+    if os.getpid() != gwm_model.IMPORTED_BY_PID:
+        if device != "cpu" and torch.cuda._is_in_bad_fork():
+            raise RuntimeError(
+                'A forked process cannot use the GPU: start it by multiprocessing.get_context("spawn").'
+            )
+        torch.set_num_threads(1)
 
 
 def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> Iterator[Made]:

@@ -8,9 +8,12 @@ from typing import Any
 import cv2
 import numpy as np
 import numpy.typing as npt
+import PIL.Image
+from PIL.ExifTags import Base
 from PIL.ImageOps import exif_transpose
 
 from gwm_model.images import Image
+from gwm_model.originals import TURNED, Original, described, looks_as_stored, open_header
 
 JPEG_MARK, PNG_MARK = b"\xff\xd8\xff", b"\x89PNG"
 MARKS = {JPEG_MARK: b"\xff\xd9", PNG_MARK: b"IEND"}
@@ -47,8 +50,60 @@ def decode_file(
     """Decodes a file's bytes by OpenCV's flags, in its channel order (BGR); raises UnreadableImageError.
 
     `value_range` is black and white of an image with more than 8 bits: empty for the whole range of its type, and None
-    to measure them in this image.
+    to measure them in this image. Colours are those that a viewer shows (`Original.shown`).
     """
+    image = _as_stored(name, encoded, flags, value_range, max_pixels)
+    picture = None if flags == cv2.IMREAD_GRAYSCALE else open_header(encoded)
+    if picture is None or looks_as_stored(picture):
+        return image
+    deep = _with_16_bits(encoded, picture) if picture.has_transparency_data else None
+    return swapped(described(swapped(image), picture, deep).shown())
+
+
+def decode_original(
+    name: str, encoded: bytes, value_range: Sequence[float] | None = None, max_pixels: int = MAX_PIXELS
+) -> Original:
+    """Decodes a file's bytes to its own values, with all that it says about them; otherwise as `decode_file`."""
+    pixels, picture = (
+        swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels)),
+        open_header(encoded),
+    )
+    deep = _with_16_bits(encoded, picture)
+    deep = deep if deep is not None and deep.shape[:2] == pixels.shape[:2] else None
+    return Original(pixels=pixels, deep=deep) if picture is None else described(pixels, picture, deep)
+
+
+def swapped(image: Image) -> Image:
+    """RGB as BGR, or BGR as RGB: in a tenth of the time that NumPy takes to turn them round."""
+    return np.asarray(cv2.cvtColor(image, cv2.COLOR_BGR2RGB), np.uint8)
+
+
+def _with_16_bits(encoded: bytes, picture: PIL.Image.Image | None) -> npt.NDArray[np.uint16] | None:
+    """The upright RGB or RGBA pixels of a file that has more than 8 bits in whole numbers; else None."""
+    if picture is not None and picture.format == "HEIF" and picture.info.get("bit_depth", 8) > 8:
+        from pillow_heif import open_heif
+
+        found = np.array(open_heif(io.BytesIO(encoded), convert_hdr_to_8bit=False), np.uint16)
+        return found if found.ndim == 3 else np.dstack([found] * 3)
+    kind = None if picture is None else picture.format
+    if kind not in (None, "PNG", "TIFF", "JPEG2000") or (kind == "PNG" and encoded[24] <= 8):
+        return None
+    stored = cv2.imdecode(np.frombuffer(encoded, np.uint8), cv2.IMREAD_UNCHANGED)
+    if stored is None or stored.dtype != np.uint16:
+        return None
+    channels = [0, 0, 0] if stored.ndim == 2 else [2, 1, 0, 3][: stored.shape[2]]
+    found = np.atleast_3d(stored)[..., channels]
+    orientation = (
+        picture.getexif().get(Base.Orientation, 1) if picture and kind == "PNG" else 1
+    )  # OpenCV turns TIFFs
+    found = found.swapaxes(0, 1) if orientation in TURNED else found
+    found = found[:: -1 if orientation in (3, 4, 7, 8) else 1, :: -1 if orientation in (2, 3, 6, 7) else 1]
+    return np.ascontiguousarray(found, np.uint16)
+
+
+def _as_stored(
+    name: str, encoded: bytes, flags: int, value_range: Sequence[float] | None, max_pixels: int
+) -> Image:
     data = np.frombuffer(encoded, np.uint8)
     try:
         if HEIF_MARK.match(encoded):
@@ -84,12 +139,12 @@ def _problem(encoded: bytes) -> str:
 
 def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image | None:
     """The image of a HEIC or AVIF file, which OpenCV cannot read, or does not turn; None if it is damaged."""
-    from pi_heif import HeifImageFile
-    from PIL.AvifImagePlugin import AvifImageFile
+    import pillow_heif  # noqa: F401  if it is missing, that is not the file's fault
 
-    reader = AvifImageFile if encoded[8:11] == b"avi" else HeifImageFile
+    if (header := open_header(encoded)) is None:
+        return None
     try:
-        with reader(io.BytesIO(encoded)) as picture:
+        with header as picture:
             if picture.width * picture.height > max_pixels:
                 raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows")
             upright = exif_transpose(picture)  # of HEIC, libheif has turned it, and the plugin says so

@@ -30,6 +30,12 @@ import pytest
 PROJECT = Path(__file__).parents[1]
 START_TIMEOUT_S = 120.0
 LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
+RAY_ON_LOOPBACK = """
+import types, ray.scripts.scripts as cli
+cli.ray_constants = types.SimpleNamespace(**vars(cli.ray_constants) | {"ENABLE_RAY_CLUSTER": True})
+cli.main()
+"""
+"""The command `ray`, without the check that refuses a second node where Ray stays on loopback."""
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
 
 os.environ.setdefault("RAY_AUTH_MODE", "disabled")
@@ -211,13 +217,8 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
     # Its jobs would otherwise go to the Ray of this machine that was started last, another test's.
     started_with = environment | {"RAY_ADDRESS": f"127.0.0.1:{gcs}"}
     common = [
-        *(
-            str(python / "ray"),
-            "start",
-            "--block",
-            "--disable-usage-stats",
-            "--object-store-memory=100000000",
-        ),
+        *(sys.executable, "-c", RAY_ON_LOOPBACK, "start", "--block"),
+        *("--disable-usage-stats", "--object-store-memory=100000000"),
         *("--min-worker-port=0", "--max-worker-port=0", "--dashboard-agent-listen-port=0"),
         "--include-log-monitor=false",  # it brings workers' output to drivers, and gwm's drivers want none
     ]

@@ -14,6 +14,8 @@ BLUR_PX = 1.0
 """Standard deviation of the Gaussian that takes most of a sensor's noise away, and leaves objects of 3 px."""
 LEAST_CHANGE, LEAST_CONTRAST = 10.0, 80.0
 """A pixel has changed by the first number of levels, or by less in a picture whose contrast is below the second."""
+EDGE_NOISE = 0.15
+"""Codecs change the pixels at an edge by up to this fraction of its contrast, as does motion of half a pixel."""
 LUMA, COLOUR_WEIGHT = np.array([0.3, 0.59, 0.11], np.float32), 0.4
 """Brightness counts fully, and a single colour less: codecs keep it less exactly."""
 
@@ -23,15 +25,20 @@ def is_motionless(frames: Iterable[Image], shots: Sequence[int]) -> bool:
 
     Slow motion adds up against the first frame, where neighbours would not differ.
     """
-    first, shot_of_first, limit = np.empty(0, np.float32), None, LEAST_CHANGE
+    first = limit = np.empty(0, np.float32)
+    shot_of_first = None
     for frame, shot in zip(frames, shots, strict=True):
-        smooth = cv2.GaussianBlur(np.ascontiguousarray(frame, np.float32), (0, 0), BLUR_PX)
+        smooth = np.asarray(
+            cv2.GaussianBlur(np.ascontiguousarray(frame, np.float32), (0, 0), BLUR_PX), np.float32
+        )
         if shot != shot_of_first:
             first, shot_of_first = smooth, shot
-            limit = LEAST_CHANGE * float(np.clip(np.ptp(first) / LEAST_CONTRAST, 0.2, 1.0))
+            edges = cv2.morphologyEx(first @ LUMA, cv2.MORPH_GRADIENT, np.ones((5, 5), np.uint8))
+            noise = LEAST_CHANGE * np.clip(np.ptp(first) / LEAST_CONTRAST, 0.2, 1.0)
+            limit = np.maximum(noise, EDGE_NOISE * edges)
             continue
         change = smooth - first
         change -= change.mean((0, 1))
-        if max(np.abs(change @ LUMA).max(), COLOUR_WEIGHT * np.abs(change).max()) > limit:
+        if (np.abs(change @ LUMA) > limit).any() or (COLOUR_WEIGHT * np.abs(change) > limit[..., None]).any():
             return False
     return True

@@ -24,7 +24,7 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, MergeConfig, RefineConfig
-from gwm_model.cores import on_all_cores
+from gwm_model.cores import on_all_cores, survive_fork
 from gwm_model.decoding import decode_file
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
@@ -116,6 +116,10 @@ class ObjectFinder:
     cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
     """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
 
+    def __post_init__(self) -> None:
+        if self.segmenter.supervision is not None:
+            object.__setattr__(self, "refine", self.segmenter.supervision.applied_to(self.refine))
+
     def predict(
         self,
         images: Sequence[Downscaled],
@@ -137,6 +141,7 @@ class ObjectFinder:
         Raises:
             FloatingPointError: the network's output is not finite.
         """
+        survive_fork(self.device.type)
         if resized is None:
             resized = [*map(self.inputs.resize, images)]
         contents = [*map(self.content_of, resized)]
@@ -189,7 +194,7 @@ class ObjectFinder:
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
         outputs = zip(self.predict(images), sizes_px, images, strict=True)
-        return [*on_all_cores(lambda each: postprocess(*each, self.refine), outputs)]
+        return [*on_all_cores(lambda each: postprocess(*each, self.refine, device=str(self.device)), outputs)]
 
     def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
         """The mask of the object in an upright RGB image: what `gwm segment` writes for a PNG of it.
@@ -198,6 +203,7 @@ class ObjectFinder:
             ValueError: the image is not uint8, or has not three channels.
             FloatingPointError: the network's output is not finite.
         """
+        survive_fork(self.device.type)
         (prediction,) = self.segment(_downscaled(image[None]), [(image.shape[1], image.shape[2])])
         return torch.from_numpy(prediction.mask)
 
@@ -210,13 +216,14 @@ class ObjectFinder:
         video file are resized by FFmpeg there, before their colours are converted to RGB, which can change pixels along
         the edges. Raises as `find`.
         """
+        survive_fork(self.device.type)
         images, masks = _downscaled(frames), []
         size_px = frames.shape[2], frames.shape[3]
         resized = [self.inputs.resize(_pixels(frame)) for frame in frames]
         for shot, decision in self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames):
             outputs = self.predict(images[shot], resized[shot], decision=decision)
             for output, image in zip(outputs, images[shot], strict=True):
-                masks.append(postprocess(output, size_px, image, self.refine).mask)
+                masks.append(postprocess(output, size_px, image, self.refine, device=str(self.device)).mask)
         return torch.from_numpy(np.stack(masks))
 
     def decide_shots(

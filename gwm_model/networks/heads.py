@@ -188,6 +188,20 @@ class LinearProbe(nn.Module):
         return torch.cat([torch.zeros_like(enlarged), enlarged], 1)
 
 
+class PeakedProbe(LinearProbe):
+    """A linear probe for images that all show an object: their logits are raised until the highest is `least_peak`."""
+
+    def __init__(self, channels: int, least_peak: float = 0.0):
+        super().__init__(channels)
+        self.least_peak: Tensor
+        self.register_buffer("least_peak", torch.tensor(least_peak))
+
+    def forward(self, features: list[Tensor], images: object = None) -> Float[Tensor, "B 2 h w"]:  # noqa: ARG002
+        """As that of any linear probe."""
+        patches = self.linear(joined(features)).float()
+        return self.regions(patches + (self.least_peak - patches.amax((2, 3), keepdim=True)).clamp_min(0))
+
+
 def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:
     """All feature maps as one, on the grid of the shallowest."""
     grid = features[0].shape[2:]

@@ -17,13 +17,21 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.config import BACKBONE_VARIABLE, CONFIG_FILE, WEIGHTS_FILE, BackboneConfig, SegmenterConfig
+from gwm_model.config import (
+    BACKBONE_VARIABLE,
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    BackboneConfig,
+    SegmenterConfig,
+    Supervision,
+)
+from gwm_model.cores import survive_fork
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
-from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, UNet
+from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet
 from gwm_model.networks.residual_head import ResidualHead
 from gwm_model.released import add_former_names
 
@@ -43,6 +51,8 @@ class Segmenter(nn.Module):
         self.head: UNet | MaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
+        self.supervision: Supervision | None = None
+        """Set in a model that has seen labels."""
         if config.architecture == "unet":
             self.head = UNet(config.num_masks, config.hidden_channels)
             return
@@ -225,6 +235,8 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     weights = {name: tensor.detach().cpu().contiguous() for name, tensor in segmenter.state_dict().items()}
     save_file(weights, folder / WEIGHTS_FILE)
     description = {"format_version": FORMAT_VERSION, "segmenter": dataclasses.asdict(segmenter.config)}
+    if segmenter.supervision is not None:
+        description["examples"] = dataclasses.asdict(segmenter.supervision)
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
@@ -236,6 +248,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
     try:
         description = json.loads(path.read_text())
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
+        Supervision.of(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -266,6 +279,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
 
     On the device `meta` it has no weights: a quick check that they fit, and `config` and `input_size` of the result.
     """
+    survive_fork()
     config = read_segmenter_config(path)
     unloaded = dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
     try:
@@ -288,6 +302,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
             f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
         ) from error
     segmenter.config = config
+    segmenter.supervision = Supervision.of(json.loads((Path(path) / CONFIG_FILE).read_text()))
     return segmenter.to(device).eval()
 
 
@@ -296,6 +311,8 @@ def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segme
     segmenter = Segmenter(config)
     if "appearance.mean" not in weights:
         segmenter.appearance = None
+    if "head.least_peak" in weights and segmenter.backbone is not None:
+        segmenter.head = PeakedProbe(sum(segmenter.backbone.channels))
     return segmenter
 
 

@@ -2,7 +2,8 @@
 
 1. The probability is upsampled to the downscaled image, along its edges (`upsampling.py`).
 2. A graph cut assigns uncertain pixels by colour; specks and faint components are removed (`colour_cut.py`).
-3. It is enlarged to the original size, and thresholded at one half.
+3. By option, SAM 2 redraws it (`sam.py`).
+4. It is enlarged to the original size, and thresholded at one half.
 
 `RefineConfig` has a switch for each step.
 """
@@ -20,6 +21,7 @@ from gwm_model.config import RefineConfig
 from gwm_model.images import Downscaled, as_pixels
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import separate_objects
+from gwm_model.postprocessing.sam import load_sam
 from gwm_model.postprocessing.upsampling import upsample
 
 SURE, POSSIBLE = 0.8, 0.2
@@ -77,6 +79,7 @@ def postprocess(
     config: RefineConfig,
     *,
     with_regions: bool = False,
+    device: str = "cpu",
 ) -> Prediction:
     """Turns the network's coarse probabilities into a mask at the image's size.
 
@@ -86,6 +89,7 @@ def postprocess(
         image: the downscaled image; may be None unless `config.needs_image`.
         config: the steps to run.
         with_regions: also upsample the K regions.
+        device: where SAM 2 computes, with `config.method` sam2.
     """
     pixels = as_pixels(image) if image is not None and config.needs_image else None
     coarse = output.probability.cpu()
@@ -93,6 +97,8 @@ def postprocess(
     refined = upsample(torch.stack(sides), pixels, config)[-1].numpy()
     if pixels is not None:
         refined = along_colours(refined, pixels, config)
+        if config.method == "sam2":
+            refined = load_sam(device).redraw(refined, pixels)
     probability, regions = _enlarged(refined, size_px), None
     if with_regions:
         regions = np.stack(

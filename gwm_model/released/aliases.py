@@ -29,6 +29,8 @@ MODULES = {
     "gwm_model.stray_parts": "gwm_model.inference.stray_parts",
     "gwm_model.tensor_files": "gwm_model.networks.weights",
     "gwm_model.training": "gwm_model.learning.training",
+    "gwm.media.mp4": "gwm.inputs.mp4",
+    "pipeline.media.mp4": "gwm.inputs.mp4",
     "pipeline.adapt": "gwm.commands.adapt",
     "pipeline.demo": "gwm.commands.demo",
     "pipeline.evaluate": "gwm.commands.evaluate",
@@ -119,6 +121,10 @@ NAMES = {
         "IMAGE_SUFFIXES": "gwm.inputs.kinds:IMAGE_SUFFIXES",
         "READERS": "gwm.inputs.files:READERS",
         "VIDEO_SUFFIXES": "gwm.inputs.kinds:VIDEO_SUFFIXES",
+    },
+    "gwm.media.video": {
+        name: f"gwm.inputs.video_frames:{name}"
+        for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
     },
     "gwm.runtime.failures": {
         "in_rounds": "gwm.runtime.engine:in_rounds",

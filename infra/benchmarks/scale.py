@@ -46,11 +46,12 @@ MIB, MOST_LINKS = 2**20, 60_000
 def gwm(*words: object, until: Callable[[], bool] = lambda: False, cores: str = "") -> dict[str, Any]:
     """Runs a command, to its end or `until` something holds: its exit code, seconds, peak memory and progress."""
     command = [*(["taskset", "-c", cores] if cores else []), sys.executable, "-m", "gwm", *map(str, words)]
-    began, peak = time.perf_counter(), 0
+    began, peak, own = time.perf_counter(), 0, 0
     with tempfile.TemporaryFile("w+") as said:
         process = psutil.Popen([*command, "tracking.uri=none"], stdout=said, stderr=said)
         while process.poll() is None:
-            peak = max(peak, process.memory_info().rss)
+            memory = process.memory_info()
+            peak, own = max(peak, memory.rss), max(own, memory.rss - memory.shared)
             if until():
                 process.send_signal(signal.SIGINT)
                 process.wait()
@@ -59,7 +60,13 @@ def gwm(*words: object, until: Callable[[], bool] = lambda: False, cores: str = 
         lines = said.read().splitlines()
     assert process.returncode != 1, lines[-5:]
     news = [json.loads(line) for line in lines if line.startswith("{")]
-    return {"code": process.returncode, "s": time.perf_counter() - began, "mib": peak / MIB, "news": news}
+    return {
+        "code": process.returncode,
+        "s": time.perf_counter() - began,
+        "mib": own / MIB,
+        "rss_mib": peak / MIB,
+        "news": news,
+    }
 
 
 def small_jpeg() -> bytes:
@@ -126,7 +133,14 @@ def rows(folder: Path) -> None:
                 at_most=60,
                 **rounded(all_read_s=done["s"]),
             )
-            report("scale", case, "MiB of the driver, at most", done["mib"], at_most=1024)
+            report(
+                "scale",
+                case,
+                "MiB of the driver, at most",
+                done["mib"],
+                at_most=1024,
+                with_libraries=round(done["rss_mib"]),
+            )
 
 
 def tars(folder: Path) -> None:
@@ -196,8 +210,8 @@ def ranks(folder: Path) -> None:
     for workers, cores in ((1, "0"), (2, "0,1")):
         words = (f"num_workers={workers}", f"batch_size={8 * workers}", "placement.train_worker.num_cpus=1")
         output = folder / f"model-{workers}"
-        done = gwm("train", folder / "flow", output, *words, "num_steps=50", "cache.max_bytes=0", cores=cores)
-        first, *_, last = (each for each in done["news"] if 5 <= each.get("done", 0) < 48)
+        done = gwm("train", folder / "flow", output, *words, "num_steps=20", "cache.max_bytes=0", cores=cores)
+        first, *_, last = (each for each in done["news"] if 2 <= each.get("done", 0) < 20)
         rates[workers] = 8 * workers * (last["done"] - first["done"]) / (last["seconds"] - first["seconds"])
     details = rounded(one_frames_per_s=rates[1], two_frames_per_s=rates[2])
     report(

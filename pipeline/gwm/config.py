@@ -270,6 +270,8 @@ class AdaptConfig:
     output: str
     model: str | None = None
     """A segmenter to start from, as in segment; none starts with what the backbone knows."""
+    examples: str | None = None
+    """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file."""
     frames: bool | None = None
     """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
     device: Device = "auto"
@@ -309,6 +311,8 @@ class SegmentConfig:
     model: str | None = None
     """A segmenter folder, local or in a bucket, or models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID of an
     MLflow server. Without one, gwm adapt first learns one from `images`, which stays in the output's folder `model`."""
+    examples: str | None = None
+    """Masks of some of the images, to which the model is first fitted: a folder of them, or a COCO file."""
     flow: str | None = None
     """With refine.use_flow: a flow dataset of the same videos."""
     device: Device = "auto"
@@ -359,9 +363,8 @@ class SegmentConfig:
         at_least(1, anchor_frames=self.anchor_frames)
         _check_scales(self.input_scales)
         _check_part(self.part)
-        require(
-            self.part is None or self.model is not None, "part needs a model: every job would learn its own"
-        )
+        learns = self.model is None or self.examples is not None
+        require(self.part is None or not learns, "part needs a model: every job would learn its own")
         has_flow = (self.flow is not None) == self.refine.use_flow
         require(has_flow, "refine.use_flow=true and flow=DATASET belong together: give both or neither")
 
@@ -372,8 +375,9 @@ class SegmentConfig:
 
     @property
     def refines_apart(self) -> bool:
-        """Whether postprocessing is a stage of its own: beside a GPU, which must not wait for it, and for the CRF."""
-        return bool(self.placement.segment_images.num_gpus) or self.refine.method == "crf"
+        """Whether postprocessing is a stage of its own: for the CRF, and beside a GPU unless SAM 2 needs that."""
+        is_beside_gpu = bool(self.placement.segment_images.num_gpus) and self.refine.method != "sam2"
+        return is_beside_gpu or self.refine.method == "crf"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -435,7 +439,7 @@ class ExportConfig:
     """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx; a folder or bucket prefix
     for the others."""
     min_quality: float = 0.0
-    """Masks of a lower quality, 0 to 1, are left out."""
+    """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     crop: bool = False
     """Crop cut-outs to the object's bounding box."""
     background: str | None = None

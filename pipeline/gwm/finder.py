@@ -5,13 +5,15 @@ found = find("photo.jpg")
 found.cutout().save("object.png")
 """
 
+import os
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Literal, overload
+from typing import IO, Any, Literal, cast, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -25,28 +27,40 @@ from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, SegmentConfig, TrackingConfig
 from gwm.datasets.model import Model, open_object_finder
-from gwm.media.images import Image, Mask, decode_image_and_downscaled, read_image_and_downscaled
+from gwm.inputs.kinds import is_web
+from gwm.media.cutouts import cutout_file, cutout_picture
+from gwm.media.images import Image, Mask, open_single
 from gwm.media.pictures import (
-    around_object,
     covered_shares,
     encode_jpeg,
+    encode_png,
     overlay,
     picture_size,
-    put_before,
     read_background,
 )
 from gwm.media.sandbox import sandboxed
-from gwm.runtime.registered_model import is_registered, model_folder
+from gwm.runtime.registered_model import model_folder
 from gwm_model import ObjectFinder
+from gwm_model.cores import survive_fork
 from gwm_model.images import decode_image, encode_downscaled, resize_image
 from gwm_model.networks.segmenter import fetch_segmenter, general_segmenter
-from gwm_model.postprocessing.matting import cut_out
+from gwm_model.originals import Original, described
 from gwm_model.postprocessing.postprocess import Prediction
 from gwm_model.released import add_former_names
 
-Picture = str | Path | bytes | PIL.Image.Image | npt.NDArray[Any] | torch.Tensor
-"""A file's path or URL or its bytes; or an image of Pillow, an array [H, W, 3], or a tensor [3, H, W], RGB in uint8."""
-ONE_IMAGE = (str, Path, bytes, PIL.Image.Image)
+Picture = (
+    str
+    | os.PathLike[str]
+    | bytes
+    | bytearray
+    | memoryview
+    | IO[bytes]
+    | PIL.Image.Image
+    | npt.NDArray[Any]
+    | torch.Tensor
+)
+"""A file's path or URL, its bytes or the open file; or an image of Pillow, an array [H, W, 3] or a tensor [3, H, W]."""
+ONE_IMAGE = (str, os.PathLike, bytes, bytearray, memoryview, PIL.Image.Image)
 PIXELS = (np.ndarray, torch.Tensor)
 WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 3] or a tensor [3, H, W], RGB in uint8"
 LIMITS = DecodeLimits()
@@ -65,25 +79,32 @@ class Found(Prediction):
     """A `Prediction` with its image, from which it makes cut-outs."""
 
     image: Image
-    """The image itself: RGB [H, W, 3], upright."""
+    """The image as a viewer shows it: sRGB [H, W, 3], upright."""
+    original: Original
+    """The same as its file has it."""
 
-    def __init__(self, image: Image, mask: Mask, quality: float, **others: Any) -> None:
+    def __init__(
+        self, image: Image, mask: Mask, quality: float, original: Original | None = None, **others: Any
+    ) -> None:
         super().__init__(mask, quality, **others)
         object.__setattr__(self, "image", image)
+        object.__setattr__(self, "original", original or Original(pixels=image))
 
     def cutout(self, *, crop: bool = False, background: Picture | None = None) -> PIL.Image.Image:
         """The object on a transparent background, or before a colour as "white" or another image.
 
-        With `crop`, it is only the part of the image in which the object lies.
+        With `crop`, it is only the part of the image in which the object lies. `save` keeps the original's profile,
+        resolution and copyright.
         """
-        found = cut_out(self.image, self.mask)
-        found = around_object(found) if crop else found
         if background is not None:
-            behind = (
+            background = (
                 read_background(background, LIMITS) if isinstance(background, str) else pixels_of(background)
             )
-            found = put_before(found, behind)
-        return PIL.Image.fromarray(found)
+        return cutout_picture(self.original, self.mask, crop=crop, background=background)
+
+    def cutout_png(self) -> bytes:
+        """The PNG that `cutouts=true` writes. Unlike an image of Pillow, it keeps 16 bits."""
+        return cutout_file(self.original, self.mask)
 
     def _repr_jpeg_(self) -> bytes:
         """The image with its object marked, for notebooks."""
@@ -109,20 +130,29 @@ class Finder:
 
         GwmError: one cannot be read. TypeError: it is no image, and the message says what is.
         """
-        if isinstance(images, ONE_IMAGE) or (isinstance(images, PIXELS) and images.ndim <= 3):
-            return next(self._find([images]))
+        if (
+            isinstance(images, ONE_IMAGE)
+            or hasattr(images, "read")
+            or (isinstance(images, PIXELS) and images.ndim <= 3)
+        ):
+            return next(self._find([cast("Picture", images)]))
         if not isinstance(images, Iterable):
             raise TypeError(f"{WANTED}, not {type(images).__name__}.")
         return self._find(images)
 
     def _find(self, images: Iterable[Picture]) -> Iterator[Found]:
+        _survive_fork(self.object_finder.device.type)
         remaining = iter(images)
         size = max(AT_ONCE, self.object_finder.batch_size)
-        while some := [with_downscaled(each, self.limits) for each in islice(remaining, size)]:
-            originals, downscaled = zip(*some, strict=True)
-            predictions = self.object_finder.segment(downscaled, [image.shape[:2] for image in originals])
-            for image, prediction in zip(originals, predictions, strict=True):
-                yield Found(image, **vars(prediction))
+        while some := [_opened(each, self.limits) for each in islice(remaining, size)]:
+            downscaled, sizes_px = (
+                [decode_image(each[2]) for each in some],
+                [each[1].shape[:2] for each in some],
+            )
+            for (original, image, _), found in zip(
+                some, self.object_finder.segment(downscaled, sizes_px), strict=True
+            ):
+                yield Found(image, original=original, **vars(found))
 
     def __repr__(self) -> str:
         return f"<gwm model {self._name}: call it with an image>"
@@ -144,12 +174,23 @@ def load(
         raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
     config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
     where = ("cuda" if usable_gpus() else "cpu") if device == "auto" else device
-    finder = open_object_finder(config, _open_model(None if model is None else str(model)), where)
+    _survive_fork(where)
+    finder = open_object_finder(config, _open_model(model), where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
 
 
-def _open_model(name: str | None) -> Model:
-    if name is not None and (is_registered(name) or "://" in name or storage.is_folder(name)):
+def _survive_fork(device: str) -> None:
+    try:
+        survive_fork(device)
+    except RuntimeError as error:
+        raise GwmError(str(error)) from error
+
+
+def _open_model(model: str | Path | None) -> Model:
+    """Only OWNER/NAME can mean a repository on the hub, and only if there is no folder OWNER here."""
+    name = None if model is None else str(model)
+    owner = re.fullmatch(r"(\w[\w.-]*)/\w[\w.-]*", model) if isinstance(model, str) else None
+    if name is not None and (owner is None or Path(owner[1]).exists()):
         with TemporaryDirectory(prefix="gwm-") as copy:
             return Model.open(model_folder(name, TrackingConfig(), copy))
     try:
@@ -162,50 +203,64 @@ def _open_model(name: str | None) -> Model:
 
 def with_downscaled(image: Picture, limits: DecodeLimits = LIMITS) -> tuple[Image, Image]:
     """An image's pixels at full size and downscaled; a file is downscaled exactly as by `gwm segment`."""
-    if isinstance(image, str | Path | bytes):
-        pixels, downscaled = _opened(image if isinstance(image, bytes) else str(image), limits)
-    else:
-        pixels = pixels_of(image, limits)
-        downscaled = encode_downscaled(pixels)
+    _, pixels, downscaled = _opened(image, limits)
     return pixels, decode_image(downscaled)
 
 
 def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
     """RGB [H, W, 3], upright; GwmError if a file cannot be read, and TypeError for what is no image."""
+    return _opened(image, limits)[1]
+
+
+def _opened(image: object, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+    """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
     match image:
-        case str() | Path():
-            return _opened(str(image), limits)[0]
-        case bytes():
-            return _opened(image, limits)[0]
+        case str() | os.PathLike():
+            return _decoded(os.fspath(image), limits)
+        case bytes() | bytearray() | memoryview():
+            return _decoded(bytes(image), limits)
         case PIL.Image.Image() if image.mode[0] in "IF":  # more than 8 bits, which Pillow would cut off
-            encoded = BytesIO()
-            image.save(encoded, "TIFF")
-            return _opened(encoded.getvalue(), limits)[0]
+            encoded, deep = BytesIO(), exif_transpose(image)
+            notes: dict[str, Any] = {
+                name: image.info[name] for name in ("dpi", "icc_profile") if name in image.info
+            }
+            deep.save(encoded, "TIFF", **notes)
+            return _decoded(encoded.getvalue(), limits)
         case PIL.Image.Image():
-            return np.array(exif_transpose(image).convert("RGB"))
-        case torch.Tensor() if image.ndim == 3:
-            return _checked(image.detach().cpu().movedim(0, 2).numpy(), image)
-        case np.ndarray():
-            return _checked(image if image.ndim == 3 else image[..., None], image)
-    raise TypeError(f"{WANTED}, not {type(image).__name__}.")
+            original = described(np.array(exif_transpose(image).convert("RGB")), image)
+        case torch.Tensor() | np.ndarray():
+            if (pixels := _checked(image)).dtype == np.uint16:
+                return _decoded(encode_png(pixels), limits)
+            original = Original.of(pixels)
+        case _ if isinstance(content := getattr(image, "read", lambda: None)(), bytes):
+            return _decoded(content, limits)
+        case _:
+            hint = ': open the file with "rb"' if hasattr(image, "read") else ""
+            raise TypeError(f"{WANTED}, not {type(image).__name__}{hint}.")
+    shown = original.shown()
+    return original, shown, encode_downscaled(shown)
 
 
-def _checked(pixels: npt.NDArray[Any], given: npt.NDArray[Any] | torch.Tensor) -> Image:
-    """Grey becomes RGB, and of transparency the colours remain."""
-    if pixels.dtype != np.uint8 or pixels.ndim != 3 or pixels.shape[2] not in (1, 3, 4) or not pixels.size:
+def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
+    """A copy with three or four channels."""
+    pixels = (
+        given.detach().cpu().movedim(0, -1).numpy()
+        if isinstance(given, torch.Tensor)
+        else np.atleast_3d(given)
+    )
+    fits = given.ndim > 1 and pixels.ndim == 3 and pixels.shape[2] in (1, 3, 4) and pixels.size
+    if pixels.dtype not in (np.uint8, np.uint16) or not fits:
         dtype = str(given.dtype).removeprefix("torch.")
         raise TypeError(f"{WANTED}, not {type(given).__name__} {list(given.shape)} of {dtype}.")
-    return np.ascontiguousarray(np.broadcast_to(pixels[..., :3], (*pixels.shape[:2], 3)))
+    return np.array(np.broadcast_to(pixels, (*pixels.shape[:2], max(3, pixels.shape[2]))), order="C")
 
 
-def _opened(image: str | bytes, limits: DecodeLimits) -> tuple[Image, bytes]:
-    """Decodes a path, a URL or a file's bytes, at full size and downscaled."""
-    if isinstance(image, str) and storage.is_folder(image):
+def _decoded(image: str | bytes, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+    if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
         raise UnreadableImageError(f"{image} is a folder: gwm.segment does all of it, or name its files.")
     try:
-        if isinstance(image, bytes):
-            return sandboxed(limits, decode_image_and_downscaled, "the image", image)
-        return sandboxed(limits, read_image_and_downscaled, storage.absolute(image))
+        is_path = isinstance(image, str) and not is_web(image)
+        return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image)
     except UnitError as error:
         reason = str(error)
         raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error

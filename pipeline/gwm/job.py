@@ -12,7 +12,7 @@ from gwm.datasets.model import Model
 
 C = TypeVar("C", covariant=True)
 
-PLACES = frozenset({"images", "videos", "model", "flow"})
+PLACES = frozenset({"images", "videos", "model", "flow", "examples"})
 """Where inputs, model and flow lie does not change a result: their contents count."""
 OUTPUTS: Mapping[str, tuple[Kind, int]] = {
     "prepare": ("flow", FLOW_SCHEMA_VERSION),

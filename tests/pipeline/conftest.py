@@ -17,6 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from gwm.cli.main import main
 from gwm.commands.segment import open_job
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import (
@@ -52,6 +53,7 @@ from gwm_model.config import RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 from tests import few_workers
 from tests.pipeline.tour import Tour, take
+from tests.spotted import spotted
 
 MakeVideo = Callable[..., Path]
 
@@ -378,3 +380,21 @@ class OneProcess(loop.Ranks):
 @pytest.fixture
 def one_process() -> OneProcess:
     return OneProcess()
+
+
+@pytest.fixture(scope="session")
+def spotted_masks(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The masks of twelve `photos` beside them, by a small model that marks the wrong thing; not to be changed."""
+    folder = tmp_path_factory.mktemp("spotted")
+    (folder / "photos").mkdir()
+    for seed in range(12):
+        cv2.imwrite(str(folder / f"photos/{seed}.jpg"), spotted(seed)[0][..., ::-1])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ray", None)
+        small = ["segmenter.height_px=112", "segmenter.width_px=154", "report.num_samples=0"]
+        for words in (["adapt", "masks/model", *small], ["segment", "masks"]):
+            assert (
+                main([words[0], str(folder / "photos"), str(folder / words[1]), *words[2:], "frames=false"])
+                == 0
+            )
+    return folder / "masks"

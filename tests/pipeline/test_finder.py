@@ -1,5 +1,10 @@
 """`gwm.load` and `gwm.segment`: what programs and notebooks call."""
 
+import io
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -96,7 +101,7 @@ def test_what_is_no_image_gets_a_sentence(image: Any, sentence: str, find: gwm.F
 
 
 def test_a_model_that_is_not_there_is_one_sentence() -> None:
-    with pytest.raises(gwm.GwmError, match="/nowhere is no folder here"):
+    with pytest.raises(gwm.GwmError, match=r"There is no folder .*/nowhere"):
         gwm.load("/nowhere")
 
 
@@ -121,3 +126,56 @@ def test_the_built_in_model_is_not_put_on_other_features(
         gwm.GwmError, match="needs the published DINOv2, and GWM_BACKBONE_WEIGHTS names other"
     ):
         gwm.load()
+
+
+def test_open_files_reused_buffers_and_deep_arrays(tiny_model: str, tmp_path: Path) -> None:
+    find = gwm.load(tiny_model)
+    frames = [
+        cv2.resize(each, (64, 48))
+        for each in np.random.default_rng(0).integers(0, 255, (3, 4, 4, 3), np.uint8)
+    ]
+    cv2.imwrite(str(path := tmp_path / "a.png"), frames[0][..., ::-1])
+    with path.open("rb") as file:
+        for given in (file, io.BytesIO(path.read_bytes()), bytearray(path.read_bytes())):
+            assert np.array_equal(find(given).image, frames[0])
+    with pytest.raises(TypeError, match='open the file with "rb"'):
+        find(io.StringIO("a"))
+
+    def refilled() -> Iterator[np.ndarray]:
+        buffer = np.empty_like(frames[0])
+        for frame in frames:
+            buffer[:] = frame
+            yield buffer
+
+    assert np.array_equal([found.image for found in [*find(refilled())]], frames)
+    deep = frames[0].astype(np.uint16) * 16
+    cv2.imwrite(str(path), deep[..., ::-1])
+    assert np.array_equal(find(deep).image, find(path).image)
+    assert find(deep).image.max() == 255
+
+
+@pytest.mark.parametrize("name", ["masks/modle", "./masks/x", "model", Path("no/model")])
+def test_a_mistyped_folder_is_called_so(
+    name: str | Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "masks").mkdir()
+    with pytest.raises(gwm.GwmError, match="There is no folder"):
+        gwm.load(name)
+
+
+def test_a_forked_worker_answers(tiny_model: str) -> None:
+    program = """
+import multiprocessing, sys, gwm, numpy, torch
+torch.set_num_threads(2)
+find, image = gwm.load(sys.argv[1]), numpy.random.default_rng(0).integers(0, 255, (400, 600, 3), "uint8")
+def area(loads):
+    return (gwm.load(sys.argv[1]) if loads else find)(image).mask.sum()
+expected = area(False)
+for loads in (False, True):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        assert pool.apply_async(area, [loads]).get(120) == expected
+"""
+    subprocess.run(
+        [sys.executable, "-c", program, tiny_model], check=True, env=os.environ | {"OMP_NUM_THREADS": "2"}
+    )

@@ -114,3 +114,41 @@ def test_without_a_model_the_built_in_one_is_served(
     monkeypatch.setattr("aiohttp.web.run_app", lambda _, **options: options["print"](""))
     assert main(["serve"]) == 0
     assert "the built-in model answers at" in capfd.readouterr().err
+
+
+def test_forms_that_are_made_by_hand(find: gwm.Finder, photograph: bytes) -> None:
+    def part(content: bytes, name: str = "image", header: str = "") -> bytes:
+        return (
+            f'--b\r\nContent-Disposition: form-data; name="{name}"{header}\r\n\r\n'.encode()
+            + content
+            + b"\r\n"
+        )
+
+    form, end, image = "multipart/form-data; boundary=b", b"--b--\r\n", part(photograph)
+    cases = [
+        (form, part(b"Send", "button") + image + end, 200, ""),
+        ("multipart/form-data", photograph, 400, "boundary"),
+        (form, photograph, 400, "boundary"),
+        (form, image[:-500], 400, "malformed"),
+        (form, end, 400, "no part"),
+        (form, b"--b\r\nno header\r\n\r\nx\r\n" + end, 400, "malformed"),
+        (form, part(b"x", header="\r\nContent-Transfer-Encoding: rot13") + end, 400, "rot13"),
+        (form, part(end, header=f"\r\nContent-Type: {form}") + end, 400, "malformed"),
+        (form, part(b"white", "background") + image + end, 400, "no option background"),
+        (form, part(bytes(100_001)) + end, 413, "at most"),
+    ]
+
+    async def ask(client: Client) -> None:
+        for kind, body, status, cause in cases:
+            answer = await client.post("/mask", data=body, headers={"Content-Type": kind})
+            assert (answer.status, cause.encode() in await answer.read()) == (status, True), body[:80]
+        answer = await client.post("/cutout?colour=red", data=photograph)
+        assert (answer.status, "no option colour" in await answer.text()) == (400, True)
+        rng, whole = np.random.default_rng(0), part(b"x", "a") + part(b"y", header='; filename="a.png"') + end
+        for _ in range(150):
+            damaged = np.frombuffer(whole, np.uint8).copy()
+            damaged[rng.integers(len(whole), size=2)] = rng.integers(256, size=2)
+            answer = await client.post("/mask", data=damaged.tobytes(), headers={"Content-Type": form})
+            assert answer.status == 400, damaged.tobytes()
+
+    talk(find, ask, timeout_s=60)

@@ -23,6 +23,7 @@ gwm segments the objects in images and videos, and learns that without labels.
 Commands:
   segment   photographs or videos -> masks
   adapt     photographs or videos -> a model that has learned from them
+  review    masks -> a page to correct some, as examples of what you mean
   prepare   videos -> optical flow, to train on
   train     optical flow -> a model
   evaluate  masks and ground truth -> scores
@@ -42,7 +43,7 @@ gwm COMMAND --help has examples. All options, exit codes and variables are in
 
 IN = """\
 IN    a photograph, a video, a folder or a bucket (s3://...) of them, a pattern
-      in quotes ('photos/*.jpg'), or a list of paths (.txt, .csv)"""
+      in quotes ('photos/*.jpg'), archives (.tar, .zip, .parquet) or lists"""
 
 SEGMENT = f"""
 Photographs or videos -> masks of their objects.
@@ -59,6 +60,7 @@ Common options:
   model=MODEL             a trained model: the output of gwm train or gwm adapt,
                           or masks/model. Without one, gwm first learns
                           from IN, which takes minutes, and keeps OUT/model
+  examples=FOLDER         masks of a few images, if gwm picks the wrong thing
   device=cpu              use CPUs even if there is a GPU
   cutouts=true            also the objects without their background
   write_objects=true      also separate the objects
@@ -77,6 +79,7 @@ MODEL a folder for the model; default: IN-model
 
 Common options:
   model=START             a model to start from
+  examples=FOLDER         masks of a few images, to which it is then fitted
   device=cpu              use CPUs even if there is a GPU
 """
 
@@ -87,7 +90,7 @@ Videos -> their optical flow, from which gwm train learns.
   gwm prepare s3://bucket/videos s3://bucket/flow
 
 IN    a video, a folder or a bucket (s3://...) of them, a pattern in quotes
-      ('videos/*.mp4'), or a list of paths (.txt, .csv)
+      ('videos/*.mp4'), archives (.tar, .zip) or lists (.txt, .csv)
 OUT   a folder or bucket for the flow; default: IN-flow
 
 This is the longest step: seconds a frame on a CPU, many frames a second on a
@@ -149,7 +152,7 @@ Common options:
   background=white        a colour or a picture behind cut-outs
   images=PHOTOS           the images of the masks, for formats that need both
   polygons=true           outlines in COCO and YouTube-VIS files
-  min_quality=0.5         leaves out masks of a lower quality score
+  min_quality=0.5         leaves out masks that are less sharp
 """
 
 SERVE = """
@@ -168,6 +171,22 @@ Common options:
   device=cpu              use CPUs even if there is a GPU
   max_bytes=100000000     the largest upload
   max_requests=32         the most concurrent uploads
+"""
+
+REVIEW = """
+Masks -> a page on which you correct some, so that gwm learns what you mean.
+
+  gwm review masks/
+  gwm review masks/ examples=my-examples port=8002
+
+MASKS  the output of gwm segment
+
+Open http://127.0.0.1:8001. Each mask that you accept or correct is saved as a
+PNG. Learn shows what they change, and the command for all your images.
+
+Common options:
+  examples=FOLDER         where they are saved; default: MASKS-examples
+  device=cpu              use CPUs even if there is a GPU
 """
 
 DEMO = """

@@ -129,6 +129,25 @@ def serve(values: Words = None, debug: Debug = False) -> int:
     return _guarded(run, debug)
 
 
+@app.command(cls=_Page, help=help_pages.REVIEW)
+def review(values: Words = None, debug: Debug = False) -> int:
+    """A page on which masks become examples."""
+
+    def run() -> int:
+        from gwm.common.load_config import load_config
+
+        if not values:
+            raise GwmError("MASKS is missing: it is gwm review MASKS, with the output of gwm segment.")
+        with getting_ready():
+            page = open_page("review")
+        from gwm.commands.review import ReviewConfig
+
+        page(load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values]))
+        return DONE
+
+    return _guarded(run, debug)
+
+
 @app.command(cls=_Page, help=help_pages.DEMO)
 def demo(
     output: Annotated[

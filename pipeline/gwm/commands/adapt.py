@@ -2,7 +2,7 @@
 
 Videos teach by their motion, as in gwm train. Photographs teach by what they have in common: they train a linear
 probe, which finds the object in still images and leaves videos to the head. Where both are given, videos come first,
-and their segmenter makes the photographs' pseudo-labels.
+and their segmenter makes the photographs' pseudo-labels. Last, the model is fitted to `examples`, if there are any.
 
 <output>/segmenter.json, segmenter.safetensors   the segmenter
 <output>/report.html                             some masks, before and after
@@ -60,12 +60,16 @@ from gwm.runtime.registered_model import model_folder
 from gwm.runtime.resources import flow_network, num_cpus_at, say_device, torch_device
 from gwm.runtime.run import resolve, start_run
 from gwm.runtime.tracking import register_again, store_model
+from gwm.scoring.example_files import ExampleMask, examples_digest, read_example_masks
 from gwm.stages.estimate_flow import load_estimator
 from gwm.training.batches import BatchLoader, Share
+from gwm.training.example_images import ExampleSearch, read_example
 from gwm.training.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.supervised import fit_to_examples, without_examples
 from gwm.training.validation import Validation
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.learning.examples import Example
 from gwm_model.learning.objective import training_loss
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import LinearProbe
@@ -102,61 +106,78 @@ def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple
     `sources` are those of `images`, where `gwm segment` has listed them and goes on with them: then `work` keeps the
     photographs' logits.
     """
-    config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
-    start, objective = None, ObjectiveConfig()
-    if config.model is not None:
-        config = replace(config, model=model_folder(config.model, config.tracking, config.output))
-        start = Model.open(str(config.model))
-        objective = objective_of(start.url)
-    contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
-    contents["model_sha256"] = None if start is None else start.sha256
     given = iter(
         find_images(config.images, frames=config.frames, archives=True) if sources is None else sources
     )
     first = [*islice(given, READ_AT_ONCE)]
-    job = resolve("adapt", config, contents, model=start, sources=first)
+    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
+    job, objective = open_job(config, masks, first)
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
         units = {"done": 0, "skipped": 1, "quarantined": 0}
         job = job.begin()
         url = job.output.url
         summary = {"command": "adapt", "output": url, "units": units, "seconds": {"total": 0.0}}
         return summary | read_validation(url) | register_again(job, 0), Model.open(url)
-    photographs, videos = chosen_inputs(job.config, chain(first, given))
-    check(job, photographs, videos)  # whatever cannot work is refused before anything is written
+    # Whatever cannot work is refused before anything is written.
+    search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
+    photographs, videos = chosen_inputs(job.config, search.watch(every) if masks else every)
+    found = search.pictures(config.images).items()
+    examples = {picture: Example(*read_example(picture, mask, job.config.decode)) for picture, mask in found}
+    is_taught = bool(examples) and job.model is not None  # it needs only the examples
+    if not is_taught:
+        check(job, photographs, videos)
+        say_device(job.config)
+        say(f"gwm: {forecast(job.config, len(photographs), len(videos))}")
     job = job.begin()
 
-    say_device(job.config)
-    say(f"gwm: {forecast(job.config, len(photographs), len(videos))}")
-    began, measured, learned = time.monotonic(), dict[str, Measured](), start
-    logits: CachedLogits = {}
-    if videos:
+    began, measured, learned, logits = time.monotonic(), dict[str, Measured](), job.model, CachedLogits()
+    if videos and not is_taught:
         learned, measured["unexplained_flow"] = learn_from_videos(job, objective, videos)
     place = job.config.placement
-    soon = is_little([*photographs, *videos], place)
+    soon = is_taught or is_little([*photographs, *videos], place)
     with start_run(job, unit="photographs", total=len(photographs), place=place, is_little=soon) as run:
         run.began = began
         if (agreement := read_validation(job.output.url).get("motion_agreement")) is not None:
             run.tracker.log_metrics({"motion_agreement": agreement}, step=len(photographs))
-        if photographs:
+        if photographs and not is_taught:
             segmenter, measured["agreement"], logits = learn_from_photographs(run, learned, photographs)
         else:
-            segmenter = cast("Model", learned).segmenter()
+            segmenter = (
+                without_examples(cast("Model", learned)) if is_taught else cast("Model", learned).segmenter()
+            )
+        if examples:
+            segmenter, logits = fit_to_examples(job, segmenter, examples, photographs, videos), {}
         write_adaptation_report(job, segmenter, [*photographs, *videos], measured)
         sha256 = write_segmenter(segmenter, job.output.url)
         stored = store_model(run.tracker, job, sha256, len(photographs))  # the step of its metrics
-        summary = run.write_summary(
-            {"done": 1},
-            photographs=len(photographs),
-            videos=len(videos),
-            measured=measured,
-            backbone=describe_backbone(segmenter),
-            **read_validation(job.output.url),
-            **stored,
-        )
+        counts = {"photographs": len(photographs), "videos": len(videos), "measured": measured}
+        described = {"backbone": describe_backbone(segmenter), **read_validation(job.output.url)}
+        summary = run.write_summary({"done": 1}, **counts, **described, **stored)
     storage.delete_folder(storage.join(job.output.url, "work"))
     if logits and sources is not None:
         write_cached_logits(job.output.url, logits)
     return summary, Model.of(segmenter, job.output.url, sha256)
+
+
+def open_job(
+    config: AdaptConfig, masks: Sequence[ExampleMask], sources: Sequence[Source]
+) -> tuple[Job[AdaptConfig], ObjectiveConfig]:
+    """The job with the model that it starts from, and the objective that this was trained with."""
+    config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
+    config = replace(config, examples=config.examples and storage.absolute(config.examples))
+    start, objective = None, ObjectiveConfig()
+    if config.model is not None:
+        config = replace(config, model=model_folder(config.model, config.tracking, config.output))
+        start = Model.open(str(config.model))
+        objective = objective_of(start.url)
+        if start.segmenter().supervision is not None and not masks:
+            raise GwmError(
+                f"model={start.url} was fitted to examples, which learning without them would undo: add examples=."
+            )
+    contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
+    contents["model_sha256"] = None if start is None else start.sha256
+    contents |= {"examples_sha256": examples_digest(masks)} if masks else {}
+    return resolve("adapt", config, contents, model=start, sources=sources), objective
 
 
 def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[Source], list[Source]]:

@@ -10,7 +10,7 @@ from gwm.common.placement import AdaptPlacement
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.model import Model, check_finder, read_validation
+from gwm.datasets.model import Model, check_finder, read_supervision, read_validation
 from gwm.datasets.names import CUTOUTS
 from gwm.datasets.to_do import JobInputs, lost_files
 from gwm.job import Job
@@ -19,6 +19,7 @@ from gwm.report.overlays import write_overlays
 from gwm.runtime.engine import run_stages
 from gwm.runtime.registered_model import model_folder
 from gwm.runtime.run import for_workers, is_soon_done, resolve, start_run
+from gwm.scoring.example_files import examples_digest, read_example_masks
 from gwm.stage import Stage
 from gwm.stages.write_mask_shard import WriteLostFiles, WriteMaskShard
 from gwm_model.config import CONFIG_FILE
@@ -58,7 +59,7 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
     if not run.entries and not summary["units"]["quarantined"] and config.part is None:
         raise GwmError(f"There is no image or video in {config.images}.")  # only archives of something else
     write_segment_report(job, summary, run.entries, images)
-    if config.model is None:
+    if learns(config):
         storage.delete_folder(storage.join(str(job.config.model), "work"))
     return summary
 
@@ -93,19 +94,49 @@ def write_lost_files(job: Job[SegmentConfig], images: JobInputs) -> None:
 
 def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
     """The job with its model, and with the contents of this and of the flow by which masks are refined."""
-    has_served = Dataset.found(config.output) is not None
-    if config.model is None:
+    begun = Dataset.found(config.output)
+    has_served, examples = begun is not None, same_examples(config, begun)
+    if learns(config):
         model = replace(learned_model(config, images, has_served=has_served), scale=max(config.input_scales))
     else:
-        url = model_folder(config.model, config.tracking, config.output)
+        url = model_folder(str(config.model), config.tracking, config.output)
         model = Model.open(url, config.input_scales, has_served=has_served)
     flow_content = None
     if config.flow is not None:
         flow = open_flow_dataset(storage.absolute(config.flow))
         config, flow_content = replace(config, flow=flow.dataset.url), flow.content_digest()
-    config = replace(config, model=model.url)
-    contents = {"model_sha256": model.sha256, "flow_content": flow_content}
+    config = replace(config, model=model.url, examples=config.examples and storage.absolute(config.examples))
+    if supervision := read_supervision(model.url):
+        config = replace(config, refine=supervision.applied_to(config.refine))
+    contents = {"model_sha256": model.sha256, "flow_content": flow_content, **examples}
     return resolve("segment", config, contents, model=model, sources=images)
+
+
+def learns(config: SegmentConfig) -> bool:
+    """Whether the command makes a model of its own, in the output's folder `model`."""
+    return config.model is None or config.examples is not None
+
+
+def same_examples(config: SegmentConfig, begun: Dataset | None) -> dict[str, str]:
+    """The digest of the examples, if there are any; GwmError if the output or its model was begun with others."""
+    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
+    digest = examples_digest(masks) if masks else None
+    begun = begun or Dataset.found(storage.join(config.output, "model"))
+    if (
+        learns(config)
+        and begun
+        and (before := begun.description()["config"].get("examples_sha256")) != digest
+    ):
+        made = "without examples" if before is None else "with other examples" if masks else "with examples"
+        start = (
+            f", and add model={config.output}/model to start from its model"
+            if masks and config.model is None
+            else ""
+        )
+        raise GwmError(
+            f"{config.output} was made {made}, and no output mixes two models: choose another output{start}."
+        )
+    return {"examples_sha256": digest} if digest else {}
 
 
 def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:
@@ -118,17 +149,20 @@ def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool)
                 f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
                 f"{config.images}, or choose another output."
             )
-        return Model.open(output, has_served=has_served)
+        if config.model is None:
+            return Model.open(output, has_served=has_served)
     from gwm.commands.adapt import learn  # with all that trains; a model at hand needs none of it
 
     return learn(learning(config), images)[1]
 
 
 def learning(config: SegmentConfig) -> AdaptConfig:
-    """How a command without a model learns one."""
+    """How a command without a model, or with examples, learns one."""
     at = config.placement
     return AdaptConfig(
         images=config.images,
+        model=config.model,
+        examples=config.examples,
         frames=config.frames,
         output=storage.join(storage.absolute(config.output), "model"),
         device=config.device,
@@ -147,7 +181,7 @@ def learning(config: SegmentConfig) -> AdaptConfig:
 
 def registration(config: SegmentConfig) -> dict[str, Any]:
     """Registers the learned model, if that was asked for and is missing; returns the summary's `registration_error`."""
-    if config.model is not None or not config.tracking.registered_model:
+    if not learns(config) or not config.tracking.registered_model:
         return {}
     from gwm.commands.adapt import adapt
 

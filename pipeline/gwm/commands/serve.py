@@ -6,23 +6,30 @@ transparent background, or JSON. What cannot be answered gets a status and an er
 
 import asyncio
 import os
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from pathlib import Path
+from typing import NamedTuple
 
 import cv2
 import numpy as np
-from aiohttp import web
+from aiohttp import BodyPartReader, web
+from aiohttp.http import HttpProcessingError
 
-from gwm.common.console import say
+from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
-from gwm.config import ServeConfig
+from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.datasets.masks import encode_mask
 from gwm.finder import OPTIONS, Finder, Found, load
-from gwm.media.pictures import encode_cutout, encode_mask_png
-from gwm_model.postprocessing.matting import cut_out
+from gwm.inputs.kinds import FIRST_BYTES, kind_by_content
+from gwm.media.pictures import encode_mask_png
+from gwm_model.errors import first_line
 
 PAGE = Path(__file__).with_name("serve.html")
+KEYS = {field.name for config in (ServeConfig, SegmentConfig, ExportConfig) for field in fields(config)}
+"""A field of a form with such a name is refused, as it would change nothing. Others, as of buttons, are ignored."""
+MOST_PARTS, REASON_SHOWN = 16, 100
 AT_ONCE = 2
 """Images that are worked on at a time: while one passes the network, another is decoded or encoded."""
 
@@ -31,18 +38,23 @@ def serve(config: ServeConfig) -> None:
     """Answers until it is stopped; GwmError where it cannot listen on its port."""
     options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
     app = make_app(load(config.model, config.device, **options), config)
-    address = f"http://{config.host}:{config.port}"
+    model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
+    sentence = f"{model} answers at {address}, which is also a page for photographs. Ctrl-C ends it."
+    listen(app, config.host, config.port, sentence)
+
+
+def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
+    """Says the sentence once the server answers, and goes on until it is stopped."""
 
     def say_ready(_: object) -> None:
-        model = config.model or "the built-in model"
-        say(f"gwm: {model} answers at {address}, which is also a page for photographs. Ctrl-C ends it.")
+        say(f"gwm: {sentence}")
 
     try:
-        web.run_app(app, host=config.host, port=config.port, print=say_ready, access_log=None)
+        web.run_app(app, host=host, port=port, print=say_ready, access_log=None)
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
         raise GwmError(
-            f"Cannot listen on {config.host}:{config.port} ({reason}): choose another port, as port=8001."
+            f"Cannot listen on {host}:{port} ({reason}): choose another port, as port={port % 65535 + 1}."
         ) from error
 
 
@@ -72,7 +84,7 @@ class _Service:
             )
         self._num_requests += 1
         try:
-            encoded = await asyncio.wait_for(_upload(request), self._config.timeout_s)
+            encoded = await asyncio.wait_for(_upload(request, self._config.max_bytes), self._config.timeout_s)
             work = asyncio.get_running_loop().run_in_executor(
                 self._threads, self._work, request.path, encoded
             )
@@ -90,12 +102,60 @@ class _Service:
         return ANSWERS[path.strip("/")](self._find(encoded))
 
 
-async def _upload(request: web.Request) -> bytes:
-    """The image: the body, or the first file of a form."""
-    if not request.content_type.startswith("multipart/"):
-        return await request.read()
-    files = [field for field in (await request.post()).values() if isinstance(field, web.FileField)]
-    return files[0].file.read() if files else b""
+async def _upload(request: web.Request, max_bytes: int) -> bytes:
+    """The image: the body, or the one part of a form. GwmError says what is wrong with the request."""
+    _refuse_options([*request.query])
+    try:
+        if not request.content_type.startswith("multipart/"):
+            return await request.read()
+        parts = await _parts(request, max_bytes)
+    except (
+        ValueError,
+        LookupError,
+        AssertionError,
+        RuntimeError,
+        HttpProcessingError,
+        web.RequestPayloadError,
+    ) as error:
+        reason = printable(first_line(error))[:REASON_SHOWN]
+        raise GwmError(f"The upload is malformed: {reason}.") from error
+    files = [part for part in parts if part.is_file or kind_by_content(part.content[:FIRST_BYTES])] or parts[
+        :1
+    ]
+    if not files:
+        raise GwmError("The form has no part: send the image as its file.")
+    _refuse_options(
+        [part.name for part in parts if part not in files and part.name.partition(".")[0] in KEYS]
+    )
+    return files[0].content
+
+
+class _Part(NamedTuple):
+    name: str
+    is_file: bool
+    content: bytes
+
+
+async def _parts(request: web.Request, max_bytes: int) -> list[_Part]:
+    parts, form = list[_Part](), await request.multipart()
+    while (part := await form.next()) is not None:
+        if not isinstance(part, BodyPartReader) or len(parts) == MOST_PARTS:
+            raise ValueError("it has a form in a form, or too many parts")
+        content = bytearray()
+        while piece := await part.read_chunk():
+            content += piece
+            if request.content.total_bytes > max_bytes:
+                raise web.HTTPRequestEntityTooLarge(max_bytes, request.content.total_bytes)
+        parts.append(_Part(part.name or "", bool(part.filename), bytes(part.decode(bytes(content)))))
+    return parts
+
+
+def _refuse_options(names: Sequence[str]) -> None:
+    if names:
+        name = printable(names[0])[:REASON_SHOWN]
+        raise GwmError(
+            f"There is no option {name}: a request has only the image, and gwm serve takes the options."
+        )
 
 
 def _mask(found: Found) -> web.Response:
@@ -103,8 +163,7 @@ def _mask(found: Found) -> web.Response:
 
 
 def _cutout(found: Found) -> web.Response:
-    png = encode_cutout(cut_out(found.image, found.mask), ".png")
-    return web.Response(body=png, content_type="image/png")
+    return web.Response(body=found.cutout_png(), content_type="image/png")
 
 
 def _object(found: Found) -> web.Response:

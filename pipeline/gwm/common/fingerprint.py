@@ -42,6 +42,7 @@ ADDED: Mapping[str, Scalar] = {
     "names": None,
     "keep_columns": "[]",
     "max_frames": None,
+    "examples": None,
     "write_alpha": False,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,

@@ -70,12 +70,15 @@ def set_up_torch(num_threads: int, device: str = "cpu") -> None:
     """
     import torch
 
+    from gwm_model.cores import survive_fork
+
     if device == "cuda" and not usable_gpus():
         raise RuntimeError(
             f"A worker on {platform.node()} has a GPU, but torch {torch.__version__} finds none there: install a torch "
             "with CUDA, or compute on CPUs with device=cpu."
         )
     torch.set_num_threads(num_threads)
+    survive_fork(device)
     keep_memory()
 
 

@@ -37,20 +37,21 @@ Naming = Literal["full", "stem", "released"]
 """Of files that people open: `full` as `names.file_url` says, `stem` without a photograph's suffix, and `released` in
 datasets that do not say it: there, `a.png` and `a.png.jpg` share a file."""
 
-MASK_METHOD = 7
+MASK_METHOD = 8
 """How masks are made, in the metadata of their shards and in dataset.json. Method 1, where none is stated, knew edges
 but no colours, and squeezed every image into one shape; with method 2, crop refinement could take away half an object,
 and with method 3 it was less exact in photographs. Up to method 4, colours cut off thin parts, and faint pieces
 stayed; up to method 5, a linear probe's output was enlarged bilinearly, and the cut smoothed more; up to method 6, bars
-counted as part of the picture."""
+counted as part of the picture; up to method 7, transparency and colour profiles were ignored."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
+    "examples_sha256": "with other examples, or without any",
 }
 """How values differ that are no numbers to look up."""
-COUNTS_BY = {"model": "model_sha256", "flow": "flow_content"}
+COUNTS_BY = {"model": "model_sha256", "flow": "flow_content", "examples": "examples_sha256"}
 """Places that may change, where their content is known."""
 INPUTS = frozenset({"images", "videos"})
 """Those of shards may change too: the names of all inputs count from one root."""

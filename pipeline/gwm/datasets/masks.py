@@ -48,7 +48,7 @@ class MaskRow:
     area_fraction: float | None = None
     """Share of the pixels that belong to the object."""
     quality: float | None = None
-    """How good the mask probably is, 0 to 1, and 0 if it is empty; none in shards of schema version 1."""
+    """The mask's sharpness, 0 to 1, and 0 if it is empty; none in shards of schema version 1."""
     segments_rle: list[bytes] | None = None
     """The K regions, each pixel in its most probable one; by option."""
     object_ids: list[int] | None = None

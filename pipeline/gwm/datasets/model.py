@@ -5,15 +5,18 @@ import json
 import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gwm.common import storage
-from gwm.common.console import say_once
+from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, SegmentConfig
+from gwm.datasets.masks import MaskRow
+from gwm.inputs.kinds import Source, member_at
 from gwm_model.config import (
     BACKBONE_VARIABLE,
     CONFIG_FILE,
@@ -22,6 +25,7 @@ from gwm_model.config import (
     MergeConfig,
     RefineConfig,
     SegmenterConfig,
+    Supervision,
 )
 from gwm_model.images import InputSize
 from gwm_model.released import add_former_names
@@ -33,7 +37,8 @@ if TYPE_CHECKING:
     from gwm_model.networks.backbone import Backbone
 
 VALIDATION = "validation.json"
-"""In the folder of a model that has learned from videos: how well its masks agree with their motion."""
+"""In a model's folder: how well its masks agree with the motion of videos, or with examples."""
+TYPICAL, LABELLED = "typical.json", "examples.json"
 CACHED_LOGITS = "work/known.safetensors"
 """In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
 
@@ -149,7 +154,55 @@ def read_validation(url: str) -> dict[str, Any]:
         found = dict(json.loads(storage.read_bytes(path))) if storage.exists(path) else {}
     except (ValueError, TypeError, RecursionError) as error:
         raise GwmError(f"{path} is damaged: the model works without it.") from error
-    return {key: found[key] for key in ("motion_agreement", "disagreeing_videos", "warning") if key in found}
+    keys = ("motion_agreement", "disagreeing_videos", "warning", "examples")
+    return {key: found[key] for key in keys if key in found}
+
+
+def read_supervision(url: str) -> Supervision | None:
+    """What a model in a folder records of examples; None if it has seen none."""
+    try:
+        return Supervision.of(json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE))))
+    except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
+
+
+def expectation(examples: Mapping[str, Any]) -> str:
+    """What to expect of a model that has seen examples, in words; `examples` are the fields of its `Supervision`."""
+    count, before = examples["num_examples"], round(100 * examples["j_before"])
+    if examples["j_expected"] is None:
+        return f"The model has J {before} on the one example, and stays as it was: it takes two to check a change."
+    mean, spread = 100 * examples["j_expected"], 100 * examples["j_spread"]
+    expected = f"expect J {mean:.0f} ± {spread / count**0.5:.0f} on other images (single ones differ by {spread:.0f})"
+    if examples["is_fitted"]:
+        return f"With {count} examples, {expected}; without them it was {before}."
+    return f"The {count} examples show no clear gain, so the model stays as it was: {expected}."
+
+
+def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
+    """Stores beside a model which of the photographs that it has learned from are best labelled first."""
+    members = [(source.name, member_at(source.url)) for source in sources]
+    rows = [
+        {"source": name}
+        | ({"archive": name[: -len(member.name) - 1], "position": member.position} if member else {})
+        for name, member in members
+    ]
+    storage.write_json(storage.join(url, TYPICAL), {"images": images, "rows": rows})
+
+
+def read_typical(url: str, images: str) -> list[MaskRow]:
+    """Those photographs, as rows without masks; none if the model has learned from other `images`."""
+    with suppress(GwmError, ValueError, TypeError, KeyError, RecursionError):
+        found = json.loads(storage.read_bytes(storage.join(url, TYPICAL)))
+        if found["images"] == without_secrets(images):
+            return [MaskRow(**row) for row in found["rows"]]
+    return []
+
+
+def read_labelled(url: str) -> list[tuple[str, int | None]]:
+    """Source and frame of each example that a model has seen."""
+    with suppress(GwmError, ValueError, TypeError, RecursionError):
+        return [(name, frame) for name, frame in json.loads(storage.read_bytes(storage.join(url, LABELLED)))]
+    return []
 
 
 def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
@@ -232,6 +285,13 @@ def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
 def check_finder(config: SegmentConfig | EvaluateConfig) -> None:
     """Fetches what finding objects needs beside the model; GwmError if a package or weights cannot be had."""
     check_refinement(config.refine)
+    if config.refine.method == "sam2":
+        from gwm_model.postprocessing.sam import load_sam
+
+        try:
+            load_sam()
+        except ValueError as error:
+            raise GwmError(str(error)) from error
     _open_merger(config.merge, "cpu")
 
 
@@ -239,6 +299,17 @@ def check_refinement(refine: RefineConfig) -> None:
     """GwmError if masks are to be refined with a package that is not installed."""
     if refine.method == "crf" and find_spec("pydensecrf") is None:
         raise GwmError("refine.method=crf needs pydensecrf2: pip install pydensecrf2")
+    if refine.method == "sam2" and (obstacle := sam_obstacle()):
+        raise GwmError(obstacle)
+
+
+def sam_obstacle() -> str | None:
+    """The sentence that says how to install SAM 2; None if it is there."""
+    if find_spec("transformers") is None:
+        return (
+            'SAM 2, which redraws masks and draws from boxes and clicks, needs: pip install "transformers>=5"'
+        )
+    return None
 
 
 def _open_merger(merge: MergeConfig, device: str) -> "Backbone | None":

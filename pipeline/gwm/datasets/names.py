@@ -3,8 +3,6 @@
 import hashlib
 import posixpath
 import re
-import struct
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
 from itertools import groupby
@@ -16,6 +14,8 @@ from PIL import Image
 from gwm.common import storage
 from gwm.datasets.dataset import Dataset, Naming
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
+from gwm.media.cutouts import PNG_HEADER_BYTES as PNG_HEADER_BYTES
+from gwm.media.cutouts import text_chunk, with_chunks
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
 
@@ -36,7 +36,6 @@ CUTOUTS = "cutouts"
 """The folder of a mask dataset with the objects that were cut out."""
 OWN_FOLDERS = frozenset(("shards", "quarantine", "model", "models"))
 """In a mask dataset: inputs in folders of these names have their files elsewhere."""
-PNG_HEADER_BYTES = 33
 SOURCE = "Source"
 """The text in a PNG that names its photograph, where the file's own name does not tell."""
 
@@ -158,9 +157,7 @@ def write_png(source: str, png: bytes, output: str, naming: Naming) -> None:
 
 def with_text(png: bytes, keyword: str, text: str) -> bytes:
     """The PNG with a text in it, behind its header."""
-    data = b"iTXt" + keyword.encode() + bytes(5) + text.encode(errors="replace")
-    chunk = struct.pack(">I", len(data) - 4) + data + struct.pack(">I", zlib.crc32(data))
-    return png[:PNG_HEADER_BYTES] + chunk + png[PNG_HEADER_BYTES:]
+    return with_chunks(png, [text_chunk(keyword, text)])
 
 
 def owner(url: str) -> str:

@@ -23,6 +23,7 @@ from gwm.inputs.columns import type_of
 from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.web import is_signed, public_url
 from gwm.media.lists import ListedSources, name_today
+from gwm.media.runs import WINDOW_CHUNKS
 from gwm.media.sources import find_images, find_videos, input_root, matched_by, unpacked
 
 Config = PrepareConfig | SegmentConfig
@@ -31,6 +32,8 @@ MOST_KEPT = 1_000_000
 """Sources that are kept in memory; whoever asks again for more has them listed again."""
 MOST_KEPT_ROWS = 50_000
 """The same of lists, which are soon read again."""
+FETCHED_AHEAD = 512
+"""Web addresses that one worker takes at a time: it waits for their slow ones together."""
 ROWS_TYPED = 1000
 NEAR_ENOUGH = 0.02
 """So small a rest of the frame budget is not worth another round."""
@@ -177,6 +180,7 @@ class JobInputs:
         allowed = self.clips_allowed(ledger)
         known, photographs = _Known(dataset, ledger, retry=retry), list[Source]()
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
+        run_length = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size))
         for source in known.without_plain(iter(self)):
             found = None
             if source is None:  # a long run of finished inputs must not look like a listing that hangs
@@ -189,8 +193,11 @@ class JobInputs:
                 )
             elif not known.has_photograph(before):
                 photographs.append(source)
-                if len(photographs) == group_size:
-                    found, photographs = Input(sources=photographs), []
+                if len(photographs) == group_size * (run_length if is_web(photographs[0].url) else 1):
+                    found, photographs = (
+                        Input(sources=photographs, num_chunks=len(photographs) // group_size),
+                        [],
+                    )
             if found is not None:
                 yield from known.flush(tidy=tidy)
                 yield found
@@ -199,7 +206,7 @@ class JobInputs:
             known.look_for_gone(self, prune=self.config.prune and tidy)
         yield from known.flush(tidy=tidy)
         if photographs:
-            yield Input(sources=photographs)
+            yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
 
 
 def levelled(have: npt.NDArray[np.int64], most: npt.NDArray[np.int64], count: int) -> npt.NDArray[np.int64]:

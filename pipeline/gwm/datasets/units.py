@@ -35,6 +35,8 @@ class Input:
     """Units of the video or the archive that need no work."""
     max_units: int | None = None
     """How many of its other units the frame budget allows."""
+    num_chunks: int = 1
+    """Of photographs. Those on the web come in several at once, so that they can be fetched ahead."""
 
     @property
     def is_video(self) -> bool:
@@ -150,6 +152,8 @@ class Chunk(Unit):
     """Whether the worker that decodes it goes on with the next chunk."""
     inputs: Sequence[Source] = ()
     """The photographs or the video, with their keys and columns."""
+    ahead: Sequence[str] = ()
+    """In the first chunk of a run of photographs: the URLs of the others."""
     archive: str | None = None
     """The name of the archive that holds them."""
     loaded: "LoadedImages | None" = None

@@ -83,7 +83,10 @@ def _lists(output: str, media: str) -> Iterator[tuple[_List, _List]]:
         storage.open_write(output) as file,
         TemporaryFile() as annotations,  # in the file they follow all images; neither fits into memory
     ):
-        file.write(b'{"categories": [' + json.dumps(CATEGORY).encode() + b'],\n"' + media.encode() + b'": [')
+        file.write(
+            b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n'
+        )  # some readers insist on them
+        file.write(b'"categories": [' + json.dumps(CATEGORY).encode() + b'],\n"' + media.encode() + b'": [')
         yield _List(file), _List(annotations)
         file.write(b'],\n"annotations": [')
         annotations.seek(0)

@@ -20,12 +20,13 @@ from gwm.config import ExportConfig
 from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.names import file_url, film_url, namesakes, write_png
 from gwm.export.shards import each_shard, mask_dataset, read_masks
+from gwm.media.cutouts import cutout_file
 from gwm.media.images import Image
-from gwm.media.pictures import around_object, encode_cutout, put_before, read_background
+from gwm.media.pictures import put_before, read_background
 from gwm.media.sandbox import sandboxed
 from gwm.media.video import probe
 from gwm.media.video_writer import TRANSPARENT
-from gwm.stages.write_mask_shard import read_cutout
+from gwm.stages.write_mask_shard import read_with_mask
 from gwm.stages.write_overlay import FRAMES_AT_ONCE, Film, cut_out_frame
 
 
@@ -71,17 +72,17 @@ class _Cutouts:
 
     def _write_photograph(self, row: MaskRow) -> bool:
         """Returns whether it failed."""
+        suffix = ".webp" if self._is_for_web else ".png"
         try:
-            found = read_cutout(row, self._inputs.frame_list([row]).urls[0], self._config.decode)
+            original, mask = read_with_mask(row, self._inputs.frame_list([row]).urls[0], self._config.decode)
+            encoded = cutout_file(original, mask, suffix, crop=self._config.crop, background=self._behind)
         except UnitError as error:
             say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
             return True
-        found = self._finished(around_object(found) if self._config.crop else found)
         if self._is_for_web:
-            url = file_url(row.source, self._config.output, ".webp")
-            storage.write_bytes(url, encode_cutout(found, ".webp"))
+            storage.write_bytes(file_url(row.source, self._config.output, suffix), encoded)
         else:
-            write_png(row.source, encode_cutout(found, ".png"), self._config.output, self._naming)
+            write_png(row.source, encoded, self._config.output, self._naming)
         return False
 
     def write_film(self, source: str) -> Counter[str]:
@@ -97,6 +98,8 @@ class _Cutouts:
                 film = Film(file.name, video, index, limits, TRANSPARENT[suffix])
                 for _ in film.write(chain([first], masks), self._draw):
                     pass
+            for loss in film.losses:
+                say(f"gwm: {printable(source)}: {loss}.")
         except UnitError as error:
             say(f"gwm: {printable(source)} is left out: {printable(str(error))}.")
             num_frames = len(first) + sum(map(len, masks))
@@ -109,7 +112,5 @@ class _Cutouts:
             yield some
 
     def _draw(self, image: Image, mask: MaskRow) -> Image:
-        return self._finished(cut_out_frame(image, mask))
-
-    def _finished(self, found: Image) -> Image:
+        found = cut_out_frame(image, mask)
         return found if self._behind is None else put_before(found, self._behind)

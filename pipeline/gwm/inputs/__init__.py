@@ -1,4 +1,4 @@
 """Where the bytes of an input lie, and how they are fetched: files, members of archives, and the web.
 
-Nothing is decoded here; media/ does that, and calls the parsers of this folder in its sandbox.
+The parsers of their formats are here too; media/ calls them in its sandbox.
 """

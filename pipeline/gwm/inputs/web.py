@@ -11,8 +11,9 @@ import posixpath
 import re
 from collections import defaultdict
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from http import HTTPStatus
+from threading import Thread
 from typing import Any
 
 from gwm.common.console import without_secrets
@@ -21,6 +22,9 @@ from gwm.common.missing_packages import missing_package
 from gwm.common.retries import is_transient
 from gwm.common.storage_errors import server_status
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, member_at, suffix_of
+
+Fetched = bytes | UnitError
+"""The content of an address, or why there is none."""
 
 AT_ONCE, AT_ONCE_OF_A_HOST = 64, 16
 RETRY_AFTER_S = (0.2, 1.0)
@@ -90,10 +94,15 @@ def _unsigned(base: str, parameters: list[str]) -> list[str]:
     return others if has_name or any(map(NAMES_A_FILE.match, others)) else parameters
 
 
-def fetch_all(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -> list[bytes | UnitError]:
-    """The content of each web address, or why there is none; without `max_bytes`, only how it begins.
+def fetch_all(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -> list[Fetched]:
+    """The results of `begin_fetching`."""
+    return [each.result() for each in begin_fetching(urls, timeout_s=timeout_s, max_bytes=max_bytes)]
 
-    GwmError only for faults of this machine.
+
+def begin_fetching(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -> list[Future[Fetched]]:
+    """Fetches web addresses in the background, in their order; without `max_bytes`, only how each begins.
+
+    Only a fault of this machine is raised, as a GwmError.
     """
     if not urls:
         return []
@@ -103,32 +112,46 @@ def fetch_all(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -
         raise GwmError(
             missing_package(error) or "Web addresses need aiohttp: pip install aiohttp."
         ) from error
-    with ThreadPoolExecutor(1) as thread:  # the caller's may have an event loop, as in a notebook
-        return thread.submit(asyncio.run, _fetch_all(urls, timeout_s, max_bytes)).result()
+    results = [Future[Fetched]() for _ in urls]
+
+    def run() -> None:
+        try:
+            asyncio.run(_fetch_all(urls, results, timeout_s, max_bytes))
+        except BaseException as error:
+            for result in results:
+                if not result.done():
+                    result.set_exception(error)
+
+    Thread(target=run, name="gwm-web", daemon=True).start()
+    return results
 
 
-async def _fetch_all(urls: Sequence[str], timeout_s: float, max_bytes: int | None) -> list[bytes | UnitError]:
+async def _fetch_all(
+    urls: Sequence[str], results: Sequence[Future[Fetched]], timeout_s: float, max_bytes: int | None
+) -> None:
     import aiohttp
 
     in_all = asyncio.Semaphore(AT_ONCE)
     by_host = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(AT_ONCE_OF_A_HOST))
 
-    async def fetch(url: str) -> bytes | UnitError:
+    async def fetch(url: str, result: Future[Fetched]) -> None:
         async with by_host[url.split("/")[2]], in_all:  # its time begins with its turn
             try:
                 async with asyncio.timeout(timeout_s) as limit:
-                    return await _with_retries(session, url, limit, max_bytes)
+                    content = await _with_retries(session, url, limit, max_bytes)
             except Exception as error:
                 if isinstance(error, OSError) and error.errno in OWN_ERRNO:
                     raise GwmError(
                         f"This machine cannot open another connection: {error.strerror}."
                     ) from error
-                return UnitError(_reason(without_secrets(url), error, timeout_s))
+                result.set_result(UnitError(_reason(without_secrets(url), error, timeout_s)))
+            else:
+                result.set_result(content)
 
     async with aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(), cookie_jar=aiohttp.DummyCookieJar(), raise_for_status=True
     ) as session:
-        return await asyncio.gather(*map(fetch, urls))
+        await asyncio.gather(*map(fetch, urls, results))
 
 
 async def _with_retries(session: Any, url: str, limit: asyncio.Timeout, max_bytes: int | None) -> bytes:

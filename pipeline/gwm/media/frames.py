@@ -66,14 +66,17 @@ class FrameList:
         num_threads: int = 1,
         skip_broken: bool = False,
         keep_open: bool = False,
+        channels: int = 3,
     ) -> Frames:
         """The frames, resized. UnitError if one cannot be read; with `skip_broken` it is left out instead.
 
-        `keep_open` is for a video that is read in clips: see `decode_frames`.
+        `keep_open` and `channels` are as in `decode_frames`.
         """
         size = {"height_px": height_px, "width_px": width_px}
         if self.kind == "files":
-            return sandboxed(limits, decode_images, self.urls, skip_broken=skip_broken, **size)
+            return sandboxed(
+                limits, decode_images, self.urls, skip_broken=skip_broken, channels=channels, **size
+            )
         if self.kind == "flow":
             return sandboxed(limits, _stored_frames, self.urls, self.numbers, **size)
         (frames,) = self.decode(
@@ -82,6 +85,7 @@ class FrameList:
             num_threads=num_threads,
             skip_broken=skip_broken,
             keep_open=keep_open,
+            channels=channels,
         )
         return frames
 
@@ -93,6 +97,7 @@ class FrameList:
         num_threads: int = 1,
         skip_broken: bool = False,
         keep_open: bool = False,
+        channels: int = 3,
     ) -> list[Frames]:
         """The frames of a video file at each of these heights and widths; otherwise as `read`."""
         source = Source(url=self.urls[0], name=self.urls[0], kind="video")
@@ -109,6 +114,7 @@ class FrameList:
             num_threads=num_threads,
             skip_broken=skip_broken,
             keep_open=keep_open,
+            channels=channels,
             sizes_px=sizes_px,
         )
 

@@ -1,10 +1,11 @@
 """Image files as uint8 RGB [H, W, 3], turned upright as they ask for.
 
-Grey, CMYK, 16 bits and palettes become RGB; of transparency the colours remain, of an animation the first picture.
+Grey, CMYK, 16 bits and palettes become sRGB, before a plain background; of an animation the first picture remains.
 """
 
 import io
 import os
+import re
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from itertools import pairwise
@@ -31,6 +32,8 @@ from gwm_model.decoding import (
     UnreadableImageError,
     common_range,
     decode_file,
+    decode_original,
+    swapped,
     values_of,
 )
 from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
@@ -39,6 +42,7 @@ from gwm_model.images import Image as Image
 from gwm_model.images import decode_image as decode_image
 from gwm_model.images import encode_image as encode_image
 from gwm_model.images import resize_image as resize_image
+from gwm_model.originals import TURNED, Original, in_srgb, open_header
 from gwm_model.released import add_former_names
 
 Mask = npt.NDArray[np.bool_]
@@ -47,8 +51,8 @@ Mask = npt.NDArray[np.bool_]
 HEADER_BYTES = 2**18
 """A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""
 REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.IMREAD_REDUCED_COLOR_8}
-TURNED = (5, 6, 7, 8)
-"""Values of EXIF's orientation that exchange height and width."""
+HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
+"""The tag of EXIF's GPS data in both byte orders, and XMP's."""
 
 
 def read_image(url: str) -> Image:
@@ -58,12 +62,20 @@ def read_image(url: str) -> Image:
 
 def decode_photograph(name: str, encoded: bytes, *, is_single: bool = False) -> Image:
     """Decodes a file's bytes; an image that `is_single` shares its value range with no others."""
-    return _swapped(_decoded(name, encoded, IN_COLOUR, is_single=is_single))
+    return swapped(_decoded(name, encoded, IN_COLOUR, is_single=is_single))
 
 
-def _swapped(image: Image) -> Image:
-    """RGB as BGR, or BGR as RGB: in a tenth of the time that NumPy takes to turn them round."""
-    return np.asarray(cv2.cvtColor(image, cv2.COLOR_BGR2RGB), np.uint8)
+def read_original(url: str) -> Original:
+    """The image with all that its file says about it; UnitError if it cannot be read."""
+    return _original(url, _bytes_of(url))
+
+
+def open_single(image: str | bytes) -> tuple[Original, Image, bytes]:
+    """A file or its bytes by itself: as it is stored, as it is shown, and downscaled as `decode_downscaled` does it."""
+    name, encoded = ("the image", image) if isinstance(image, bytes) else (image, _bytes_of(image))
+    original, small = _original(name, encoded, is_single=True), _downscaled_large_jpeg(name, encoded)
+    pixels = original.shown()
+    return original, pixels, encode_downscaled(pixels) if small is None else small[0]
 
 
 def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple[int, int]]:
@@ -100,9 +112,9 @@ def read_image_and_downscaled(url: str) -> tuple[Image, bytes]:
 
 def decode_image_and_downscaled(name: str, encoded: bytes) -> tuple[Image, bytes]:
     """Decodes a single image to its full size, and downscaled exactly as `decode_downscaled` does."""
-    image = decode_photograph(name, encoded, is_single=True)
-    small = _downscaled_large_jpeg(name, encoded)
-    return image, encode_downscaled(image) if small is None else small[0]
+    return decode_photograph(name, encoded, is_single=True), decode_downscaled(name, encoded, is_single=True)[
+        0
+    ]
 
 
 def _downscaled_large_jpeg(name: str, encoded: bytes) -> tuple[bytes, tuple[int, int]] | None:
@@ -114,7 +126,7 @@ def _downscaled_large_jpeg(name: str, encoded: bytes) -> tuple[bytes, tuple[int,
                 factor for factor in REDUCED if max(height_px, width_px) >= factor * DOWNSCALED_SIDE_PX
             ]
             if factors and height_px * width_px <= _most_pixels():
-                small = _swapped(_decoded(name, encoded, REDUCED[factors[-1]]))
+                small = swapped(_decoded(name, encoded, REDUCED[factors[-1]]))
                 if small.shape[:2] == (-(-height_px // factors[-1]), -(-width_px // factors[-1])):
                     downscaled = resize_image(small, *downscaled_size(height_px, width_px))
                     return encode_image(downscaled), (height_px, width_px)
@@ -138,27 +150,46 @@ def _resized(image: Image, height_px: int, width_px: int) -> tuple[Image, tuple[
 def read_jpeg(url: str) -> tuple[bytes, tuple[int, int]]:
     """The image as an upright JPEG, and its height and width; UnitError if it cannot be read.
 
-    An upright JPEG keeps its own bytes; any other image is encoded anew (quality 95, full chroma).
+    An upright JPEG keeps its own bytes, but for its location; any other is encoded anew (quality 95, full chroma).
     """
     encoded = _bytes_of(url)
     image = _decoded(url, encoded, IN_COLOUR)
     size = image.shape[0], image.shape[1]
-    if encoded.startswith(JPEG_MARK):
-        stored = _decoded(url, encoded, cv2.IMREAD_COLOR | cv2.IMREAD_IGNORE_ORIENTATION)
-        if np.array_equal(stored, image):
-            return encoded, size
-    return encode_image(_swapped(image)), size
+    header = open_header(encoded) if encoded.startswith(JPEG_MARK) else None
+    if header is not None and header.getexif().get(Base.Orientation, 1) == 1:
+        return _without_location(encoded), size
+    return encode_image(swapped(image)), size
+
+
+def _without_location(jpeg: bytes) -> bytes:
+    """A JPEG without those of its EXIF and XMP segments that say where it was taken."""
+    parts, start = [jpeg[:2]], 2
+    while jpeg[start : start + 1] == b"\xff" and 0xE0 <= jpeg[start + 1] <= 0xFE:
+        segment = jpeg[start : start + 2 + int.from_bytes(jpeg[start + 2 : start + 4])]
+        parts += [] if segment[1] == 0xE1 and HAS_LOCATION.search(segment) else [segment]
+        start += len(segment)
+    return b"".join([*parts, jpeg[start:]])
 
 
 def decode_images(
-    urls: Sequence[str], *, height_px: int, width_px: int, skip_broken: bool = False
+    urls: Sequence[str], *, height_px: int, width_px: int, skip_broken: bool = False, channels: int = 3
 ) -> npt.NDArray[np.uint8]:
-    """The images, resized: [T, 3, height_px, width_px]; with `skip_broken` without those that cannot be read."""
-    frames = np.empty((len(urls), 3, height_px, width_px), dtype=np.uint8)
+    """The images, resized: [T, channels, height_px, width_px]; with `skip_broken` without those that cannot be read.
+
+    A fourth channel is their opacity.
+    """
+    frames = np.full((len(urls), channels, height_px, width_px), 255, dtype=np.uint8)
     num_read = 0
     for url in urls:
         with suppress(UnitError) if skip_broken else nullcontext():
-            frames[num_read], _ = read_image_at(url, height_px, width_px)
+            if channels == 3:
+                frames[num_read], _ = read_image_at(url, height_px, width_px)
+            else:
+                own = read_original(url)
+                frames[num_read, :3], _ = _resized(in_srgb(own.pixels, own.profile), height_px, width_px)
+                frames[num_read, 3] = (
+                    255 if own.alpha is None else resize_image(own.alpha, height_px, width_px)
+                )
             num_read += 1
     return frames[:num_read]
 
@@ -198,12 +229,22 @@ def _bytes_of(url: str) -> bytes:
 
 def _decoded(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
     """Decodes within the sandbox's limits. An image that `is_single` has its own value range by default."""
-    given = os.environ.get(VALUES_VARIABLE)
-    value_range = None if given is None or (is_single and not given) else tuple(map(float, given.split()))
     try:
-        return decode_file(shown(name), encoded, flags, value_range, _most_pixels())
+        return decode_file(shown(name), encoded, flags, _value_range(is_single), _most_pixels())
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error
+
+
+def _original(name: str, encoded: bytes, *, is_single: bool = False) -> Original:
+    try:
+        return decode_original(shown(name), encoded, _value_range(is_single), _most_pixels())
+    except UnreadableImageError as error:
+        raise UnitError(str(error)) from error
+
+
+def _value_range(is_single: bool) -> tuple[float, ...] | None:
+    given = os.environ.get(VALUES_VARIABLE)
+    return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
 
 
 def _most_pixels() -> int:

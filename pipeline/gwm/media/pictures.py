@@ -5,7 +5,7 @@ from io import BytesIO
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, UInt8
+from jaxtyping import Bool, Float, UInt, UInt8
 from PIL import Image, ImageColor
 
 from gwm.common import storage
@@ -117,8 +117,8 @@ def side_by_side(
 
 
 def put_before(
-    found: UInt8[np.ndarray, "H W 4"], background: UInt8[np.ndarray, "h w 3"]
-) -> UInt8[np.ndarray, "H W 3"]:
+    found: UInt[np.ndarray, "H W 4"], background: UInt8[np.ndarray, "h w 3"]
+) -> UInt[np.ndarray, "H W 3"]:
     """A cut-out before a picture, which is scaled to fill it and cut evenly on both sides; or before one colour."""
     height, width = found.shape[:2]
     scale = max(height / background.shape[0], width / background.shape[1])
@@ -129,7 +129,10 @@ def put_before(
     filled = resize_image(background, *size)
     top, left = (filled.shape[0] - height) // 2, (filled.shape[1] - width) // 2
     behind = np.ascontiguousarray(filled[top : top + height, left : left + width])
-    opacity = found[..., 3].astype(np.float32) / 255
+    opacity = found[..., 3].astype(np.float32) / np.iinfo(found.dtype).max
+    if found.dtype.itemsize > 1:
+        mixed = opacity[..., None] * found[..., :3] + (1 - opacity[..., None]) * behind * np.float32(257)
+        return np.asarray(np.rint(mixed), found.dtype)
     return np.asarray(
         cv2.blendLinear(np.ascontiguousarray(found[..., :3]), behind, opacity, 1 - opacity), np.uint8
     )
@@ -156,9 +159,17 @@ def around_object(found: UInt8[np.ndarray, "H W 4"]) -> UInt8[np.ndarray, "h w 4
     return found[top : top + height, left : left + width] if width else found
 
 
-def encode_cutout(found: UInt8[np.ndarray, "H W C"], suffix: str) -> bytes:
+def encode_cutout(found: UInt[np.ndarray, "H W C"], suffix: str) -> bytes:
     """PNG or WebP bytes of a cut-out, with or without a background."""
     return _encode(suffix, found, [cv2.IMWRITE_WEBP_QUALITY, 90] if suffix == ".webp" else [])
+
+
+def opaque_part(png: bytes) -> Bool[np.ndarray, "H W"]:
+    """Where a picture with transparency is mostly opaque; UnitError for any other file."""
+    pixels = cv2.imdecode(np.frombuffer(png, np.uint8), cv2.IMREAD_UNCHANGED) if png else None
+    if pixels is None or pixels.ndim != 3 or pixels.shape[2] != 4:
+        raise UnitError("A mask is sent as a PNG with transparency.")
+    return np.asarray(pixels[..., 3] > 127)
 
 
 def encode_png(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"]) -> bytes:

@@ -20,17 +20,19 @@ import numpy.typing as npt
 from av.container import InputContainer
 from av.stream import Disposition
 from av.video.frame import VideoFrame
-from av.video.reformatter import Colorspace, ColorTrc, Interpolation
+from av.video.reformatter import ColorTrc
 from av.video.stream import VideoStream
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.common.storage_errors import server_status
 from gwm.inputs.files import open_input, present
+from gwm.inputs.mp4 import Tables
+from gwm.inputs.video_frames import decoder_of, quarter_turns, upright
 from gwm.media.images import look_at_image
-from gwm.media.mp4 import Tables
 from gwm.media.sandbox import allow_more_time
 from gwm.media.sources import Source, frame_urls
+from gwm_model.released import add_former_names
 
 Frames = npt.NDArray[np.uint8]
 """uint8 [T, 3, H, W], RGB, upright."""
@@ -51,13 +53,6 @@ EARLY_FRAME_S = 1e-3
 SLOWEST_BYTES_PER_S = 1e6
 """Lowest speed of planning where it reads a whole file, and decodes it if it is an AVI. An old film of two hours has
 180,000 frames in 700 MB."""
-HD_LINES = 720
-"""Frames that do not name their colours have those of HD (BT.709) from this height on, and below it those of SD."""
-UNNAMED_COLOURS = 2
-"""AVCOL_SPC_UNSPECIFIED."""
-FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
-EXACT = Interpolation.ACCURATE_RND | Interpolation.BITEXACT | FULL_CHROMA
-"""Resizing that gives the same pixels on every processor, nearer to a true area average than the default."""
 
 
 class Look(NamedTuple):
@@ -67,6 +62,8 @@ class Look(NamedTuple):
     """Width of a pixel by its height, once the video is upright."""
     transfer: int = ColorTrc.UNSPECIFIED
     """The number in H.264 for how brightness is stored, by which HDR is known."""
+    rate: Fraction | None = None
+    """The frames a second that the file states."""
 
 
 PLAIN = Look()
@@ -111,9 +108,9 @@ def _probe_file(source: Source, file: BinaryIO) -> VideoIndex:
             raise UnitError(f"{source.name} has no frame that can be decoded")
         height_px, width_px = first.height, first.width
         pixel_aspect = stream.sample_aspect_ratio or Fraction(1)
-        if _quarter_turns(first) % 2:
+        if quarter_turns(first) % 2:
             height_px, width_px, pixel_aspect = width_px, height_px, 1 / pixel_aspect
-        look = Look(pixel_aspect, first.color_trc)
+        look = Look(pixel_aspect, first.color_trc, stream.guessed_rate or stream.average_rate)
         has_tables = "mp4" in container.format.name
         tick_s, rate = float(stream.time_base or 0.0), float(stream.average_rate or 25)
     times = _table_times(source.url, file) if has_tables else None
@@ -188,6 +185,7 @@ def decode_frames(
     num_threads: int = 1,
     skip_broken: bool = False,
     keep_open: bool = False,
+    channels: int = 3,
 ) -> list[Frames]:
     """The frames at exactly the ascending time stamps `pts`, each decoded once and resized to all upright `sizes_px`.
 
@@ -196,9 +194,9 @@ def decode_frames(
     far. UnitError: a frame cannot be decoded; with `skip_broken` it is left out. Or the file has another `version`.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
-    clips is decoded once, even if these overlap by a few frames.
+    clips is decoded once, even if these overlap by a few frames. A fourth of the `channels` is the opacity.
     """
-    sizes = [np.empty((len(pts), 3, *size), dtype=np.uint8) for size in sizes_px]
+    sizes = [np.empty((len(pts), channels, *size), dtype=np.uint8) for size in sizes_px]
     if not pts:
         return sizes
     frames = list(zip(*sizes, strict=True))
@@ -269,7 +267,7 @@ class _Video:
         for stamp, decoded in self._frames:
             if stamp == pts:
                 for size in frame:
-                    size[:] = _upright(decoded, *size.shape[1:])
+                    size[:] = upright(decoded, *size.shape)
                 return True
             if stamp > pts:
                 self._frames = chain([(stamp, decoded)], self._frames)
@@ -445,7 +443,7 @@ def _decoded(
     In a container without presentation times, `from_dts` is the decoding time of the first packet to decode, and each
     frame gets the decoding time of its packet as time stamp.
     """
-    packets = container.demux(stream)
+    packets, decode = container.demux(stream), decoder_of(stream)
     while True:
         try:
             packet = next(packets, None)
@@ -462,7 +460,7 @@ def _decoded(
                 continue
             packet.pts = packet.dts
         with suppress(av.error.InvalidDataError):
-            yield from (frame for frame in packet.decode() if isinstance(frame, VideoFrame))
+            yield from (frame for frame in decode(packet) if isinstance(frame, VideoFrame))
 
 
 def _stamped(decoded: Iterable[VideoFrame], timed: bool, first: int = 0) -> Iterator[tuple[int, VideoFrame]]:
@@ -473,24 +471,4 @@ def _stamped(decoded: Iterable[VideoFrame], timed: bool, first: int = 0) -> Iter
             yield stamp, frame
 
 
-def _upright(frame: VideoFrame, height_px: int, width_px: int) -> npt.NDArray[np.uint8]:
-    """The frame [3, H, W] in RGB: resized before the conversion, then rotated by the file's display matrix."""
-    turns = _quarter_turns(frame)
-    height, width = (width_px, height_px) if turns % 2 else (height_px, width_px)
-    shrinks = height < frame.height and width < frame.width
-    kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows
-    is_unnamed_hd = frame.colorspace == UNNAMED_COLOURS and frame.height >= HD_LINES
-    resized = frame.reformat(
-        width,
-        height,
-        "rgb24",
-        src_colorspace=Colorspace.ITU709 if is_unnamed_hd else None,
-        interpolation=kernel | EXACT,
-        threads=1,
-    )
-    return np.rot90(np.asarray(resized.to_ndarray(), dtype=np.uint8), turns).transpose(2, 0, 1)
-
-
-def _quarter_turns(frame: VideoFrame) -> int:
-    """Quarter turns counter-clockwise that put the frame upright (display matrix)."""
-    return round(frame.rotation / 90) % 4
+add_former_names(__name__)

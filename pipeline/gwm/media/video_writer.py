@@ -1,6 +1,7 @@
 """Writes videos for people: H.264 in an mp4 file that browsers play, and films with a transparent background."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from heapq import merge
@@ -13,12 +14,13 @@ from av.packet import Packet
 from av.stream import Discard
 from av.video.reformatter import ColorRange, Colorspace, ColorTrc, Interpolation
 
+from gwm.common.errors import UnitError
 from gwm.media.images import Image
 from gwm.media.sandbox import allow_more_time
 from gwm.media.video import SLOWEST_BYTES_PER_S, Look, open_video
 
-MAX_SIDE_PX = 1280
-"""Longest side of a video."""
+MAX_SIDE_PX = 4096
+"""Longest side of H.264 that players take."""
 TICKS_PER_S = 90_000
 """Clock of the video, exact for the usual frame rates, including 30000/1001."""
 BT709 = 1
@@ -62,16 +64,19 @@ BT2020_TO_BT709 = np.array(
 """Colours of HDR as those of standard video, both linear (ITU-R BT.2087)."""
 SOUNDS = frozenset({"aac", "mp3", "opus", "flac"})
 """What browsers play in an mp4 file."""
+COPIED = {"mp4": SOUNDS, "mov": {"aac", "alac", "mp3", "pcm_s16le", "pcm_s24le"}, "webm": {"opus", "vorbis"}}
+"""By container. Any other sound is encoded anew, as AAC, or as Opus in WebM."""
+SAMPLES_PER_S = 48_000
 
 
 def video_size(height_px: int, width_px: int, side_px: float = MAX_SIDE_PX) -> tuple[int, int]:
-    """Height and width of the film for frames of this size; both are even, as codecs halve the size of colours."""
+    """Height and width of an H.264 film for frames of this size; both are even, as codecs halve the size of colours."""
     scale = min(1.0, side_px / max(height_px, width_px))
     return max(2, 2 * round(height_px * scale / 2)), max(2, 2 * round(width_px * scale / 2))
 
 
 class VideoWriter:
-    """Writes frames of one even size, RGB or RGBA, with their ascending presentation times, seconds, into a file.
+    """Writes frames of one size, RGB or RGBA, with their ascending presentation times, seconds, into a file.
 
     The video begins with the first frame, and shows the last as long as the one before it. Each frame is encoded at
     once, so that memory does not grow with the video. Equal frames give equal bytes. After an error inside `with`, the
@@ -85,18 +90,42 @@ class VideoWriter:
         width_px: int,
         pixel_aspect: Fraction = Fraction(1),
         encoding: Encoding = H264,
+        rate: Fraction | None = None,
     ) -> None:
-        self._container = av.open(path, "w", format=encoding.container, options=MP4)
-        self._stream: Any = self._container.add_stream(encoding.codec, options=dict(encoding.options))
+        """`rate` is what the file states. UnitError if the codec cannot hold such frames."""
+        self._has_rate, rate = rate is not None, Fraction(rate or FPS).limit_denominator(1001)
+        self._ticks_per_s = (
+            TICKS_PER_S
+            if (TICKS_PER_S / rate).denominator == 1
+            else rate.numerator * -(-TICKS_PER_S // rate.numerator)
+        )
+        self._container = av.open(
+            path, "w", format=encoding.container, options=_options_of(encoding.container)
+        )
+        self._stream: Any = self._container.add_stream(encoding.codec, rate, dict(encoding.options))
         self._stream.height, self._stream.width, self._stream.pix_fmt = height_px, width_px, encoding.pixels
         codec = self._stream.codec_context
-        codec.time_base = Fraction(1, TICKS_PER_S)
+        codec.time_base = self._stream.time_base = Fraction(1, self._ticks_per_s)
         codec.colorspace = codec.color_primaries = codec.color_trc = BT709  # or browsers would guess them
         codec.color_range = int(ColorRange.MPEG)
         codec.sample_aspect_ratio = pixel_aspect
         codec.thread_count = encoding.threads
+        try:
+            codec.open()
+        except (
+            av.error.ValueError,
+            av.error.ExternalError,
+            av.error.InvalidDataError,
+            av.error.PatchWelcomeError,
+        ) as error:
+            raise UnitError(
+                f"{encoding.container} cannot hold frames of {width_px} x {height_px} pixels"
+            ) from error
         self.began_s = 0.0
-        self._tick, self._shown_for = -1, round(TICKS_PER_S / FPS)
+        self._tick, self._usual = -1, round(self._ticks_per_s / rate)
+        self._shown_for = self._usual
+        self._last: Any = None
+        """The latest packet: the next one tells how long it lasts."""
         self.num_frames = 0
 
     def __enter__(self) -> Self:
@@ -104,34 +133,46 @@ class VideoWriter:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._container:
-            for packet in self._stream.encode(None) if kind is None else ():
-                if packet.pts == self._tick:
-                    packet.duration = self._shown_for
-                self._container.mux(packet)
+            if kind is None:
+                self._mux([*self._stream.encode(None), None])
 
     def add(self, time_s: float, image: Image) -> None:
         """Writes the next frame."""
         if not self.num_frames:
             self.began_s = time_s
-        tick = max(self._tick + 1, round((time_s - self.began_s) * TICKS_PER_S))
+        tick = round((time_s - self.began_s) * self._ticks_per_s)
+        on_beat = round(tick / self._usual) * self._usual  # some containers round times to milliseconds
+        is_on_beat = self._has_rate and abs(on_beat - tick) <= self._ticks_per_s / 1000
+        tick = max(self._tick + 1, on_beat if is_on_beat else tick)
         if self.num_frames:
             self._shown_for = tick - self._tick
         self._tick = tick
         self.num_frames += 1
-        self._container.mux(self._stream.encode(_frame(image, tick, self._stream.pix_fmt)))
+        frame = _frame(image, self._stream.pix_fmt)
+        frame.pts, frame.time_base = tick, Fraction(1, self._ticks_per_s)
+        self._mux(self._stream.encode(frame))
+
+    def _mux(self, packets: Iterable[Any]) -> None:
+        for packet in packets:
+            if self._last is not None:
+                self._last.duration = self._shown_for if packet is None else packet.pts - self._last.pts
+                self._container.mux(self._last)
+            self._last = packet
 
 
-def _frame(image: Image, tick: int, pixels: str) -> av.VideoFrame:
+def _options_of(container: str) -> dict[str, str]:
+    return {"fflags": MP4["fflags"]} if container == "webm" else MP4
+
+
+def _frame(image: Image, pixels: str) -> av.VideoFrame:
     given = "rgba" if image.shape[2] == 4 else "rgb24"
-    frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(image), format=given).reformat(
+    return av.VideoFrame.from_ndarray(np.ascontiguousarray(image), format=given).reformat(
         format=pixels,
         dst_colorspace=Colorspace.ITU709,
         dst_color_range=ColorRange.MPEG,
         interpolation=Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.BITEXACT,
         threads=1,
     )
-    frame.pts, frame.time_base = tick, Fraction(1, TICKS_PER_S)
-    return frame
 
 
 class StandardRange:
@@ -163,25 +204,49 @@ class StandardRange:
         return np.asarray(cv2.convertScaleAbs(cv2.pow(light, 1 / 2.2), alpha=255), np.uint8)
 
 
-def copy_sound(video: str, began_s: float, silent: str, film: str) -> bool:
-    """Writes a film again with the sound that its video has from `began_s` on, as it is stored there.
+def copy_sound(video: str, began_s: float, silent: str, film: str, container: str = "mp4") -> bool:
+    """Writes a film again with the sound that its video has from `began_s` on; returns whether there is any.
 
-    Returns whether there is any that browsers play.
+    UnitError if that cannot be read.
     """
     with open_video(video) as (given, pictures), av.open(silent) as drawn:
-        known = [each for each in given.streams.audio if each.codec_context is not None]
-        sounds = [each for each in known if each.codec_context.codec.canonical_name in SOUNDS]
+        sounds = [each for each in given.streams.audio if each.codec_context is not None]
         if not sounds:
+            if given.streams.audio:
+                raise UnitError("FFmpeg does not know its format")
             return False
         allow_more_time(given.size / SLOWEST_BYTES_PER_S)
         pictures.discard = Discard.all
-        with av.open(film, "w", format="mp4", options=MP4) as target:
-            copies = {each: target.add_stream_from_template(each) for each in (*drawn.streams.video, *sounds)}
+        with av.open(film, "w", format=container, options=_options_of(container)) as target:
+            own = drawn.streams.video[0]
+            copies: dict[Any, Any] = {own: target.add_stream_from_template(own)}
+            copies[own].metadata.update({name.lower(): value for name, value in own.metadata.items()})
+            copies[own].codec_context.framerate = own.average_rate
+            encoders = {}
+            for sound in sounds:
+                if sound.codec_context.codec.canonical_name in COPIED[container]:
+                    copies[sound] = target.add_stream_from_template(sound)
+                else:
+                    layout = "mono" if sound.codec_context.channels == 1 else "stereo"
+                    codec = "libopus" if container == "webm" else "aac"
+                    encoders[sound] = target.add_stream(codec, SAMPLES_PER_S, layout=layout)
             packets = _packets(drawn.demux(), 0.0), _packets(given.demux(sounds), began_s)
             for _, packet in merge(*packets, key=lambda timed: timed[0]):
-                packet.stream = copies[packet.stream]
-                target.mux(packet)
+                if packet.stream in copies:
+                    packet.stream = copies[packet.stream]
+                    target.mux(packet)
+                else:
+                    target.mux(_encoded_anew(packet, encoders[packet.stream]))
+            for encoder in encoders.values():
+                target.mux(encoder.encode(None))
     return True
+
+
+def _encoded_anew(packet: "Packet[Any]", encoder: Any) -> list[Any]:
+    """A damaged packet is left out."""
+    with suppress(av.error.InvalidDataError):
+        return [made for frame in packet.decode() for made in encoder.encode(frame)]
+    return []
 
 
 def _packets(packets: "Iterator[Packet[Any]]", began_s: float) -> "Iterator[tuple[float, Packet[Any]]]":

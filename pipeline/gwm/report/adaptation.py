@@ -1,6 +1,7 @@
 """The report of gwm adapt: some of the photographs and frames that were learned from, with their masks."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 
 import numpy as np
 import torch
@@ -8,7 +9,7 @@ import torch
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig, DecodeLimits
-from gwm.datasets.model import read_validation
+from gwm.datasets.model import expectation, read_validation
 from gwm.datasets.samples import Sample
 from gwm.job import Job
 from gwm.media.frames import all_frames
@@ -48,7 +49,9 @@ def write_adaptation_report(
     training = storage.join(config.output, "work", "model")
     report = Report(
         title="What gwm has learned",
-        lead="The model has learned from these photographs and videos alone, without any label. Each mask is made from "
+        lead=expectation(asdict(learned.supervision))
+        if learned.supervision
+        else "The model has learned from these photographs and videos alone, without any label. Each mask is made from "
         "its image alone. Photographs teach by what they have in common, and videos by what moves in them.",
         facts={
             "learned from": config.images,

@@ -1,5 +1,6 @@
 """The report of gwm segment."""
 
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
@@ -11,7 +12,9 @@ from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry, content_digest
 from gwm.datasets.masks import Inputs
+from gwm.datasets.model import expectation, read_labelled
 from gwm.datasets.names import file_url
+from gwm.datasets.samples import Sample
 from gwm.inputs.kinds import Source
 from gwm.job import Job
 from gwm.media.lists import name_today
@@ -22,11 +25,13 @@ from gwm.report.samples import (
     images_without_mask,
     mask_to_draw,
     quarantined_units,
+    rows_to_label,
 )
 
 MAX_LINKS = 200
-RANKED_BY = "quality"
-"""The column of that name."""
+NUM_TO_LABEL = 15
+RANKED_BY = "sharpness"
+"""What the column `quality` is."""
 
 
 def write_segment_report(
@@ -66,6 +71,9 @@ def _segment_report(
     sources: Iterable[Source] | None,
 ) -> Report:
     rows = chosen_masks(dataset, config.report.num_samples, entries)
+    labelled = {*read_labelled(str(config.model))}
+    suggested = rows_to_label(dataset, str(config.model), NUM_TO_LABEL + len(labelled), rows)
+    to_label = [row for row in suggested if (row.source, row.frame_index) not in labelled][:NUM_TO_LABEL]
     names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
     inputs = Inputs(
         config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
@@ -76,8 +84,9 @@ def _segment_report(
         title="Masks",
         lead="Each mask is made from its image alone, or in a video from its frame and the object that the whole video "
         "decides on. Where there are more masks than samples, a half of these is spread evenly over all inputs, and "
-        "the others are the most doubtful masks around them. Their quality says how sure the network was, and is 0 "
-        "where a mask is empty. No ground truth was used.",
+        "the others are the most doubtful masks around them. Sharpness, the column quality, is 0 for an empty mask. "
+        "It does not say that the object is the right one. "
+        + (expectation(summary["examples"]) if "examples" in summary else "No ground truth was used."),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -94,6 +103,8 @@ def _segment_report(
         num_failures=num_quarantined + summary["errors"],
         commands=[summary],
         links=links,
+        to_label=[Sample(name=row.source, frame_index=row.frame_index).title for row in to_label],
+        review=shlex.join(["gwm", "review", dataset.url]),
     )
 
 

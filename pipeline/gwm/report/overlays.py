@@ -49,6 +49,8 @@ def write_overlays(run: Run, inputs: JobInputs, *, is_asked: bool, cut_out: bool
         num_frames += overlay.num_frames
         run.progress.advance(0, frames_drawn=num_frames)
         outcomes[overlay.status] += 1
+        for loss in overlay.losses:
+            say(f"gwm: {overlay.source}: {loss}.")
         run.totals.seconds.update(overlay.seconds)
         reasons += [f"{overlay.source}: {overlay.reason}"] if overlay.reason else []
     del outcomes["drawing"]  # these only tell how far an overlay is

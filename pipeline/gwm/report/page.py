@@ -79,6 +79,10 @@ class Report:
     """The summaries of the commands that were run, for the time that they took."""
     links: Sequence[str] = ()
     """Files beside the report, by their paths relative to it."""
+    to_label: Sequence[str] = ()
+    """Images that are worth an example mask, the best first."""
+    review: str = ""
+    """The command that opens them."""
 
 
 def update_report(url: str, state: str, content: Callable[[], Report]) -> None:

@@ -12,10 +12,12 @@ from gwm.common import storage
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import READERS, ShardEntry
 from gwm.datasets.masks import NUM_ERRORS, Inputs, MaskRow, mask_rows
+from gwm.datasets.model import read_typical
 from gwm.datasets.samples import Sample
 from gwm.report.page import Failure
 from gwm_model.images import anchor_positions
 
+MOST_RANKED = 400
 MAX_LISTED = 200
 """Failures of each kind; also the shards that are looked at for images without a mask."""
 
@@ -44,6 +46,20 @@ def chosen_masks(
     with ThreadPoolExecutor(READERS) as threads:
         rows = chain(*threads.map(lambda *parts: _read_rows(dataset, *parts), shards, chosen.values()))
         return list(islice(rows, num_samples))
+
+
+def rows_to_label(
+    dataset: Dataset, model: str, count: int, rows: Sequence[MaskRow] | None = None
+) -> list[MaskRow]:
+    """Images that are worth an example mask: first typical and different ones, then those with the least sharp masks.
+
+    Without typical ones from learning, some that are spread over the inputs come first. `rows` are `chosen_masks`.
+    """
+    rows = [row for row in (chosen_masks(dataset, MOST_RANKED) if rows is None else rows) if not row.error]
+    first = read_typical(model, str(dataset.description()["config"]["images"]))
+    first = first or [rows[place] for size in (5, 10) for place in anchor_positions(len(rows), size)]
+    by_name = {(row.source, row.frame_index): row for row in (*first, *sorted(rows, key=_quality))}
+    return [*by_name.values()][:count]
 
 
 def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, slice]]) -> list[MaskRow]:

@@ -33,7 +33,7 @@ REQUIREMENTS = (
     "jaxtyping",
     "numpy",
     "opencv-python-headless",
-    "pi-heif",
+    "pillow-heif",
     "pyarrow",
     "pycocotools",
     "pydantic",

@@ -252,7 +252,7 @@ class JobProgress(Progress):
         num_inputs, kinds, num_photographs, folder = 0, Counter[str](), 0, ""
         for each in inputs:
             if isinstance(each, Input):
-                kinds[each.sources[0].kind] += 1
+                kinds[each.sources[0].kind] += each.num_chunks
                 num_photographs += len(each.sources)
                 folder = each.name if each.sources[0].kind == "frames" else folder
             num_inputs += 1 if isinstance(each, Input) else each.num_inputs

@@ -76,11 +76,21 @@ def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
     """What the last stage makes of the units, each stage at its place; `faulty_devices` failed in earlier rounds."""
-    with _as_dataset(units) as dataset:
+    has_result = Event()
+    with _as_dataset(units if isinstance(units, Sequence) else _paused(units, has_result)) as dataset:
         for stage, place in stages:
             dataset = _on_ray(stage, dataset, place, faulty_devices)
         for row in dataset.iter_rows():
+            has_result.set()
             yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+
+
+def _paused(units: Iterable[Any], has_result: Event) -> Iterator[Any]:
+    """The units; a long listing rests until the first is done, for it would slow down the start of the workers."""
+    for number, unit in enumerate(units):
+        if number == MAX_PAGE_INPUTS:
+            has_result.wait(LONGEST_WAIT_S)
+        yield unit
 
 
 def _on_ray(

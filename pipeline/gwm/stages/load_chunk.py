@@ -1,6 +1,7 @@
 """A chunk's photographs; or its frames at the segmenter's input size, and those that decide which object they show."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +13,7 @@ from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
 from gwm.datasets.units import Chunk, LoadedImages
 from gwm.inputs.kinds import is_web, member_at
-from gwm.inputs.web import fetch_all
+from gwm.inputs.web import Fetched, begin_fetching
 from gwm.job import Job
 from gwm.media.frames import FrameList
 from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
@@ -66,12 +67,15 @@ class ChunkLoader:
         self._held: tuple[str, int] = "", 0
         self._chunks: dict[int, LoadedImages | UnitError] = {}
         """The chunks of the window, by their first frame there."""
+        self._fetching: dict[str, Future[Fetched]] = {}
         self.num_threads = 1
 
     def load(self, chunk: Chunk) -> LoadedImages:
         """The images of a chunk. UnitError if frames of a video cannot be decoded."""
         if not chunk.is_video:
-            return load_stills(chunk.files, self._config.decode, self.num_threads)
+            if chunk.ahead:
+                self._fetching = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
+            return load_stills(chunk.files, self._config.decode, self.num_threads, self._fetching)
         if self._held != (chunk.video, chunk.window_start):
             self._held = chunk.video, chunk.window_start
             self._chunks = self._load_window(chunk)
@@ -140,14 +144,29 @@ class ChunkLoader:
         )
 
 
-def load_stills(files: FrameList, limits: DecodeLimits, num_threads: int = 1) -> LoadedImages:
-    """Reads still images, downscaled, and those on the web all at once; one that cannot be read has its error."""
-    web = [url for url in files.urls if is_web(url) and member_at(url) is None]
-    fetched = dict(
-        zip(web, fetch_all(web, timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels), strict=True)
-    )
-    images = [(url, fetched.get(url)) for url in files.urls]
+def load_stills(
+    files: FrameList,
+    limits: DecodeLimits,
+    num_threads: int = 1,
+    fetching: dict[str, Future[Fetched]] | None = None,
+) -> LoadedImages:
+    """Reads still images, downscaled; one that cannot be read has its error.
+
+    Those on the web are fetched all at once, or taken out of `fetching`.
+    """
+    fetching = {} if fetching is None else fetching
+    fetching |= _begun([url for url in files.urls if url not in fetching], limits)
+    images = [(url, fetching.pop(url).result() if url in fetching else None) for url in files.urls]
     return _collected(each_sandboxed(limits, downscale_fetched, images, num_threads=num_threads))[0]
+
+
+def _begun(urls: Sequence[str], limits: DecodeLimits) -> dict[str, Future[Fetched]]:
+    web = [url for url in urls if is_web(url) and member_at(url) is None]
+    return dict(
+        zip(
+            web, begin_fetching(web, timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels), strict=True
+        )
+    )
 
 
 def load_frames(

@@ -45,8 +45,7 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
     def work(self, unit: Input) -> Iterator[Run[Chunk]]:
         """The chunk of some photographs, or those of a video or an archive, in runs."""
         if not unit.is_video:
-            keys = b"".join(input_key(source.name, source.size_bytes) for source in unit.sources)
-            yield [replace(self._photographs(unit.sources, unit.name), keys=keys, input_units=1)]
+            yield self._of_files(unit)
             return
         source = with_size(unit.sources[0])
         whole = Unit(
@@ -58,6 +57,15 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
             yield from in_runs(self.name(), whole, self._of_archive(source, whole), unit.settled)
         else:
             yield from planned(self.name(), whole, lambda: self._plan(source, whole.unit), unit.settled)
+
+    def _of_files(self, unit: Input) -> list[Chunk]:
+        size, chunks = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images, []
+        for start in range(0, len(unit.sources), size):
+            some = Input(sources=unit.sources[start : start + size])
+            keys = b"".join(input_key(source.name, source.size_bytes) for source in some.sources)
+            chunks.append(replace(self._photographs(some.sources, some.name), keys=keys))
+        chunks[0].input_units, chunks[0].ahead = len(chunks), [source.url for source in unit.sources[size:]]
+        return chunks
 
     def _photographs(self, sources: Sequence[Source], name: str, archive: str | None = None) -> Chunk:
         return Chunk(

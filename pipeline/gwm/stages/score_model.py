@@ -75,7 +75,14 @@ class ScoreModel(ScoreSequence):
             )
             each = zip(outputs, loaded.pictures, truths, strict=True)
             for number, (output, image, (truth, void)) in enumerate(each, part.start):
-                prediction = postprocess(output, truth.shape, image, self._config.refine, with_regions=True)
+                prediction = postprocess(
+                    output,
+                    truth.shape,
+                    image,
+                    self._finder.refine,
+                    with_regions=True,
+                    device=str(self._finder.device),
+                )
                 regions = torch.as_tensor(prediction.regions)
                 (labels,) = merge_regions(
                     output.regions[None], output.features[None].cpu(), method=self._config.merge.method

@@ -1,7 +1,7 @@
 """Extracts the features and pseudo-labels of photographs, to which `gwm adapt` fits a linear probe."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -46,6 +46,7 @@ class SeenPhotograph:
     """The photograph with a few pixels for each patch."""
     digest: str
     """The hash of its pixels at the input size."""
+    url: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,15 +79,17 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
     def work(self, unit: Photographs) -> Iterator[SeenPhotographs]:
         """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
         files = FrameList(kind="files", urls=tuple(unit.urls))
-        images = [
-            *map(decode_image, load_stills(files, self._config.decode, torch.get_num_threads()).pictures)
-        ]
+        loaded = load_stills(files, self._config.decode, torch.get_num_threads())
+        images = [*map(decode_image, loaded.pictures)]
         images = [
             find_content(self._finder.inputs.resize(each).transpose(1, 2, 0)).crop(each) for each in images
         ]
         resized = [*map(self._finder.inputs.resize, images)]
         outputs = self._finder.predict(images, resized, features="all")
-        yield SeenPhotographs(photographs=unit, readable=[*map(self._described, outputs, images, resized)])
+        described = zip(
+            map(self._described, outputs, images, resized), loaded.readable(unit.urls), strict=True
+        )
+        yield SeenPhotographs(photographs=unit, readable=[replace(each, url=url) for each, url in described])
 
     @torch.inference_mode()
     def _described(self, output: NetworkOutput, image: Image, resized: Resized) -> SeenPhotograph:

@@ -194,11 +194,17 @@ def object_masks(
     config: SegmentConfig,
 ) -> Iterator[dict[str, Any]]:
     """Postprocesses images on all cores, and gives the columns of their rows; `images` may be empty if not needed."""
+    device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
 
     def columns_of(index: int) -> dict[str, Any]:
         image = as_pixels(images[index]) if images and config.loads_pictures else None
         prediction = postprocess(
-            outputs[index], sizes_px[index], image, config.refine, with_regions=config.write_segments
+            outputs[index],
+            sizes_px[index],
+            image,
+            config.refine,
+            with_regions=config.write_segments,
+            device=device,
         )
         columns = mask_columns(prediction)
         if config.write_alpha and image is not None:

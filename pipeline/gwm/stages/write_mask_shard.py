@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import cached_property
 
 from gwm.common import storage
@@ -15,12 +16,12 @@ from gwm.datasets.to_do import LostFiles
 from gwm.datasets.units import Chunk, Outcome
 from gwm.inputs.kinds import Source
 from gwm.job import Job
-from gwm.media.images import Image, read_image
-from gwm.media.pictures import encode_cutout
+from gwm.media.cutouts import cut_out_pixels, cutout_file
+from gwm.media.images import Image, Mask, read_original
 from gwm.media.sandbox import sandboxed
 from gwm.stage import LastStage, Stage
 from gwm.stages.write_overlay import read_masks
-from gwm_model.postprocessing.matting import cut_out
+from gwm_model.originals import Original
 
 
 class WriteMaskShard(LastStage[Chunk]):
@@ -80,7 +81,7 @@ class PhotographFiles:
             write_mask(mask.source, pixels, self._output.url, naming)
         if self._config.cutouts:
             try:
-                png = encode_cutout(read_cutout(mask, url, self._config.decode), ".png")
+                png = cutout_file(*read_with_mask(mask, url, self._config.decode))
             except UnitError as error:  # the photograph has gone or changed since it got its mask
                 say(f"gwm: {printable(mask.source)} is not cut out: {printable(str(error))}.")
             else:
@@ -111,9 +112,17 @@ class WriteLostFiles(Stage[LostFiles, str]):
             yield from (mask.source for mask in lost)
 
 
-def read_cutout(mask: MaskRow, url: str, limits: DecodeLimits) -> Image:
-    """The object of a photograph on a transparent background; UnitError where the photograph does not fit its mask."""
-    image = sandboxed(limits, read_image, url)
-    if image.shape[:2] != (mask.height_px, mask.width_px):
+def read_with_mask(mask: MaskRow, url: str, limits: DecodeLimits) -> tuple[Original, Mask]:
+    """A photograph and its mask; UnitError where the two do not fit."""
+    original = sandboxed(limits, read_original, url)
+    height_px, width_px = original.pixels.shape[:2]
+    if (height_px, width_px) != (mask.height_px, mask.width_px):
         raise UnitError("it is not of its mask's size any more")
-    return cut_out(image, decode_mask(mask.mask_rle or b"", *image.shape[:2]))
+    return original, decode_mask(mask.mask_rle or b"", height_px, width_px)
+
+
+def read_cutout(mask: MaskRow, url: str, limits: DecodeLimits) -> Image:
+    """The object of a photograph on a transparent background, in 8 bits; UnitError as `read_with_mask`."""
+    original, pixels = read_with_mask(mask, url, limits)
+    found: Image = cut_out_pixels(replace(original, deep=None), pixels)
+    return found

@@ -6,10 +6,10 @@ The video is decoded a second time. Keeping its frames from the first pass would
 
 import math
 import shutil
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Literal
 
@@ -27,6 +27,7 @@ from gwm.datasets.masks import MaskRow, decode_mask, indexed_objects, mask_rows
 from gwm.datasets.names import cutout_url, overlay_url
 from gwm.datasets.units import Timed
 from gwm.job import Job
+from gwm.media.cutouts import cut_out_pixels
 from gwm.media.frames import all_frames
 from gwm.media.images import Image
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
@@ -46,10 +47,12 @@ from gwm.media.video_writer import (
 )
 from gwm.stage import Stage
 from gwm.stages.plan_chunks import chunk_units, input_unit
-from gwm_model.postprocessing.matting import cut_out
+from gwm_model.originals import Original
 
 FRAMES_AT_ONCE = 32
 """Decoded frames that are held at a time."""
+PIXELS_AT_ONCE = 2**25
+"""Fewer, if they have more pixels than this."""
 OUTLINE_SHARE = 1 / 360
 """Of the picture's shorter side."""
 
@@ -63,13 +66,14 @@ class Overlay(Timed):
     num_frames: int = 0
     """Frames drawn since the last of these."""
     reason: str = ""
+    losses: Sequence[str] = ()
+    """As in `Film`."""
 
 
 class WriteOverlay(Stage[Source, Overlay]):
     """Writes a video again with its masks drawn over it, unless that is there already.
 
-    It has the frames that have a mask, at their own times; the others are left out. Its sound is that of the video. A
-    film with the object `cut_out` is silent and as large as the video.
+    It has the frames that have a mask, at their own times; the others are left out.
     """
 
     def __init__(self, job: Job[SegmentConfig], *, cut_out: bool = False) -> None:
@@ -82,15 +86,16 @@ class WriteOverlay(Stage[Source, Overlay]):
         if storage.exists(url):
             yield Overlay(source=unit.name, status="skipped")
             return
+        losses: list[str] = []
         try:
-            for num_frames in self._write(unit, url):
+            for num_frames in self._write(unit, url, losses):
                 yield Overlay(source=unit.name, status="drawing", num_frames=num_frames)
         except UnitError as error:
             yield Overlay(source=unit.name, status="failed", reason=printable(without_secrets(str(error))))
             return
-        yield Overlay(source=unit.name, status="written")
+        yield Overlay(source=unit.name, status="written", losses=losses)
 
-    def _write(self, source: Source, url: str) -> Iterator[int]:
+    def _write(self, source: Source, url: str, losses: list[str]) -> Iterator[int]:
         """Writes the overlay in one piece; yields the number of frames of each run."""
         video = input_unit([with_size(source)], self._fingerprint)
         if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
@@ -98,60 +103,85 @@ class WriteOverlay(Stage[Source, Overlay]):
         index = sandboxed(self._config.decode, probe, source)
         units = chunk_units(video, len(all_frames(source, index)), self._config)
         shards = [self._output.shard_url(unit) for unit, _, _ in units if self._output.is_done(unit)]
+        encoding, draw = (TRANSPARENT[".mov"], cut_out_frame) if self._cuts_out else (H264, draw_mask)
         with storage.open_write(url) as file:
-            masks = chain.from_iterable(map(read_masks, shards))
-            if self._cuts_out:
-                film = Film(file.name, source, index, self._config.decode, TRANSPARENT[".mov"])
-                yield from film.write(masks, cut_out_frame)
-                return
-            film = Film(file.name, source, index, self._config.decode)
-            yield from film.write(masks, draw_mask)
-            if source.kind == "video":
-                self._add_sound(source, film.began_s, file.name)
-
-    def _add_sound(self, source: Source, began_s: float, film: str) -> None:
-        """Adds the video's sound to a film; one that cannot be read leaves it silent."""
-        whole = Path(f"{film}-sound")
-        try:
-            with suppress(UnitError):
-                if sandboxed(self._config.decode, copy_sound, source.url, began_s, film, str(whole)):
-                    shutil.copyfile(whole, film)
-        finally:
-            whole.unlink(missing_ok=True)
+            film = Film(file.name, source, index, self._config.decode, encoding)
+            yield from film.write(chain.from_iterable(map(read_masks, shards)), draw)
+        losses += film.losses
 
 
 class Film:
-    """A video, written again with something drawn of its masks: as large as it is, or as players want it."""
+    """A video, written again with something drawn of its masks, at its size and rate and with its sound."""
 
     def __init__(
         self, path: str, source: Source, index: VideoIndex, limits: DecodeLimits, encoding: Encoding = H264
     ) -> None:
-        self._path, self._index, self._limits, self._encoding = path, index, limits, encoding
+        self._path, self._source, self._index, self._limits, self._encoding = (
+            path,
+            source,
+            index,
+            limits,
+            encoding,
+        )
         self._frames = all_frames(source, index)
         is_video = self._frames.kind == "video"
         self._times_s = index.pts_s if is_video else index.pts_s / FPS  # a folder has no clock
-        side_px = MAX_SIDE_PX if encoding is H264 else math.inf
-        self._size = video_size(index.height_px, index.width_px, side_px)
+        own = index.height_px, index.width_px
+        self._size = video_size(*own) if encoding is H264 else own
         self.began_s = 0.0
         """The time of the first frame that has a mask."""
+        self.losses: list[str] = []
+        """What the film lacks of its video, in words."""
+        if self._size != own:
+            limit = f"H.264 has even sides of up to {MAX_SIDE_PX}"
+            self.losses.append(f"{limit}, so its marked video has {self._size[1]} x {self._size[0]} pixels")
 
     def write(self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]) -> Iterator[int]:
-        """Draws the frames of these masks, some at a time; yields their numbers. UnitError if there is none."""
+        """Draws the frames of these masks, some at a time; yields their numbers. UnitError if there is none.
+
+        For a transparent film, `draw` gets frames with their opacity.
+        """
         shown, look = StandardRange(self._index.look), self._index.look
+        channels, at_once = (
+            3 if self._encoding is H264 else 4,
+            max(1, PIXELS_AT_ONCE // math.prod(self._size)),
+        )
         with (
-            VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding) as film,
+            VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding, look.rate) as film,
             self._read_through(),
         ):
             for some in masks:
-                found = [mask for mask in some if mask.error is None]
-                positions = [mask.frame_index or 0 for mask in found]
-                images = self._frames.pick(positions).read(*self._size, self._limits, keep_open=True)
-                for position, image, mask in zip(positions, images, found, strict=True):
-                    film.add(float(self._times_s[position]), draw(shown(image.transpose(1, 2, 0)), mask))
-                yield len(found)
+                found = iter([mask for mask in some if mask.error is None])
+                while few := [*islice(found, at_once)]:
+                    positions = [mask.frame_index or 0 for mask in few]
+                    images = self._frames.pick(positions).read(
+                        *self._size, self._limits, keep_open=True, channels=channels
+                    )
+                    for position, image, mask in zip(
+                        positions, images.transpose(0, 2, 3, 1), few, strict=True
+                    ):
+                        image[..., :3] = shown(image[..., :3])
+                        film.add(float(self._times_s[position]), draw(image, mask))
+                    yield len(few)
             if not film.num_frames:
                 raise UnitError("none of its frames has a mask")
             self.began_s = film.began_s
+        if self._frames.kind == "video":
+            self._add_sound()
+
+    def _add_sound(self) -> None:
+        whole, container = Path(f"{self._path}-sound"), self._encoding.container
+        try:
+            if sandboxed(
+                self._limits, copy_sound, self._source.url, self.began_s, self._path, str(whole), container
+            ):
+                shutil.copyfile(whole, self._path)
+        except UnitError as error:
+            self.losses.append(
+                f"its film is silent, for its sound cannot be read: {printable(without_secrets(str(error)))}"
+            )
+        finally:
+            whole.unlink(missing_ok=True)
 
     @contextmanager
     def _read_through(self) -> Iterator[None]:
@@ -183,8 +213,9 @@ def draw_mask(image: Image, row: MaskRow) -> Image:
 
 
 def cut_out_frame(image: Image, row: MaskRow) -> Image:
-    """The object of a frame [H, W, 3] of any size on a transparent background."""
-    return cut_out(np.ascontiguousarray(image), _mask_at(row, *image.shape[:2]) > 0.5)
+    """The object of a frame of any size, RGB or RGBA, on a transparent background."""
+    found: Image = cut_out_pixels(Original.of(image), _mask_at(row, *image.shape[:2]) > 0.5)
+    return found
 
 
 def _mask_at(row: MaskRow, height_px: int, width_px: int) -> npt.NDArray[np.float32]:

@@ -10,11 +10,12 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.local_ray import is_running
 from gwm.config import AdaptConfig
-from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
+from gwm.datasets.model import Model, fresh_segmenter, write_segmenter, write_typical
 from gwm.media.sources import Source
 from gwm.runtime.engine import in_rounds, run_stages
 from gwm.runtime.run import Run
 from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotographs
+from gwm_model.learning.examples import typical_images
 from gwm_model.learning.linear_probe import (
     agreement,
     choose_map,
@@ -31,6 +32,8 @@ from gwm_model.released import add_former_names
 
 BATCH_SIZE = 8
 """Photographs that a worker sees together."""
+NUM_TYPICAL = 15
+"""Photographs that are named to be labelled first."""
 
 Measured = dict[str, float]
 """A measure without labels, `before` and `after`."""
@@ -54,6 +57,9 @@ def learn_from_photographs(
     pseudo_labels = [[*map(torch.from_numpy, each.pseudo_labels)] for each in seen]
     segmenter = model.segmenter()
     channels = segmenter.backbone.channels if segmenter.backbone else []
+    by_url = {photograph.url: photograph for photograph in photographs}
+    typical = typical_images([each[-channels[-1] :] for each in features], NUM_TYPICAL)
+    write_typical(run.job.output.url, config.images, [by_url[seen[number].url] for number in typical])
     maps = zip(*(torch.split(each, channels) for each in features), strict=True)
     compared, best = choose_map([*maps], [*zip(*pseudo_labels, strict=True)])
     general = general_probe(segmenter.backbone) if config.segmenter.uses_general_model else None

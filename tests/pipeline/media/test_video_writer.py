@@ -4,10 +4,8 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
-from av.video.reformatter import ColorTrc
 
-from gwm.media.video import Look
-from gwm.media.video_writer import FPS, StandardRange, VideoWriter, copy_sound, video_size
+from gwm.media.video_writer import FPS, VideoWriter, copy_sound, video_size
 
 TIMES_S = {
     "one": [3.0],
@@ -90,9 +88,11 @@ def write_clap(path: Path, codec: str = "aac") -> None:
 
 
 @pytest.mark.parametrize("began_s", [2.0, 2.2])
-@pytest.mark.parametrize("name", ["clap.mp4", "clap.ts", "clap.mkv"])
-def test_sound_is_copied_and_stays_with_the_pictures(name: str, began_s: float, tmp_path: Path) -> None:
-    write_clap(tmp_path / name)
+@pytest.mark.parametrize("name", ["clap.mp4", "clap.ts", "clap.mkv", "pcm.mov"])
+def test_sound_is_copied_or_encoded_and_stays_with_the_pictures(
+    name: str, began_s: float, tmp_path: Path
+) -> None:
+    write_clap(tmp_path / name, "pcm_s16le" if name == "pcm.mov" else "aac")
     write(tmp_path / "silent.mp4", [began_s, began_s + 0.04])
     film = tmp_path / "film.mp4"
     assert copy_sound(str(tmp_path / name), began_s, str(tmp_path / "silent.mp4"), str(film))
@@ -108,28 +108,6 @@ def test_sound_is_copied_and_stays_with_the_pictures(name: str, began_s: float, 
     assert loud_s[0] == pytest.approx(2.5 - began_s, abs=0.02)
 
 
-def test_sound_that_browsers_do_not_play_in_an_mp4_is_left_out(tmp_path: Path) -> None:
-    write_clap(tmp_path / "clap.mov", "pcm_s16le")
-    write(tmp_path / "silent.mp4", [0.0])
-    assert not copy_sound(
-        str(tmp_path / "clap.mov"), 0.0, str(tmp_path / "silent.mp4"), str(tmp_path / "film.mp4")
-    )
-
-
-@pytest.mark.parametrize(("transfer", "white"), [(ColorTrc.SMPTE2084, 0.58), (ColorTrc.ARIB_STD_B67, 0.75)])
-def test_hdr_pictures_get_the_brightness_and_colours_of_a_standard_screen(
-    transfer: int, white: float
-) -> None:
-    """White is stored as ITU-R BT.2408 says; a red of HDR is more than a standard screen can show."""
-    picture = np.zeros((1, 3, 3), np.uint8)
-    picture[0, 1:] = round(255 * white)
-    picture[0, 2, 1:] = 0
-    assert np.array_equal(StandardRange(Look())(picture), picture)
-    shown = StandardRange(Look(transfer=transfer))(picture)
-    assert shown[0].tolist() == [[0, 0, 0], [pytest.approx(255, abs=4)] * 3, [255, 0, 0]]
-
-
-def test_a_film_has_even_sides_and_is_not_larger_than_its_frames() -> None:
-    sizes = [(2160, 3840), (1920, 1080), (480, 854), (1279, 1281), (1, 1), (1, 5000)]
-    expected = [(720, 1280), (1280, 720), (480, 854), (1278, 1280), (2, 2), (2, 1280)]
-    assert [video_size(*size) for size in sizes] == expected
+def test_a_film_has_even_sides_and_is_no_larger_than_players_take() -> None:
+    sizes = {(2160, 3840): (2160, 3840), (4320, 7680): (2304, 4096), (481, 855): (480, 856), (1, 1): (2, 2)}
+    assert {size: video_size(*size) for size in sizes} == sizes

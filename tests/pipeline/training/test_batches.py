@@ -15,7 +15,7 @@ from gwm.config import SamplingConfig, TrainConfig
 from gwm.datasets.flow_reader import Frame, open_flow_dataset
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
 from gwm.training.sample_cache import Sample, SampleCache, nameless_file
-from gwm_model.config import ObjectiveConfig
+from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import build_segmenter
 
@@ -123,3 +123,17 @@ def test_the_next_batch_is_made_while_one_is_in_use() -> None:
         assert started[number + 1].wait(30)  # though nobody has asked for it
         seen.append(batch.images.item())
     assert seen == [0.0, 1.0, 2.0, 3.0]
+
+
+def test_frames_beyond_the_cache_pass_the_backbone_together(train_config: TrainConfig) -> None:
+    backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
+    config = replace(train_config, segmenter=SegmenterConfig(height_px=64, width_px=96, backbone=backbone))
+    flow, segmenter = open_flow_dataset(config.flow), build_segmenter(config.segmenter).eval()
+    batches, sizes = [], list[int]()
+    for max_bytes in (10**9, 0):
+        loader = BatchLoader(flow, segmenter, SampleCache(nameless_file(None), max_bytes), config)
+        with segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0]))):
+            batches.append(loader.batch([3, 17, 5, 3], 0, Share()))
+    assert sizes == [1, 1, 1, 1, 3]
+    assert torch.equal(batches[0].flow, batches[1].flow)
+    torch.testing.assert_close(batches[0].features, batches[1].features, atol=1e-2, rtol=1e-2)

@@ -1,0 +1,185 @@
+"""What a file says about its pixels beyond their values: transparency, colour profile, resolution and copyright.
+
+The network gets an image as a viewer shows it (`Original.shown`). A cut-out gets the file's own values and these notes.
+"""
+
+import html
+import io
+import re
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+import PIL.Image
+from PIL import ImageCms
+from PIL.ExifTags import Base
+from PIL.ImageOps import exif_transpose
+
+from gwm_model.images import Image
+
+TURNED = (5, 6, 7, 8)
+"""Values of EXIF's orientation that exchange height and width."""
+NEARLY_WHITE = 225
+"""What is mostly so bright is shown before black, and all else before white."""
+XMP_RIGHTS = re.compile(rb"<dc:rights>.*?<rdf:li[^>]*>([^<]+)<", re.DOTALL)
+MODES = {"RGB": "RGB", "GRAY": "L", "CMYK": "CMYK"}
+"""Pillow's names of a profile's colour spaces."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Original:
+    """An upright image as its file has it."""
+
+    pixels: Image
+    """In the colours of `profile`, and not mixed with any background."""
+    alpha: npt.NDArray[np.uint8] | None = None
+    """The opacity [H, W]; None if all is opaque."""
+    deep: npt.NDArray[np.uint16] | None = None
+    """The same pixels with 16 bits, [H, W, 3] or with their opacity [H, W, 4], if the file has so many."""
+    profile: bytes | None = None
+    """An ICC profile of RGB colours; None for sRGB."""
+    dpi: tuple[float, float] | None = None
+    copyright: str = ""
+    artist: str = ""
+
+    @staticmethod
+    def of(pixels: npt.NDArray[np.uint8]) -> "Original":
+        """That of sRGB pixels [H, W, 3], or with their opacity [H, W, 4]."""
+        has_alpha = pixels.shape[2] == 4 and pixels[..., 3].min() < 255
+        alpha = np.ascontiguousarray(pixels[..., 3]) if has_alpha else None
+        return Original(pixels=np.ascontiguousarray(pixels[..., :3]), alpha=alpha)
+
+    def shown(self) -> Image:
+        """The image in sRGB before a plain background."""
+        return self.on_background(in_srgb(self.pixels, self.profile))
+
+    def on_background(self, pixels: Image) -> Image:
+        """These colours, where the image is opaque."""
+        if self.alpha is None:
+            return pixels
+        visible = pixels[::4, ::4][self.alpha[::4, ::4] > 127]
+        is_white = len(visible) > 0 and np.median(visible.min(1)) > NEARLY_WHITE
+        opacity = self.alpha.astype(np.float32) / 255
+        behind = np.full_like(pixels, 0 if is_white else 255)
+        return np.asarray(cv2.blendLinear(pixels, behind, opacity, 1 - opacity), np.uint8)
+
+
+def open_header(encoded: bytes) -> PIL.Image.Image | None:
+    """A file in Pillow, of which no pixel is decoded yet; None if its header cannot be read."""
+    from PIL import AvifImagePlugin, Jpeg2KImagePlugin, TiffImagePlugin, WebPImagePlugin  # noqa: F401
+
+    PIL.Image.preinit()
+    with suppress(Exception):  # of many kinds; the pixels may well be readable
+        if encoded[4:8] == b"ftyp":
+            from pillow_heif import HeifImageFile
+
+            reader: Any = AvifImagePlugin.AvifImageFile if encoded[8:11] == b"avi" else HeifImageFile
+            return reader(io.BytesIO(encoded))  # type: ignore[no-any-return]
+        for name in ("JPEG", "PNG", "WEBP", "TIFF", "GIF", "BMP", "JPEG2000"):
+            factory, accepts = PIL.Image.OPEN[name]  # `open` has a limit of its own on the pixels
+            if accepts and accepts(encoded[:16]) is True:
+                return factory(io.BytesIO(encoded), "")
+    return None
+
+
+def looks_as_stored(picture: PIL.Image.Image) -> bool:
+    """Whether a viewer shows a picture's values as they are."""
+    profile = picture.info.get("icc_profile")
+    return not picture.has_transparency_data and (not profile or _transform(profile) is None)
+
+
+def described(
+    pixels: Image, picture: PIL.Image.Image, deep: npt.NDArray[np.uint16] | None = None
+) -> Original:
+    """The upright pixels of a file with what Pillow knows of it. What is damaged of that is left out."""
+    found = Original(pixels=pixels, deep=deep)
+    with suppress(Exception):
+        found = _with_notes(found, picture)
+    if deep is not None and deep.shape[2] == 4:
+        found = replace(found, alpha=(deep[..., 3] >> 8).astype(np.uint8))
+    elif picture.has_transparency_data and picture.mode[0] not in "IF":
+        with suppress(OSError, ValueError, SyntaxError):
+            own = Original.of(np.asarray(exif_transpose(picture).convert("RGBA")))
+            if own.alpha is not None and own.pixels.shape == pixels.shape:
+                found = replace(found, pixels=own.pixels, alpha=own.alpha)
+    return _with_profile(found, picture)
+
+
+def _with_notes(found: Original, picture: PIL.Image.Image) -> Original:
+    exif, info = picture.getexif(), picture.info
+    dpi = info.get("dpi")
+    if dpi is None and Base.XResolution in exif and exif.get(Base.ResolutionUnit, 2) in (2, 3):
+        per_inch = 2.54 if exif.get(Base.ResolutionUnit) == 3 else 1
+        dpi = [
+            per_inch * exif.get(tag, exif[Base.XResolution]) for tag in (Base.XResolution, Base.YResolution)
+        ]
+    across, down = map(float, (dpi or (0, 0))[:: -1 if exif.get(Base.Orientation) in TURNED else 1])
+    in_xmp = XMP_RIGHTS.search(info.get("xmp") or b"")
+    rights = (
+        _text(exif.get(Base.Copyright))
+        or info.get("Copyright")
+        or (in_xmp and html.unescape(in_xmp[1].decode()))
+    )
+    return replace(
+        found,
+        dpi=(across, down) if 1 < min(across, down) <= max(across, down) < 10**6 else None,
+        copyright=str(rights or ""),
+        artist=_text(exif.get(Base.Artist)) or str(info.get("Author", "")),
+    )
+
+
+def _text(value: object) -> str:
+    """A text of EXIF, which Pillow takes for Latin-1 and most programs write as UTF-8."""
+    text = value.strip("\0 ") if isinstance(value, str) else ""
+    with suppress(UnicodeError):
+        return text.encode("latin-1").decode()
+    return text
+
+
+def _with_profile(found: Original, picture: PIL.Image.Image) -> Original:
+    """A profile of RGB colours is kept. Grey and CMYK become sRGB, for a cut-out has neither."""
+    profile = picture.info.get("icc_profile")
+    mode = MODES.get(profile[16:20].decode("latin-1").strip()) if isinstance(profile, bytes) else None
+    if mode == "RGB":
+        return replace(found, profile=profile) if picture.mode != "CMYK" else found
+    transform = _transform(profile) if mode else None
+    if transform is not None and mode == "L" and picture.mode[0] in "1LI":
+        levels = np.asarray(transform.apply(PIL.Image.fromarray(np.arange(256, dtype=np.uint8)[None])))[
+            0, :, 1
+        ]
+        deep = None if found.deep is None else found.deep.copy()
+        if deep is not None:
+            deep[..., :3] = np.interp(deep[..., :3], 257 * np.arange(256), 257.0 * levels)
+        return replace(found, pixels=levels[found.pixels], deep=deep)
+    if transform is not None and mode == picture.mode == "CMYK":
+        with suppress(OSError, ValueError, SyntaxError):
+            return replace(found, pixels=np.array(transform.apply(exif_transpose(picture))), deep=None)
+    return found
+
+
+def in_srgb(pixels: Image, profile: bytes | None, *, backwards: bool = False) -> Image:
+    """Colours of an RGB profile as those of sRGB, or `backwards`."""
+    transform = profile and _transform(profile, backwards=backwards)
+    return np.array(transform.apply(PIL.Image.fromarray(pixels))) if transform else pixels
+
+
+@lru_cache(maxsize=16)
+def _transform(profile: bytes, *, backwards: bool = False) -> ImageCms.ImageCmsTransform | None:
+    """From a profile's colours to sRGB; None if it is damaged, or is sRGB itself."""
+    with suppress(OSError, KeyError, TypeError, ImageCms.PyCMSError):
+        own, srgb = ImageCms.ImageCmsProfile(io.BytesIO(profile)), ImageCms.createProfile("sRGB")
+        mode = MODES[own.profile.xcolor_space.strip()]
+        transform = ImageCms.buildTransform(
+            srgb if backwards else own, own if backwards else srgb, mode, "RGB"
+        )
+        colours = np.random.default_rng(0).integers(0, 256, (16, 16, 3), np.uint8)
+        is_same = (
+            mode == "RGB"
+            and cv2.absdiff(np.asarray(transform.apply(PIL.Image.fromarray(colours))), colours).max() <= 1
+        )
+        return None if is_same else transform
+    return None

@@ -1,0 +1,105 @@
+"""SAM 2 (Ravi et al., 2024) draws masks from boxes and clicks, and redraws gwm's own. It has learned from labels.
+
+It comes from the package transformers, the extra `sam`.
+"""
+
+from collections.abc import Sequence
+from functools import cache
+from threading import Lock
+from typing import Any
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Bool, Float
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.errors import first_line
+from gwm_model.images import Image
+from gwm_model.networks.dinov2 import MEAN, STD
+
+REPOSITORY = "facebook/sam2.1-hiera-tiny"
+SIDE_PX = 1024
+SMALLEST_PIECE = 0.02
+"""A piece with a smaller fraction of the mask is not redrawn."""
+SAME_PIECE = 0.6
+"""A redrawn piece must overlap the given one by this much; otherwise SAM has seen another object."""
+
+Box = tuple[float, float, float, float]
+"""Left, top, right and bottom, as fractions of the image's width and height."""
+Click = tuple[float, float, bool]
+"""x and y as such fractions, and whether the object is there."""
+
+_loading = Lock()
+
+
+class Sam:
+    """The smallest SAM 2.1; ValueError if it cannot be had."""
+
+    def __init__(self, device: str) -> None:
+        from transformers import Sam2Model
+        from transformers.utils import logging
+
+        logging.set_verbosity_error()  # the repository also has the weights for videos
+        logging.disable_progress_bar()
+        try:
+            self._model: Any = Sam2Model.from_pretrained(REPOSITORY, use_kernels=False).to(device).eval()
+        except OSError as error:
+            raise ValueError(
+                f"{REPOSITORY} is not in the Hugging Face cache, and cannot be downloaded: {first_line(error)}."
+            ) from error
+        self._device = device
+
+    @torch.inference_mode()
+    def embed(self, image: Image) -> list[Tensor]:
+        """An image's features, which take nearly all of the time; every prompt after that is quick."""
+        square = cv2.resize(image, (SIDE_PX, SIDE_PX), interpolation=cv2.INTER_LINEAR)
+        pixels = (torch.from_numpy(square).float() / 255 - torch.tensor(MEAN)) / torch.tensor(STD)
+        return [*self._model.get_image_embeddings(pixels.permute(2, 0, 1)[None].to(self._device))]
+
+    @torch.inference_mode()
+    def offers(
+        self, embedding: list[Tensor], size_px: Sequence[int], box: Box | None, clicks: Sequence[Click] = ()
+    ) -> Float[np.ndarray, "3 H W"]:
+        """The logits of three masks that a prompt may mean, the likeliest first."""
+        prompt = {} if box is None else {"input_boxes": SIDE_PX * torch.tensor([[box]])}
+        if clicks:
+            prompt["input_points"] = SIDE_PX * torch.tensor([[[click[:2] for click in clicks]]])
+            prompt["input_labels"] = torch.tensor([[[int(click[2]) for click in clicks]]])
+        prompt = {name: value.to(self._device) for name, value in prompt.items()}
+        found = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
+        logits = found.pred_masks[0, 0][found.iou_scores[0, 0].argsort(descending=True)]
+        return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
+
+    def redraw(self, probability: Float[np.ndarray, "H W"], image: Image) -> Float[np.ndarray, "H W"]:
+        """The probability with each large piece as SAM draws it from its box; as from `along_colours`."""
+        mask = probability > 0.5
+        if not mask.any():
+            return probability
+        embedding, redrawn = self.embed(image), np.zeros_like(mask)
+        count, labels, stats, _ = cv2.connectedComponentsWithStats(mask.astype(np.uint8))
+        for number in range(1, count):
+            piece = labels == number
+            if stats[number, cv2.CC_STAT_AREA] >= SMALLEST_PIECE * mask.sum():
+                left, top, width, height = (stats[number, :4] / np.tile(mask.shape[::-1], 2)).tolist()
+                offers = self.offers(embedding, mask.shape, (left, top, left + width, top + height)) > 0
+                best = max(offers, key=lambda offer, piece=piece: _overlap(offer, piece))  # type: ignore[misc]
+                piece = best if _overlap(best, piece) >= SAME_PIECE else piece
+            redrawn |= piece
+        return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
+
+
+def load_sam(device: str = "cpu") -> Sam:
+    """This process's one SAM on a device."""
+    with _loading:
+        return _loaded(device)
+
+
+@cache
+def _loaded(device: str) -> Sam:
+    return Sam(device)
+
+
+def _overlap(mask: Bool[np.ndarray, "H W"], other: Bool[np.ndarray, "H W"]) -> float:
+    return int(np.count_nonzero(mask & other)) / max(1, int(np.count_nonzero(mask | other)))

@@ -1,0 +1,123 @@
+"""The cut-out of a photograph with all that its file had: depth, transparency, profile, resolution and copyright.
+
+Nothing else of the file is copied, so no location either.
+"""
+
+import io
+import struct
+import zlib
+from dataclasses import replace
+from typing import Any
+
+import cv2
+import numpy as np
+import PIL.Image
+from PIL.ExifTags import Base
+from PIL.PngImagePlugin import PngInfo
+
+from gwm.common.errors import UnitError
+from gwm.media.images import Image, Mask
+from gwm.media.pictures import encode_cutout, put_before
+from gwm_model.originals import Original, in_srgb
+from gwm_model.postprocessing.matting import cut_out
+
+PNG_HEADER_BYTES = 33
+WEBP_SIDE_PX = 16383
+INCHES_PER_METRE = 1 / 0.0254
+
+
+def cut_out_pixels(original: Original, mask: Mask) -> Any:
+    """The object [H, W, 4], with 16 bits if the original has them. It is nowhere more opaque than the original."""
+    flat = original.on_background(original.pixels)
+    found = cut_out(flat, mask)
+    if original.alpha is not None:
+        is_mixed = original.alpha < 255
+        found[is_mixed, :3] = original.pixels[is_mixed] * (original.alpha[is_mixed, None] > 0)
+        found[..., 3] = found[..., 3].astype(np.uint16) * original.alpha // 255
+    if original.deep is None:
+        return found
+    colours, is_kept = original.deep[..., :3], np.asarray(found.any(2))
+    deep = np.dstack([colours * is_kept[..., None], found[..., 3] * np.uint16(257)])
+    is_edge, step = (
+        is_kept & (found[..., 3] < 255),
+        int(np.ptp(colours)) / max(1, int(np.ptp(original.pixels))),
+    )
+    change = found[is_edge, :3].astype(np.float32) - original.pixels[is_edge]
+    deep[is_edge, :3] = (colours[is_edge] + step * change).clip(0, 65535)
+    if original.deep.shape[2] == 4:
+        deep[..., 3] = np.minimum(deep[..., 3], original.deep[..., 3])
+    return deep
+
+
+def finished(original: Original, mask: Mask, *, crop: bool = False, background: Image | None = None) -> Any:
+    """`cut_out_pixels`; with `crop` only as far as there is something to see, and before a background in sRGB."""
+    found = cut_out_pixels(original, mask)
+    left, top, width, height = cv2.boundingRect((found[..., 3] > 0).view(np.uint8)) if crop else (0, 0, 0, 0)
+    found = found[top : top + height, left : left + width] if width else found
+    return (
+        found
+        if background is None
+        else put_before(found, in_srgb(background, original.profile, backwards=True))
+    )
+
+
+def cutout_file(original: Original, mask: Mask, suffix: str = ".png", **options: Any) -> bytes:
+    """`finished` as PNG or WebP; UnitError if the format cannot hold it."""
+    if suffix == ".png":
+        return with_chunks(encode_cutout(finished(original, mask, **options), suffix), _png_chunks(original))
+    picture, encoded = cutout_picture(original, mask, **options), io.BytesIO()
+    if max(picture.size) > WEBP_SIDE_PX:
+        raise UnitError(f"WebP holds no side above {WEBP_SIDE_PX:,} pixels, and format=cutouts writes a PNG")
+    picture.save(encoded, "WEBP", quality=90)
+    return encoded.getvalue()
+
+
+def cutout_picture(original: Original, mask: Mask, **options: Any) -> PIL.Image.Image:
+    """`finished` in Pillow, which has 8 bits; `save` writes its notes into every format that holds them."""
+    picture = PIL.Image.fromarray(finished(replace(original, deep=None), mask, **options))
+    notes = {"icc_profile": original.profile, "dpi": original.dpi, "exif": _exif(original)}
+    picture.info = {name: value for name, value in notes.items() if value}
+    if picture.info:
+        texts = PngInfo()
+        for keyword, text in _texts(original):
+            texts.add_itxt(keyword, text)
+        picture.encoderinfo = {**picture.info, "pnginfo": texts}
+    return picture
+
+
+def _texts(original: Original) -> list[tuple[str, str]]:
+    return [each for each in (("Copyright", original.copyright), ("Author", original.artist)) if each[1]]
+
+
+def _exif(original: Original) -> bytes:
+    exif = PIL.Image.Exif()
+    for tag, text in ((Base.Copyright, original.copyright), (Base.Artist, original.artist)):
+        if text:
+            exif[tag] = text.encode(errors="replace")
+    if original.dpi:
+        exif[Base.XResolution], exif[Base.YResolution], exif[Base.ResolutionUnit] = *original.dpi, 2
+    return exif.tobytes() if exif else b""
+
+
+def _png_chunks(original: Original) -> list[bytes]:
+    chunks = [text_chunk(*each) for each in _texts(original)]
+    if chunks:
+        chunks.append(b"eXIf" + _exif(original).removeprefix(b"Exif\0\0"))
+    if original.profile:
+        chunks.append(b"iCCPICC profile\0\0" + zlib.compress(original.profile))
+    if original.dpi:
+        chunks.append(
+            b"pHYs" + struct.pack(">IIB", *(round(dots * INCHES_PER_METRE) for dots in original.dpi), 1)
+        )
+    return chunks
+
+
+def text_chunk(keyword: str, text: str) -> bytes:
+    """Type and data of a PNG's chunk with a text."""
+    return b"iTXt" + keyword.encode() + bytes(5) + text.encode(errors="replace")
+
+
+def with_chunks(png: bytes, chunks: list[bytes]) -> bytes:
+    """The PNG with more chunks behind its header, each given as its type and data."""
+    whole = (struct.pack(">I", len(each) - 4) + each + struct.pack(">I", zlib.crc32(each)) for each in chunks)
+    return b"".join([png[:PNG_HEADER_BYTES], *whole, memoryview(png)[PNG_HEADER_BYTES:]]) if chunks else png

@@ -1,0 +1,210 @@
+"""gwm review: its guards, and in a real browser the whole way from a wrong mask to a better model."""
+
+import asyncio
+import os
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+
+import gwm
+from gwm.cli.main import main
+from gwm.commands.review import ReviewConfig, make_app, open_session
+from gwm.media.pictures import encode_cutout
+from tests.spotted import spotted
+
+NAME = "<img src=x onerror=document.title='x'>.jpg"
+
+
+def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Path) -> None:
+    session = open_session(ReviewConfig(masks=str(spotted_masks), examples=str(tmp_path / "examples")))
+    session.get_ready = lambda: None  # nothing is learned here
+    name, spot = session.listed[0], spotted(0)[1]
+    png = encode_cutout(np.dstack([spot * np.uint8(255)] * 4), ".png")
+
+    async def ask() -> None:
+        async with TestClient(TestServer(make_app(session, "127.0.0.1"))) as client:
+            path, own = f"/pictures/{name}/mask", {"Origin": f"http://127.0.0.1:{client.port}"}
+            rebound = {
+                "Host": f"other.example:{client.port}",
+                "Origin": f"http://other.example:{client.port}",
+            }
+            for headers in ({}, {"Origin": "http://other.example"}, {"Origin": "null"}, rebound):
+                assert (await client.put(path, data=png, headers=headers)).status == 403
+                assert (await client.post("/learn", headers=headers)).status == 403
+            assert (await client.get(path, headers=rebound)).status == 403
+            for wrong in (b"", b"no picture", encode_cutout(np.zeros((4, 4, 4), np.uint8), ".png")):
+                assert (await client.put(path, data=wrong, headers=own)).status == 400
+            assert (await client.put("/pictures/..%2Fx/mask", data=png, headers=own)).status == 404
+            assert "no example yet" in await (await client.post("/learn", headers=own)).text()
+            assert not (tmp_path / "examples").exists()
+            assert (await client.put(path, data=png, headers=own)).status == 204
+
+    asyncio.run(ask())
+    (saved,) = (tmp_path / "examples").iterdir()
+    assert saved.stem == Path(session.pictures[name].title).stem
+    assert np.array_equal(cv2.imread(str(saved), cv2.IMREAD_GRAYSCALE) > 0, spot)
+
+
+@contextmanager
+def review_server(masks: Path, port: int) -> Iterator[None]:
+    """The command, which is killed in the end."""
+    with subprocess.Popen(
+        [sys.executable, "-m", "gwm", "review", str(masks), f"port={port}"], stderr=subprocess.PIPE
+    ) as server:
+        try:
+            while b"open http" not in (line := server.stderr.readline()):
+                assert line
+            yield
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def page() -> Iterator[Any]:
+    """A page of the Chromium on the PATH."""
+    from playwright.sync_api import sync_playwright
+
+    if not (
+        chromium := shutil.which("chromium")
+        or shutil.which("chromium-browser")
+        or shutil.which("google-chrome")
+    ):
+        pytest.skip("Chromium is not installed")
+    quiet = [
+        "--disable-gpu",
+        "--disable-quic",
+        "--disable-background-networking",
+        "--disable-component-update",
+    ]
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium, args=[*quiet, "--disable-sync"])
+        page, errors = browser.new_page(viewport={"width": 1280, "height": 800}), []
+        page.on("pageerror", lambda error: errors.append(error))
+        page.set_default_timeout(120_000)
+        yield page
+        browser.close()
+    assert not errors
+
+
+class Reviewer:
+    """Somebody who knows that the spot is meant."""
+
+    def __init__(self, page: Any, folder: Path) -> None:
+        self.page, self.folder = page, folder
+
+    def wait(self) -> None:
+        """Until all actions are done and sent."""
+        self.page.evaluate("async () => { await turn; await sending }")
+
+    def press(self, *keys: str) -> None:
+        for key in keys:
+            self.page.keyboard.press(key)
+        self.wait()
+
+    @property
+    def stem(self) -> str:
+        return Path(self.page.inner_text("#title")).stem
+
+    def truth(self) -> np.ndarray:
+        return spotted(int(self.stem) if self.stem.isdigit() else 0)[1]
+
+    def drag(self, *points: tuple[float, float]) -> None:
+        box = self.page.locator("canvas").bounding_box()
+        for number, (x, y) in enumerate(points):
+            self.page.mouse.move(box["x"] + x * box["width"] / 224, box["y"] + y * box["height"] / 160)
+            if not number:
+                self.page.mouse.down()
+        self.page.mouse.up()
+
+    def paint_spot(self) -> None:
+        left, top, width, height = cv2.boundingRect(self.truth().view(np.uint8))
+        self.page.locator("#size").fill(str(width))
+        self.page.locator("#size").blur()
+        self.drag((left + width / 2, top + height / 2))
+
+    def j_of_saved(self, stem: str = "", truth: np.ndarray | None = None) -> float:
+        mask = cv2.imread(str(self.folder / f"{stem or self.stem}.png"), cv2.IMREAD_GRAYSCALE) > 0
+        truth = self.truth() if truth is None else truth
+        return (mask & truth).sum() / (mask | truth).sum()
+
+    def screenshot(self, name: str) -> None:
+        if folder := os.environ.get("GWM_TEST_SCREENSHOTS"):
+            self.page.screenshot(path=f"{folder}/{name}.png", full_page=True)
+
+
+@pytest.mark.slow
+def test_correct_undo_reload_restart_and_learn(
+    page: Any, spotted_masks: Path, without_ray: None, tmp_path: Path
+) -> None:
+    photos, masks = (
+        Path(shutil.copytree(spotted_masks.with_name("photos"), tmp_path / "photos")),
+        tmp_path / "masks",
+    )
+    (photos / "0.jpg").rename(photos / NAME)
+    gwm.segment(photos, masks, model=spotted_masks / "model", frames=False)
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    user = Reviewer(page, tmp_path / "masks-examples")
+    with review_server(masks, port):
+        page.goto(f"http://127.0.0.1:{port}")
+        user.wait()
+        user.screenshot("opened")
+        assert (page.get_by_role("button", name=NAME).count(), page.title()) == (1, "gwm: correct masks")
+        user.press("n", "z")
+        assert not [*user.folder.glob("*.png")]
+        user.press("b", "n")
+        user.paint_spot()
+        user.drag((5, 5), (200, 10))
+        user.wait()
+        assert user.j_of_saved() < 0.5
+        user.press("z")
+        first = user.stem
+        page.reload()
+        user.wait()
+        assert (user.stem, page.inner_text("#count")) == (first, "1 example")
+        assert user.j_of_saved() > 0.85
+
+        user.press("Enter", "x")
+        left, top, width, height = cv2.boundingRect(user.truth().view(np.uint8))
+        user.drag((left, top), (left + width, top + height))
+        user.wait()
+        assert user.j_of_saved() > 0.85
+        user.press("Enter", "c")
+        user.drag(np.argwhere(user.truth()).mean(0)[::-1])
+        user.wait()
+        assert user.j_of_saved() > 0.85
+        user.screenshot("clicked")
+        user.press("Enter", "b", "n")
+    user.paint_spot()
+    page.get_by_text("Not saved yet").wait_for()
+    with review_server(masks, port):
+        user.wait()
+        assert user.j_of_saved() > 0.85
+        page.reload()
+        user.wait()
+        assert page.inner_text("#count") == "4 examples"
+        user.press("l")
+        page.evaluate("Promise.all([...document.images].map(image => image.decode()))")
+        user.screenshot("learned")
+        assert page.locator("#compared img").count() == 8
+        assert page.inner_text("#expectation").startswith("With 4 examples, expect J")
+        command = shlex.split(page.inner_text("#command"))
+    assert main(command[1:]) == 0
+    others = [seed for seed in range(1, 12) if not (user.folder / f"{seed}.png").exists()]
+    before, after = (
+        np.mean([Reviewer(page, output).j_of_saved(str(seed), spotted(seed)[1]) for seed in others])
+        for output in (masks, Path(command[3]))
+    )
+    assert before < 0.3 < 0.7 < after
