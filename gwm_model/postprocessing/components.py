@@ -18,6 +18,10 @@ Labels = Int32[np.ndarray, "h w"]
 Colours = Int64[np.ndarray, "h w"]
 """Cells of colour space."""
 
+NUM_POINTS = 3
+GRID = 256
+"""`inner_points` chooses on a grid of about this many cells to a side, because photographs have millions of pixels."""
+
 
 def split_components(mask: Bool[np.ndarray, "H W"], min_area: float = MIN_AREA) -> Int32[np.ndarray, "H W"]:
     """Numbers the mask's 8-connected components from 1, the largest first.
@@ -119,3 +123,23 @@ def colour_histogram(colours: Int64[np.ndarray, " P"]) -> Float64[np.ndarray, " 
     """Fraction of the pixels in each cell of colour space."""
     counts = np.bincount(colours, minlength=COLOURS_PER_CHANNEL**3)
     return np.asarray(counts / max(len(colours), 1), np.float64)
+
+
+def inner_points(mask: Bool[np.ndarray, "H W"]) -> list[tuple[int, int]]:
+    """Pixels of an object, as x and y in its box [H, W]; an object of fewer than NUM_POINTS pixels repeats some.
+
+    The first point is the innermost. Each other one has the largest product of its depth and its distance to the points
+    before. So they spread over the object, but not into its thin parts, where a mask may be wrong.
+    """
+    step = 1 + max(mask.shape) // GRID
+    start = int(mask[0].argmax()) % step  # so that the grid meets the object
+    inside = mask[::step, start::step]
+    edged = np.pad(inside, 1).astype(np.uint8)  # the image's border is an edge, too
+    depth = cv2.distanceTransform(edged, cv2.DIST_L2, cv2.DIST_MASK_PRECISE)[1:-1, 1:-1][inside]
+    places = np.argwhere(inside)
+    points = [places[depth.argmax()]]
+    apart = np.full(len(places), np.inf)
+    while len(points) < NUM_POINTS:
+        apart = np.minimum(apart, np.linalg.norm(places - points[-1], axis=1))
+        points.append(places[(depth * apart).argmax()])
+    return [(int(x) * step + start, int(y) * step) for y, x in points]

@@ -18,13 +18,16 @@ from torch.nn import functional as F
 from gwm_model.errors import first_line
 from gwm_model.images import Image
 from gwm_model.networks.dinov2 import MEAN, STD
+from gwm_model.postprocessing.components import inner_points
 
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
 SIDE_PX = 1024
 SMALLEST_PIECE = 0.02
 """A piece with a smaller fraction of the mask is not redrawn."""
-SAME_PIECE = 0.6
+SAME_PIECE = 0.7
 """A redrawn piece must overlap the given one by this much; otherwise SAM has seen another object."""
+OWN_WEIGHT = 0.3
+"""Of gwm's logits, beside SAM's: they decide where SAM is unsure."""
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the image's width and height."""
@@ -73,21 +76,32 @@ class Sam:
         return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
 
     def redraw(self, probability: Float[np.ndarray, "H W"], image: Image) -> Float[np.ndarray, "H W"]:
-        """The probability with each large piece as SAM draws it from its box; as from `along_colours`."""
+        """The probability with each large piece as SAM draws it; as from `along_colours`."""
         mask = probability > 0.5
         if not mask.any():
             return probability
         embedding, redrawn = self.embed(image), np.zeros_like(mask)
-        count, labels, stats, _ = cv2.connectedComponentsWithStats(mask.astype(np.uint8))
+        own = OWN_WEIGHT * torch.from_numpy(probability).logit(eps=0.02).numpy()
+        count, labels = cv2.connectedComponents(mask.astype(np.uint8))
         for number in range(1, count):
             piece = labels == number
-            if stats[number, cv2.CC_STAT_AREA] >= SMALLEST_PIECE * mask.sum():
-                left, top, width, height = (stats[number, :4] / np.tile(mask.shape[::-1], 2)).tolist()
-                offers = self.offers(embedding, mask.shape, (left, top, left + width, top + height)) > 0
-                best = max(offers, key=lambda offer, piece=piece: _overlap(offer, piece))  # type: ignore[misc]
-                piece = best if _overlap(best, piece) >= SAME_PIECE else piece
+            if piece.sum() >= SMALLEST_PIECE * mask.sum():
+                logits = self._closest(embedding, piece)
+                piece = logits + own > 0 if _overlap(logits > 0, piece) >= SAME_PIECE else piece
             redrawn |= piece
         return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
+
+    def _closest(self, embedding: list[Tensor], piece: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
+        """Of the offers for a piece's box, with points and without, the logits of that which is most like the piece."""
+        (rows, columns), (x, y, width, height) = piece.shape, cv2.boundingRect(piece.astype(np.uint8))
+        box = x / columns, y / rows, (x + width) / columns, (y + height) / rows
+        points = inner_points(piece[y : y + height, x : x + width])
+        clicks = [((x + right) / columns, (y + down) / rows, True) for right, down in points]
+        offers = [
+            *self.offers(embedding, piece.shape, box),
+            *self.offers(embedding, piece.shape, box, clicks),
+        ]
+        return np.asarray(max(offers, key=lambda offer: _overlap(offer > 0, piece)))
 
 
 def load_sam(device: str = "cpu") -> Sam:

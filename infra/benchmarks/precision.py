@@ -15,11 +15,11 @@ from commands import photographs, seconds
 from common import DATA, report, rounded, side_by_side
 
 
-def segment(photos: Path, output: Path, *options: str, checkout: str | None = None) -> float:
-    """Runs the command into a new output; returns its peak memory in MiB."""
+def run(name: str, given: Path, output: Path, *options: str, checkout: str | None = None) -> float:
+    """Runs a command into a new output; returns its peak memory in MiB."""
     shutil.rmtree(output, ignore_errors=True)
     source = {"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/pipeline"} if checkout else {}
-    command = [sys.executable, "-P", "-m", "gwm", "segment", str(photos), str(output), *options]
+    command = [sys.executable, "-P", "-m", "gwm", name, str(given), str(output), *options]
     process = subprocess.Popen(
         command, env=os.environ | source, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
@@ -46,8 +46,8 @@ def main() -> None:
             seconds("-m", "gwm", "adapt", photos, model := f"{folder}/model")
         reference = f"precision={'auto' if checkout else 'float32'}"
         runs = side_by_side(
-            lambda: segment(photos, folder / "a", f"model={model}", reference, checkout=checkout),
-            lambda: segment(photos, folder / "b", f"model={model}"),
+            lambda: run("segment", photos, folder / "a", f"model={model}", reference, checkout=checkout),
+            lambda: run("segment", photos, folder / "b", f"model={model}"),
             rounds=2,
             warmup=0,
         )

@@ -15,7 +15,6 @@ from gwm.cli.places import beside
 from gwm.common import storage
 from gwm.common.console import duration, print_result, printable, without_secrets
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.model import expectation
 from gwm.report.page import NAME
 from gwm.scoring.layouts import IMAGES
 from gwm_model.config import CONFIG_FILE
@@ -141,6 +140,8 @@ def _failures(summary: Summary, output: str) -> str:
 def _how_it_went(summary: Summary, output: str) -> str:
     """Where nothing went wrong: the lowest scores, or the place of the results."""
     if "examples" in summary:
+        from gwm.datasets.model import expectation  # it loads the codecs
+
         return expectation(summary["examples"])
     scores = summary.get("sequences", {})
     if len(scores) > 1:

@@ -6,6 +6,7 @@ transparent background, or JSON. What cannot be answered gets a status and an er
 
 import asyncio
 import os
+import warnings
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, fields
@@ -60,6 +61,8 @@ def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
 
 def make_app(find: Finder, config: ServeConfig) -> web.Application:
     """The server of a model."""
+    # aiohttp would log each malformed header of a form, as its sender wrote it.
+    warnings.filterwarnings("ignore", category=RuntimeWarning, module="aiohttp.multipart")
     app = web.Application(client_max_size=config.max_bytes)
     service = _Service(find, config)
     app.add_routes([web.get("/", _page), *(web.post(f"/{name}", service.answer) for name in ANSWERS)])

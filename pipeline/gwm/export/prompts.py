@@ -27,11 +27,15 @@ from gwm.datasets.masks import MaskRow
 from gwm.export.objects import object_columns
 from gwm.export.shards import WRITERS, mask_dataset, mask_of, read_masks
 from gwm.media.images import Mask
-from gwm_model.postprocessing.components import separate_objects, split_components
+from gwm_model.postprocessing.components import (
+    GRID,
+    NUM_POINTS,
+    inner_points,
+    separate_objects,
+    split_components,
+)
 
-NUM_POINTS = 3
-GRID = 256
-"""Points are chosen on a grid of about this many cells to a side, because large photographs have millions of pixels."""
+__all__ = ["GRID", "NUM_POINTS", "write_prompts"]
 
 
 def write_prompts(config: ExportConfig) -> Counter[str]:
@@ -84,30 +88,10 @@ def _objects(row: MaskRow, limits: DecodeLimits) -> Iterator[tuple[int, Mask]]:
 def _prompt(mask: Mask) -> dict[str, Any]:
     """The area, box and points of an object [H, W]."""
     left, top, width, height = cv2.boundingRect(mask.astype(np.uint8))
-    points = _points(mask[top : top + height, left : left + width])
+    points = inner_points(mask[top : top + height, left : left + width])
     return {
         "area_px": int(np.count_nonzero(mask)),
         "box": [left, top, left + width - 1, top + height - 1],
         "points": [[left + x, top + y] for x, y in points],
         "labels": [1] * NUM_POINTS,
     }
-
-
-def _points(mask: Mask) -> list[tuple[int, int]]:
-    """Pixels of an object, as x and y in its box [H, W]; an object of fewer than NUM_POINTS pixels repeats some.
-
-    The first point is the innermost. Each other one has the largest product of its depth and its distance to the points
-    before. So they spread over the object, but not into its thin parts, where a mask may be wrong.
-    """
-    step = 1 + max(mask.shape) // GRID
-    start = int(mask[0].argmax()) % step  # so that the grid meets the object
-    inside = mask[::step, start::step]
-    edged = np.pad(inside, 1).astype(np.uint8)  # the image's border is an edge, too
-    depth = cv2.distanceTransform(edged, cv2.DIST_L2, cv2.DIST_MASK_PRECISE)[1:-1, 1:-1][inside]
-    places = np.argwhere(inside)
-    points = [places[depth.argmax()]]
-    apart = np.full(len(places), np.inf)
-    while len(points) < NUM_POINTS:
-        apart = np.minimum(apart, np.linalg.norm(places - points[-1], axis=1))
-        points.append(places[(depth * apart).argmax()])
-    return [(int(x) * step + start, int(y) * step) for y, x in points]

@@ -29,6 +29,7 @@ def test_inputs_and_what_is_done_of_them_are_counted(flow: Dataset, tmp_path: Pa
         path.write_bytes(b"12")
     config = PrepareConfig(videos=str(tmp_path / "in"), output=flow.url)
     found = {"command": "prepare", "sources": {"frames": 1, "video": 2}, "bytes": 10, "output": flow.url}
+    found |= {"frames": 0, "fraction_read": 1.0}  # none of the files can be opened
     assert describe(config) == found | {"units": {"done": 1, "quarantined": 1}}
     progress = {"inputs": 2, "input_units": 8, "units_done": 1, "seconds": 30.0}
     (tmp_path / "flow" / "progress.json").write_text(json.dumps(progress))

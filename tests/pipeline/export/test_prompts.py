@@ -12,7 +12,6 @@ import cv2
 import numpy as np
 import pytest
 import torch
-from PIL import Image
 
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
@@ -102,32 +101,6 @@ def test_what_counts_as_an_object(tmp_path: Path) -> None:
     assert [(prompt["object_id"], prompt["box"]) for prompt in prompts] == [(4, boxes[1]), (7, boxes[0])]
 
 
-class ImagePredictor:
-    """Takes what SAM 2's does, and wants every point on something white."""
-
-    @classmethod
-    def from_pretrained(cls, name: str) -> "ImagePredictor":
-        return cls()
-
-    def set_image(self, image: np.ndarray) -> None:
-        assert image.shape == (*SIZE, 3)
-        self.image = image
-
-    def predict(
-        self, point_coords: Any, point_labels: Any, box: Any, *, multimask_output: bool
-    ) -> tuple[np.ndarray, np.ndarray, None]:
-        points = torch.as_tensor(point_coords, dtype=torch.float)
-        assert (points.shape, torch.as_tensor(point_labels).shape) == ((3, 2), (3,))
-        assert torch.as_tensor(box, dtype=torch.float).reshape(-1, 2, 2).shape == (1, 2, 2)
-        assert all(self.image[int(y), int(x)].min() > 200 for x, y in points)
-        left, top, right, bottom = box
-        return (
-            drawn((left, top, right - left + 1, bottom - top + 1))[None].astype(np.float32),
-            np.ones(1),
-            None,
-        )
-
-
 class VideoPredictor:
     """Takes what SAM 2's does, and remembers which frame and box each object had."""
 
@@ -152,38 +125,18 @@ class VideoPredictor:
 
 
 @pytest.fixture
-def guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The guide's lines of Python for photographs and for a video, in a folder of their own."""
-    predictors = {"sam2_image_predictor": ImagePredictor, "sam2_video_predictor": VideoPredictor}
+def guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The guide's lines of Python, in a folder of their own."""
+    module = ModuleType("sam2.sam2_video_predictor")
+    vars(module)["SAM2VideoPredictor"] = VideoPredictor
     monkeypatch.setitem(sys.modules, "sam2", ModuleType("sam2"))
-    for name, predictor in predictors.items():
-        module = ModuleType(f"sam2.{name}")
-        setattr(
-            module, predictor.__name__.replace("Image", "SAM2Image").replace("Video", "SAM2Video"), predictor
-        )
-        monkeypatch.setitem(sys.modules, module.__name__, module)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.chdir(tmp_path)
     blocks = re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
-    return [block for block in blocks if "sam2" in block]
+    return next(block for block in blocks if "sam2" in block)
 
 
-def test_the_guide_prompts_sam_2_with_photographs(guide: list[str], tmp_path: Path) -> None:
-    """One of them lies on its side, and only its EXIF data says so."""
-    boxes = (5, 5, 9, 19), (30, 20, 30, 30)
-    picture = Image.fromarray(drawn(*boxes).astype(np.uint8) * 255)
-    (tmp_path / "photos").mkdir()
-    exif = Image.Exif()
-    exif[0x0112] = 6
-    picture.save(tmp_path / "photos" / "upright.png")
-    picture.transpose(Image.Transpose.ROTATE_90).save(tmp_path / "photos" / "turned.jpg", exif=exif)
-    prompts_of([row_of(name, drawn(*boxes)) for name in ("turned.jpg", "upright.png")], tmp_path)
-    exec(guide[0], {})
-    for name in ("turned", "upright"):
-        for number, box in ((1, boxes[1]), (2, boxes[0])):
-            assert np.array_equal(np.asarray(Image.open(f"{name}-{number}.png")), drawn(box))
-
-
-def test_the_guide_prompts_sam_2_once_for_each_object_of_a_video(guide: list[str], tmp_path: Path) -> None:
+def test_the_guide_prompts_sam_2_once_for_each_object_of_a_video(guide: str, tmp_path: Path) -> None:
     sizes = {1: (10, 20, 15, 12), 2: (9, 8, 7, 30)}  # in four frames
     rows = []
     for frame in range(4):
@@ -193,7 +146,7 @@ def test_the_guide_prompts_sam_2_once_for_each_object_of_a_video(guide: list[str
     rows.append(row_of("other.mp4", drawn((0, 0, 70, 50)), 0, object_ids=[1], objects_rle=[rows[0].mask_rle]))
     prompts_of(rows, tmp_path, write_objects=True)
     names: dict[str, Any] = {}
-    exec(guide[1], names)
+    exec(guide, names)
     assert names["predictor"].seen == {1: (1, [5, 5, 24, 24]), 2: (3, [40, 5, 69, 24])}
     assert names["masks"].keys() == set(range(4))
     assert names["masks"][0].shape == (2, *SIZE)
