@@ -210,8 +210,8 @@ def ranks(folder: Path) -> None:
     for workers, cores in ((1, "0"), (2, "0,1")):
         words = (f"num_workers={workers}", f"batch_size={8 * workers}", "placement.train_worker.num_cpus=1")
         output = folder / f"model-{workers}"
-        done = gwm("train", folder / "flow", output, *words, "num_steps=20", "cache.max_bytes=0", cores=cores)
-        first, *_, last = (each for each in done["news"] if 2 <= each.get("done", 0) < 20)
+        done = gwm("train", folder / "flow", output, *words, "num_steps=16", "cache.max_bytes=0", cores=cores)
+        first, *_, last = (each for each in done["news"] if 3 <= each.get("done", 0) < 16)
         rates[workers] = 8 * workers * (last["done"] - first["done"]) / (last["seconds"] - first["seconds"])
     details = rounded(one_frames_per_s=rates[1], two_frames_per_s=rates[2])
     report(

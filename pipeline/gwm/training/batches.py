@@ -121,7 +121,10 @@ class BatchLoader:
         if not self.cache.like:  # it learns the size of a sample
             self.cache.get(own[0], lambda id_: made([id_])[0])
         together = [id_ for id_ in dict.fromkeys(own) if self._joins_batch(id_)]
-        ready = dict(zip(together, made(together), strict=True))
+        # A core is faster with one frame at a time, whose activations stay in its caches.
+        size = torch.get_num_threads() if self.device.type == "cpu" else len(own)
+        groups = (together[first : first + size] for first in range(0, len(together), size))
+        ready = {id_: each for some in groups for id_, each in zip(some, made(some), strict=True)}
         samples = [self.cache.get(id_, lambda id_: ready.get(id_) or made([id_])[0]) for id_ in own]
         flow = [
             self.shown_flow(each, step, place)

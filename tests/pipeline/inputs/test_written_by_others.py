@@ -11,12 +11,14 @@ import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from gwm.common import storage
 from gwm.datasets.dataset import Dataset
+from gwm.datasets.masks import decode_mask
 from tests.web_server import web_server
 
 NUM_IMAGES = 1200
@@ -55,7 +57,7 @@ def test_every_key_has_the_mask_of_its_loose_file_once(
     for url in storage.list_files(f"{tmp_path}/in"):
         storage.write_bytes(f"{s3.url}/{storage.relative(url, f'{tmp_path}/in')}", storage.read_bytes(url))
 
-    def segment(name: str, output: str, *, is_killed: bool = False) -> dict[str, bytes]:
+    def segment(name: str, output: str, *, is_killed: bool = False) -> dict[str, np.ndarray]:
         words = [f"{s3.url}/{name}", output, f"model={tiny_model}", "refine.method=none", "frames=false"]
         words += ["report.num_samples=0"] + ["keep_columns=[url]"] * (name != "loose")
         command = [sys.executable, "-m", "gwm", "segment", *words, f"placement.address={ray_cluster.gcs}"]
@@ -74,11 +76,20 @@ def test_every_key_has_the_mask_of_its_loose_file_once(
         ]
         rows = pa.concat_tables(shards).to_pylist()
         assert len({row["key"] for row in rows}) == len(rows) == NUM_IMAGES
-        return {row.get("url", row["key"]).rpartition("/")[2]: row["mask_rle"] for row in rows}
+        return {
+            row.get("url", row["key"]).rpartition("/")[2]: decode_mask(
+                row["mask_rle"], row["height_px"], row["width_px"]
+            )
+            for row in rows
+        }
 
-    segment("loose", f"{s3.url}/warm-up")
     loose = segment("loose", f"{s3.url}/loose-masks")
-    assert len({*loose.values()}) >= len(photographs) / 2
+    assert len({mask.tobytes() for mask in loose.values()}) >= len(photographs) / 2
     for name in ("webdataset", "parquet", "datasets"):
-        assert segment(name, f"{s3.url}/{name}-masks") == loose
-        assert segment(name, f"{s3.url}/{name}-killed", is_killed=True) == loose
+        for is_killed in (False, True):
+            masks = segment(name, f"{s3.url}/{name}-{is_killed}", is_killed=is_killed)
+            assert masks.keys() == loose.keys()
+            # In float32, the last bits of a probability depend on the size of its batch.
+            pixels = [int((masks[key] != loose[key]).sum()) for key in loose]
+            print("masks that differ:", np.count_nonzero(pixels), "by at most", max(pixels), "pixels")
+            assert max(pixels) <= 2

@@ -125,7 +125,10 @@ def test_the_next_batch_is_made_while_one_is_in_use() -> None:
     assert seen == [0.0, 1.0, 2.0, 3.0]
 
 
-def test_frames_beyond_the_cache_pass_the_backbone_together(train_config: TrainConfig) -> None:
+def test_frames_beyond_the_cache_pass_the_backbone_together(
+    train_config: TrainConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
     backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
     config = replace(train_config, segmenter=SegmenterConfig(height_px=64, width_px=96, backbone=backbone))
     flow, segmenter = open_flow_dataset(config.flow), build_segmenter(config.segmenter).eval()
@@ -134,6 +137,6 @@ def test_frames_beyond_the_cache_pass_the_backbone_together(train_config: TrainC
         loader = BatchLoader(flow, segmenter, SampleCache(nameless_file(None), max_bytes), config)
         with segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0]))):
             batches.append(loader.batch([3, 17, 5, 3], 0, Share()))
-    assert sizes == [1, 1, 1, 1, 3]
+    assert sizes == [1, 1, 1, 1, 2, 1]
     assert torch.equal(batches[0].flow, batches[1].flow)
     torch.testing.assert_close(batches[0].features, batches[1].features, atol=1e-2, rtol=1e-2)
