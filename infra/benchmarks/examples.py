@@ -83,11 +83,11 @@ def sam(work: Path) -> None:
     scores("ECSSD", work / "ECSSD")
     for method in ("guided_filter", "sam2"):
         words = (f"model={work}/ECSSD/model", f"refine.method={method}", "report.num_samples=0")
-        began = time.perf_counter()
+        began = time.process_time()
         j = np.mean([*scores("ECSSD", work / method, *words).values()])
-        seconds = time.perf_counter() - began
+        seconds = time.process_time() - began
         f = np.mean([*scores("ECSSD", work / method, *words, score=boundary_f).values()])
-        report("examples", f"ECSSD, {method}", "F", float(f), **rounded(j=float(j), seconds=seconds))
+        report("examples", f"ECSSD, {method}", "F", float(f), **rounded(j=float(j), cpu_seconds=seconds))
 
 
 def refit(work: Path) -> None:
