@@ -35,6 +35,7 @@ from gwm_model.networks.dinov2 import DinoV2
 from gwm_model.networks.heads import LinearProbe, PeakedProbe, joined
 from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
+from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 
 MORE_BLOCKS = (2, 5, 9)
@@ -145,7 +146,7 @@ class ExampleLearner:
                 covered = cv2.resize(
                     content.crop(mask).astype(np.float32), small.shape[1::-1], interpolation=cv2.INTER_AREA
                 )
-                self._prepared[both] = _Prepared(small, covered >= 0.5, _jaccard(before.mask, mask))
+                self._prepared[both] = _Prepared(small, covered >= 0.5, iou(before.mask, mask))
             for scale in scales:
                 if (key, scale) not in self._maps:
                     features = self._features(content.crop(image), scale)
@@ -312,7 +313,7 @@ def _trial(
 def _score(logits: Float[Tensor, "h w"], example: _Prepared, refine: RefineConfig) -> float:
     regions = LinearProbe.regions(logits[None, None]).softmax(1)[0]
     output = NetworkOutput(regions, torch.empty(0), regions[1])
-    return _jaccard(postprocess(output, example.image.shape[:2], example.image, refine).mask, example.mask)
+    return iou(postprocess(output, example.image.shape[:2], example.image, refine).mask, example.mask)
 
 
 def _best_steps(trial: _Trial, examples: Sequence[_Prepared]) -> tuple[tuple[RefineStep, ...], list[float]]:
@@ -350,8 +351,3 @@ def _with_record(
         steps_off=steps_off,
     )
     return segmenter
-
-
-def _jaccard(mask: Mask, other: Mask) -> float:
-    union = np.count_nonzero(mask | other)
-    return float(np.count_nonzero(mask & other) / union) if union else 1.0

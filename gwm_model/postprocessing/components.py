@@ -143,3 +143,9 @@ def inner_points(mask: Bool[np.ndarray, "H W"]) -> list[tuple[int, int]]:
         apart = np.minimum(apart, np.linalg.norm(places - points[-1], axis=1))
         points.append(places[(depth * apart).argmax()])
     return [(int(x) * step + start, int(y) * step) for y, x in points]
+
+
+def iou(mask: Bool[np.ndarray, "H W"], other: Bool[np.ndarray, "H W"]) -> float:
+    """Intersection over union; 1 if both are empty."""
+    union = np.count_nonzero(mask | other)
+    return float(np.count_nonzero(mask & other) / union) if union else 1.0

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from gwm_model.errors import first_line
 from gwm_model.images import Image
 from gwm_model.networks.dinov2 import MEAN, STD
-from gwm_model.postprocessing.components import inner_points
+from gwm_model.postprocessing.components import inner_points, iou
 
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
 SIDE_PX = 1024
@@ -87,7 +87,7 @@ class Sam:
             piece = labels == number
             if piece.sum() >= SMALLEST_PIECE * mask.sum():
                 logits = self._closest(embedding, piece)
-                piece = logits + own > 0 if _overlap(logits > 0, piece) >= SAME_PIECE else piece
+                piece = logits + own > 0 if iou(logits > 0, piece) >= SAME_PIECE else piece
             redrawn |= piece
         return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
 
@@ -101,7 +101,7 @@ class Sam:
             *self.offers(embedding, piece.shape, box),
             *self.offers(embedding, piece.shape, box, clicks),
         ]
-        return np.asarray(max(offers, key=lambda offer: _overlap(offer > 0, piece)))
+        return np.asarray(max(offers, key=lambda offer: iou(offer > 0, piece)))
 
 
 def load_sam(device: str = "cpu") -> Sam:
@@ -113,7 +113,3 @@ def load_sam(device: str = "cpu") -> Sam:
 @cache
 def _loaded(device: str) -> Sam:
     return Sam(device)
-
-
-def _overlap(mask: Bool[np.ndarray, "H W"], other: Bool[np.ndarray, "H W"]) -> float:
-    return int(np.count_nonzero(mask & other)) / max(1, int(np.count_nonzero(mask | other)))

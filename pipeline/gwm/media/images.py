@@ -112,9 +112,9 @@ def read_image_and_downscaled(url: str) -> tuple[Image, bytes]:
 
 def decode_image_and_downscaled(name: str, encoded: bytes) -> tuple[Image, bytes]:
     """Decodes a single image to its full size, and downscaled exactly as `decode_downscaled` does."""
-    return decode_photograph(name, encoded, is_single=True), decode_downscaled(name, encoded, is_single=True)[
-        0
-    ]
+    image = decode_photograph(name, encoded, is_single=True)
+    small = _downscaled_large_jpeg(name, encoded)
+    return image, encode_downscaled(image) if small is None else small[0]
 
 
 def _downscaled_large_jpeg(name: str, encoded: bytes) -> tuple[bytes, tuple[int, int]] | None:
@@ -257,9 +257,10 @@ def used_values(urls: Sequence[str]) -> tuple[float, float] | None:
     found = []
     for url in urls:
         with suppress(GwmError, UnitError, cv2.error):  # a stage reports what cannot be read
-            start = _bytes_of(url) if is_web(url) or member_at(url) else storage.read_bytes(url, 0, 25)
+            whole = _bytes_of(url) if is_web(url) or member_at(url) else None
+            start = storage.read_bytes(url, 0, 25) if whole is None else whole
             if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
-                image = cv2.imdecode(np.frombuffer(_bytes_of(url), np.uint8), AS_STORED)
+                image = cv2.imdecode(np.frombuffer(whole or _bytes_of(url), np.uint8), AS_STORED)
                 found += [values_of(image)] if image is not None and image.dtype != np.uint8 else []
     return common_range(found)
 

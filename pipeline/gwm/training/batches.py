@@ -167,8 +167,6 @@ class BatchLoader:
     @torch.no_grad()
     def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[Sample]:
         """Frames without bars, resized and passed through the frozen backbone; those with an id get a pseudo-label."""
-        if not frames:
-            return []
         contents = [
             WHOLE if self.config.objective.is_published else find_content(each.image) for each in frames
         ]
