@@ -55,7 +55,7 @@ def test_the_wheel_holds_the_packages_their_values_and_the_licence_and_nothing_e
     assert f"{about}/licenses/LICENSE" in names
     assert {name.split("/")[0] for name in names} == {"gwm_model", "gwm", "pipeline", about, data}
     inside = {Path(name).suffix for name in names if about not in name}
-    assert inside == {".py", ".yaml", ".typed", ".html", ".css", ".md", ".safetensors"}
+    assert inside == {".py", ".yaml", ".typed", ".html", ".css", ".js", ".md", ".safetensors"}
     metadata = message_from_string(ZipFile(wheel).read(f"{about}/METADATA").decode())
     described = [metadata[key] for key in ("Version", "License-Expression", "Requires-Python")]
     assert described == [VERSION, "Apache-2.0", ">=3.11"]
