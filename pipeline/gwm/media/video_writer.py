@@ -27,6 +27,8 @@ BT709 = 1
 """The number in H.264 for this standard's colour primaries, transfer function and matrix."""
 FPS = 24
 """Rate of frames without times, and of a single frame."""
+MAX_FPS = 1000
+"""A higher rate is not taken over: its clock would overflow. The frames keep their times all the same."""
 X264 = {"preset": "veryfast", "crf": "21", "g": "60", "bf": "0", "mbtree": "0"}
 """Fast rather than small, with a keyframe every 60 frames, to which players can jump.
 
@@ -93,7 +95,9 @@ class VideoWriter:
         rate: Fraction | None = None,
     ) -> None:
         """`rate` is what the file states. UnitError if the codec cannot hold such frames."""
-        self._has_rate, rate = rate is not None, Fraction(rate or FPS).limit_denominator(1001)
+        stated = Fraction(rate or 0).limit_denominator(1001)  # 0 also where frames lie hours apart
+        self._has_rate = 0 < stated <= MAX_FPS
+        rate = stated if self._has_rate else Fraction(FPS)
         self._ticks_per_s = (
             TICKS_PER_S
             if (TICKS_PER_S / rate).denominator == 1

@@ -50,6 +50,18 @@ def test_frames_keep_their_times_and_their_colours(times_s: list[float], tmp_pat
     assert np.abs(decoded - pictures(len(times_s))).mean() < 4
 
 
+@pytest.mark.parametrize(
+    "rate", [Fraction(0), Fraction(1, 100_000), Fraction(1, 1000), Fraction(2**31 - 1)], ids=str
+)
+def test_frames_keep_their_times_whatever_rate_the_original_states(rate: Fraction, tmp_path: Path) -> None:
+    times_s = [0.0, 0.5, 2.0]
+    with VideoWriter(str(tmp_path / "film.mp4"), 64, 96, rate=rate) as film:
+        for time_s, picture in zip(times_s, pictures(3), strict=True):
+            film.add(time_s, picture)
+    with av.open(str(tmp_path / "film.mp4")) as container:
+        assert [frame.time for frame in container.decode(video=0)] == pytest.approx(times_s, abs=1e-4)
+
+
 def fail_after(path: Path, num_frames: int) -> None:
     with VideoWriter(str(path), 64, 96) as film:
         for number, frame in enumerate(pictures(num_frames)):
