@@ -59,6 +59,7 @@ def test_every_key_has_the_mask_of_its_loose_file_once(
 
     def segment(name: str, output: str, *, is_killed: bool = False) -> dict[str, np.ndarray]:
         words = [f"{s3.url}/{name}", output, f"model={tiny_model}", "refine.method=none", "frames=false"]
+        words += ["batch_size=1"]  # chunks end at other images, and batches of other sizes round differently
         words += ["report.num_samples=0"] + ["keep_columns=[url]"] * (name != "loose")
         command = [sys.executable, "-m", "gwm", "segment", *words, f"placement.address={ray_cluster.gcs}"]
         if is_killed:
@@ -89,7 +90,4 @@ def test_every_key_has_the_mask_of_its_loose_file_once(
         for is_killed in (False, True):
             masks = segment(name, f"{s3.url}/{name}-{is_killed}", is_killed=is_killed)
             assert masks.keys() == loose.keys()
-            # In float32, the last bits of a probability depend on the size of its batch.
-            pixels = [int((masks[key] != loose[key]).sum()) for key in loose]
-            print("masks that differ:", np.count_nonzero(pixels), "by at most", max(pixels), "pixels")
-            assert max(pixels) <= 2
+            assert [key for key in loose if not np.array_equal(masks[key], loose[key])] == []
