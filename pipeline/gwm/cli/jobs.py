@@ -38,6 +38,8 @@ No CPU is reserved, because the process mostly waits and the workers use all of 
 SECONDS_TO_STOP = 30
 """Ray's default of 3 is too short for a command to stop in order."""
 SECONDS_BETWEEN_LOOKS = 3.0
+MORE_WORK = ("cutouts", "prune", "retry_quarantined", "write_files")
+"""Options that are no part of a job's name, though a job without them leaves something undone."""
 
 
 def submit(
@@ -120,7 +122,14 @@ def _start(client: JobSubmissionClient, command: str, config: Any, variables: di
     earlier = [
         job_id for job in gwm_jobs(client) if (job_id := str(job.submission_id)).rpartition("-")[0] == name
     ]
-    if earlier and not client.get_job_status(earlier[-1]).is_terminal():
+    if earlier and not (last := client.get_job_info(earlier[-1])).status.is_terminal():
+        asked = _more_work(config)
+        running = (last.metadata or {}).get("more_work", asked)  # jobs of older versions do not say
+        if lacking := sorted({*asked.split()} - {*running.split()}):
+            raise GwmError(
+                f"{earlier[-1]} writes this output without {lacking[0]}=true: submit again when it has ended, or "
+                f"after ray job stop {earlier[-1]}."
+            )
         say("gwm: submitted already.")
         return earlier[-1]
     job_id = f"{name}-{int(earlier[-1].rpartition('-')[2]) + 1 if earlier else 1}"
@@ -130,6 +139,10 @@ def _start(client: JobSubmissionClient, command: str, config: Any, variables: di
         if "already exists" not in str(error):  # another submission of the same job was faster
             raise
     return job_id
+
+
+def _more_work(config: Any) -> str:
+    return " ".join(name for name in MORE_WORK if getattr(config, name, False))
 
 
 def _send(
@@ -147,7 +160,12 @@ def _send(
                 "py_modules": [str(Path(package.__path__[0])) for package in (gwm_model, gwm)],
                 "env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": str(SECONDS_TO_STOP)} | variables,
             },
-            metadata={"command": command, "output": without_secrets(config.output), "version": version()},
+            metadata={
+                "command": command,
+                "output": without_secrets(config.output),
+                "version": version(),
+                "more_work": _more_work(config),
+            },
         )
 
 

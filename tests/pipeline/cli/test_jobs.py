@@ -58,6 +58,9 @@ def cluster(
 def test_one_command_is_one_job_until_it_ends_and_its_exit_code_arrives(cluster: Cluster) -> None:
     first = cluster.gwm(*cluster.submit)
     assert first.returncode == 0, first.stderr
+    more = cluster.gwm(*cluster.submit, "prune=true")
+    assert more.returncode == 1
+    assert f"{first.stdout.strip()} writes this output without prune=true" in more.stderr
     again = cluster.gwm(*cluster.submit, "--follow")
     assert "gwm: submitted already." in again.stderr
     assert again.returncode == 2, again.stdout
