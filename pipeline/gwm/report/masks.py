@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from heapq import nsmallest
 from typing import Any
 
 from gwm.common import storage
@@ -115,7 +115,7 @@ def _needed(sources: Iterable[Source], names: set[str]) -> Iterator[Source]:
 
 def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[str]:
     """The first videos that are there with their objects marked, as paths in the dataset."""
-    sources = dict.fromkeys(entry.source for entry in entries or masks.entries() if entry.is_video)
-    names = (name for source in islice(sources, MAX_LINKS) for name in (source, f"{source}.video"))
+    sources = nsmallest(MAX_LINKS, {entry.source for entry in entries or masks.entries() if entry.is_video})
+    names = (name for source in sources for name in (source, f"{source}.video"))
     overlays = dict.fromkeys(file_url(name, masks.url, ".mp4", masks.naming) for name in names)
     return [storage.relative(url, masks.url) for url in overlays if storage.exists(url)]
