@@ -19,6 +19,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar, cast
 
@@ -31,7 +32,7 @@ from fsspec.utils import glob_translate
 from gwm.common.console import without_secrets
 from gwm.common.errors import BadUrlError, GwmError
 from gwm.common.retries import retried
-from gwm.common.storage_errors import explained
+from gwm.common.storage_errors import explained, server_status
 
 T = TypeVar("T")
 
@@ -261,8 +262,13 @@ def glob_matcher(pattern: str) -> Callable[[str], object]:
 
 
 def read_bytes(url: str, start: int | None = None, end: int | None = None) -> bytes:
-    """A file, or its bytes [start, end)."""
-    return bytes(_ask(url, lambda filesystem, path: filesystem.cat_file(path, start=start, end=end)))
+    """A file, or as many of its bytes [start, end) as it has."""
+    try:
+        return bytes(_ask(url, lambda filesystem, path: filesystem.cat_file(path, start=start, end=end)))
+    except Exception as error:
+        if server_status(error) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # of an empty object, too
+            return b""
+        raise
 
 
 def open_read(url: str) -> BinaryIO:

@@ -40,6 +40,7 @@ STORAGES = (*storage.S3, "gs", "gcs", "hf", "az", "abfs", "abfss")
 """Where a fault that is not about one file ends the job."""
 READERS, READ_AT_ONCE = 32, 1000
 """Threads that look into files without a suffix, and files that are listed before they do."""
+SMALL_BYTES = 2**25
 TRUSTED_FOR_S = 1.0
 """An open archive in a bucket is taken to be unchanged for so long."""
 
@@ -116,6 +117,18 @@ def read_input(url: str, *, max_bytes: int, timeout_s: float) -> bytes:
     if size_bytes > max_bytes:
         raise UnitError(too_large(shown(url), max_bytes))
     return content
+
+
+def is_s3_object(url: str) -> bool:
+    """Whether an input is an object of its own on S3, and no member of an archive."""
+    return url.partition("://")[0] in storage.S3 and member_at(url) is None
+
+
+def read_if_small(url: str) -> bytes | None:
+    """The bytes of a file, or None if it is too large to be read without a memory limit; UnitError as `read_input`."""
+    with present(url):
+        content = storage.read_bytes(url, 0, SMALL_BYTES)
+    return content if len(content) < SMALL_BYTES else None
 
 
 @contextmanager

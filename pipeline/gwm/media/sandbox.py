@@ -24,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
+from threading import Semaphore
 from typing import IO, ParamSpec, TypeVar, cast
 
 import numpy as np
@@ -33,6 +34,7 @@ from gwm.common.retries import ANSWERED_VARIABLE, answered
 from gwm.config import DecodeLimits
 
 P = ParamSpec("P")
+S = TypeVar("S")
 T = TypeVar("T")
 Child = subprocess.Popen[bytes]
 Answer = tuple[Exception | None, object]
@@ -96,17 +98,30 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
 
 
 def each_sandboxed(
-    limits: DecodeLimits, function: Callable[..., T], of: Sequence[object], *args: object, num_threads: int
+    limits: DecodeLimits,
+    function: Callable[..., T],
+    of: Sequence[S],
+    *args: object,
+    num_threads: int,
+    fetch: Callable[[S], object] = lambda each: each,
+    num_ahead: int = 0,
 ) -> list[T | UnitError]:
-    """What the function returns, or the UnitError that it raises, for each of these; in several children at a time."""
+    """What the function returns, or the UnitError that it raises, for each of these; in several children at a time.
 
-    def call(each: object) -> T | UnitError:
+    Each passes through `fetch` in this process first, and `num_ahead` of them do so while the children are busy.
+    """
+    num_children = min(num_threads, 1 + len(of) // CALLS_OF_A_CHILD)
+    a_child = Semaphore(num_children)
+
+    def call(each: S) -> T | UnitError:
         try:
-            return sandboxed(limits, function, each, *args)
+            fetched = fetch(each)
+            with a_child:
+                return sandboxed(limits, function, fetched, *args)
         except UnitError as error:
             return error
 
-    with ThreadPoolExecutor(min(num_threads, 1 + len(of) // CALLS_OF_A_CHILD)) as threads:
+    with ThreadPoolExecutor(num_children + num_ahead) as threads:
         return [*threads.map(call, of)]
 
 

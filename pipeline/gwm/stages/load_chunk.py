@@ -12,6 +12,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
 from gwm.datasets.units import Chunk, LoadedImages
+from gwm.inputs.files import is_s3_object, read_if_small
 from gwm.inputs.kinds import is_web, member_at
 from gwm.inputs.web import Fetched, begin_fetching
 from gwm.job import Job
@@ -24,6 +25,9 @@ from gwm.stages.plan_chunks import window_spans
 from gwm.stages.plan_clips import clip_spans
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import InputSize, decode_image, downscaled_size
+
+OBJECTS_AHEAD = 8
+"""Photographs that are requested while others are decoded; a client of S3 has ten connections."""
 
 
 class LoadChunk(Stage[Chunk, Chunk]):
@@ -152,12 +156,21 @@ def load_stills(
 ) -> LoadedImages:
     """Reads still images, downscaled; one that cannot be read has its error.
 
-    Those on the web are fetched all at once, or taken out of `fetching`.
+    Those on the web are fetched all at once, or taken out of `fetching`. Those on S3 are read ahead.
     """
     fetching = {} if fetching is None else fetching
     fetching |= _begun([url for url in files.urls if url not in fetching], limits)
-    images = [(url, fetching.pop(url).result() if url in fetching else None) for url in files.urls]
-    return _collected(each_sandboxed(limits, downscale_fetched, images, num_threads=num_threads))[0]
+
+    def fetch(url: str) -> tuple[str, Fetched | None]:
+        if begun := fetching.pop(url, None):
+            return url, begun.result()
+        return url, read_if_small(url) if is_s3_object(url) else None
+
+    num_ahead = OBJECTS_AHEAD if any(map(is_s3_object, files.urls)) else 0  # an archive is read in its order
+    read = each_sandboxed(
+        limits, downscale_fetched, files.urls, num_threads=num_threads, fetch=fetch, num_ahead=num_ahead
+    )
+    return _collected(read)[0]
 
 
 def _begun(urls: Sequence[str], limits: DecodeLimits) -> dict[str, Future[Fetched]]:

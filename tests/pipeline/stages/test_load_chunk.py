@@ -1,11 +1,17 @@
+from contextlib import suppress
+from threading import Barrier, BrokenBarrierError
+
 import cv2
 import numpy as np
 import pytest
 
+from gwm.common import storage
+from gwm.inputs import files
 from gwm.media.images import read_image
 from gwm.media.scenes import render_scene
 from gwm.stages.load_chunk import LoadChunk
 from gwm_model.images import decode_image
+from tests.fault_proxy import Faults, fault_proxy
 
 
 def write_jpeg_with_orientation(path, image, orientation):
@@ -114,3 +120,37 @@ def test_a_broken_frame_of_a_folder_is_one_error_and_no_anchor(segment_stages, m
     errors = [error for loaded in chunks for error in loaded.errors]
     assert [bool(error) for error in errors] == [number == 5 for number in range(27)]
     assert all(len(loaded.anchors) == 26 for loaded in chunks)
+
+
+def test_photographs_on_s3_are_requested_together_and_load_as_those_of_a_folder(
+    segment_stages, s3, s3_server, use_server, tmp_path, monkeypatch
+):
+    """Beside small ones, one that is too large to be read ahead, an empty one, and Spark's empty marker."""
+    noise = np.random.default_rng(0).integers(0, 255, (80, 80, 3), np.uint8)
+    contents = {f"{name}.png": cv2.imencode(".png", noise[: 10 + n, :10])[1] for n, name in enumerate("abcd")}
+    contents |= {"large.png": cv2.imencode(".png", noise)[1], "empty.png": b"", "_SUCCESS": b""}
+    monkeypatch.setattr(files, "SMALL_BYTES", 10_000)
+    for name, content in contents.items():
+        for folder in (f"{tmp_path}/videos", f"{s3.url}/photographs"):
+            storage.write_bytes(f"{folder}/{name}", bytes(content))
+    (expected,) = loaded_chunks(segment_stages, segment_stages.config())
+    together, loader = Barrier(4), None
+
+    def as_aws(method, target):
+        name = target.rpartition("/")[2]
+        if loader and name in ("a.png", "b.png", "c.png", "d.png"):
+            with suppress(BrokenBarrierError):
+                together.wait(timeout=20)
+        return (416, "InvalidRange") if method == "GET" and name in ("empty.png", "_SUCCESS") else None
+
+    with fault_proxy(s3_server, Faults(refuse=as_aws)) as proxy:
+        use_server(AWS_ENDPOINT_URL=proxy.endpoint)
+        config = segment_stages.config(images=f"{s3.url}/photographs", output=f"{tmp_path}/of-s3")
+        (planned,) = segment_stages.plan(config)
+        loader = LoadChunk(segment_stages.job(config))
+        loaded = next(loader(planned)).loaded
+    use_server(AWS_ENDPOINT_URL=s3_server)
+    assert not together.broken
+    assert loaded.pictures == expected.pictures
+    assert loaded.sizes_px == [(10, 10), (11, 10), (12, 10), (13, 10), (0, 0), (80, 80)]
+    assert loaded.errors[4] == expected.errors[4].replace(f"{tmp_path}/videos", f"{s3.url}/photographs")
