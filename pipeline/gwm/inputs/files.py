@@ -41,6 +41,7 @@ STORAGES = (*storage.S3, "gs", "gcs", "hf", "az", "abfs", "abfss")
 READERS, READ_AT_ONCE = 32, 1000
 """Threads that look into files without a suffix, and files that are listed before they do."""
 SMALL_BYTES = 2**25
+"""A worker holds several such files at once; a larger one is read where it is decoded, within decode.max_bytes."""
 TRUSTED_FOR_S = 1.0
 """An open archive in a bucket is taken to be unchanged for so long."""
 
