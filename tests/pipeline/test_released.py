@@ -2,7 +2,9 @@
 
 tests/released/ holds small outputs of commit fb2ae98, made in a bucket of that name: rendered photographs and videos of
 which one each is broken, their flow, a model, a training that was killed, and masks. tests/released-ff6732b/ holds
-what that commit made of the same inputs: a linear probe, and masks with soft borders. These files never change.
+what that commit made of the same inputs: a linear probe, and masks with soft borders. tests/released-b34fb3d/ holds a
+residual model, masks with keys in int8, and three commands that were stopped: a training (half), and `gwm segment` of a
+video while it learned (half-learned) and while it wrote masks (half-masks). These files never change.
 """
 
 import json
@@ -15,6 +17,7 @@ import botocore.session
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
+from safetensors.torch import load_file, save
 
 from gwm.cli.main import main
 from gwm.common import storage
@@ -24,10 +27,12 @@ from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
 from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
 from gwm.datasets.verify import verify
 from gwm.training import loop
+from gwm_model.networks.segmenter import general_segmenter
 
 FOLDER = Path(__file__).parents[1] / "released"
 BUCKET = "s3://released"
 LATER_FOLDER, LATER = FOLDER.with_name("released-ff6732b"), "s3://released-ff6732b"
+THIRD_FOLDER, THIRD = FOLDER.with_name("released-b34fb3d"), "s3://released-b34fb3d"
 J_OF_MASKS = 0.188992
 """Mean overlap of the four masks with the truth, as the released version's PNGs have it."""
 
@@ -39,7 +44,8 @@ def _released(s3_server: str) -> None:
     """The buckets as the released versions left them."""
     client = botocore.session.get_session().create_client("s3", endpoint_url=s3_server)
     later = [*LATER_FOLDER.iterdir(), FOLDER / "photos", FOLDER / "videos"]
-    for bucket, folders in ((BUCKET, FOLDER.iterdir()), (LATER, later)):
+    third = [*THIRD_FOLDER.iterdir(), FOLDER / "flow", FOLDER / "videos"]
+    for bucket, folders in ((BUCKET, FOLDER.iterdir()), (LATER, later), (THIRD, third)):
         client.create_bucket(Bucket=bucket.removeprefix("s3://"))
         for folder in filter(Path.is_dir, folders):
             for file in filter(Path.is_file, folder.rglob("*")):
@@ -94,8 +100,9 @@ def test_flow_and_masks_of_videos_are_read_and_not_made_again(run: Run) -> None:
     assert all(np.abs(frame.flow).max() > 0.1 for frame in moving)
 
 
-def test_a_killed_training_goes_on_from_its_checkpoint(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Six steps are computed; the other ones, which would say no more about the checkpoint, repeat their values."""
+@pytest.fixture
+def learned(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, float]]:
+    """The values of six training steps; later ones, which would say no more about a checkpoint, only repeat them."""
     learn, learned = loop.train_step, list[dict[str, float]]()
 
     def step(*given: Any, **values: Any) -> dict[str, float]:
@@ -104,6 +111,10 @@ def test_a_killed_training_goes_on_from_its_checkpoint(run: Run, monkeypatch: py
         return dict(learned[-1])
 
     monkeypatch.setattr(loop, "train_step", step)
+    return learned
+
+
+def test_a_killed_training_goes_on_from_its_checkpoint(run: Run, learned: list[dict[str, float]]) -> None:
     output = f"{BUCKET}/half"
     summary = run("train", f"{BUCKET}/flow", output, "--config", str(FOLDER / "train.yaml"))
     assert summary["steps"] == 60
@@ -158,3 +169,71 @@ def test_a_linear_probe_is_not_learned_again(run: Run) -> None:
     ]
     summary = run("adapt", f"{LATER}/photos", f"{LATER}/model", *(f"segmenter.{each}" for each in options))
     assert summary["units"]["skipped"] == 1
+
+
+@pytest.fixture(scope="module")
+def residual_model(_released: None, dinov2_weights: str) -> str:
+    """The option that names it. Its 88 MB of DINOv2 are not kept here: outputs go on only if its hash is as then."""
+    weights = general_segmenter().state_dict()
+    backbone = {name: each.contiguous() for name, each in weights.items() if name.startswith("backbone.")}
+    whole = save(backbone | load_file(THIRD_FOLDER / "model/head.safetensors"))
+    storage.write_bytes(f"{THIRD}/model/segmenter.safetensors", whole)
+    return f"model={THIRD}/model"
+
+
+def test_masks_with_keys_go_on_with_one_archive_more(run: Run, residual_model: str) -> None:
+    """The second archive is a copy of the first, so its masks of today are to be those of then."""
+    corpus, output = f"{THIRD}/corpus", f"{THIRD}/masks"
+    before = rows_of(output)
+    storage.write_bytes(f"{corpus}/00001.tar", storage.read_bytes(f"{corpus}/00000.tar"))
+    options = (residual_model, "keep_columns=[txt]", "precision=int8", "report.num_samples=0")
+    assert run("segment", corpus, output, *options)["units"] == {"done": 1, "skipped": 1, "quarantined": 0}
+    after = rows_of(output)
+    assert sorted(row.key for row in after.values()) == sorted(["apple", "bear", "cup"] * 2)
+    for (source, _), row in before.items():
+        assert after[source, None] == row
+        again = after[source.replace("00000", "00001"), None]
+        old, new = (decode_mask(each.mask_rle, row.height_px, row.width_px) for each in (row, again))
+        assert old.any()
+        assert (old != new).mean() < 0.02  # CPUs differ in their kernels for int8
+    assert verify(output) == []
+
+
+def test_a_stopped_training_of_the_residual_head_ends_where_the_whole_one_did(
+    run: Run, dinov2_weights: str
+) -> None:
+    run("train", f"{THIRD}/flow", f"{THIRD}/half", "--config", str(THIRD_FOLDER / "train.yaml"))
+    resumed, whole = (
+        [values["loss"] for values in json.loads(storage.read_bytes(f"{THIRD}/{name}/metrics.json"))]
+        for name in ("half", "model")
+    )
+    assert resumed[:4] == whole[:4]  # from the checkpoint
+    assert resumed == pytest.approx(whole, rel=0.02)
+
+
+def test_a_video_whose_masks_were_stopped_gets_the_others(run: Run, residual_model: str) -> None:
+    output = f"{THIRD}/half-masks"
+    before = rows_of(output)
+    options = (residual_model, "chunk_images=4", "precision=float32", "report.num_samples=0")
+    summary = run("segment", f"{THIRD}/videos/scene-0.mp4", output, *options)
+    assert summary["units"] == {"done": 2, "skipped": 1, "quarantined": 0}
+    after = rows_of(output)
+    assert sorted(after) == [("scene-0.mp4", frame) for frame in range(10)]
+    assert {key: after[key] for key in before} == before
+    assert verify(output) == []
+
+
+def test_a_video_whose_learning_was_stopped_goes_on_with_its_flow(
+    run: Run,
+    learned: list[dict[str, float]],
+    dinov2_weights: str,
+    test_data: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(test_data / "weights/raft-small.pth"))
+    monkeypatch.setattr("gwm.stages.estimate_flow.EstimateFlow.work", lambda *_: pytest.fail("flow again"))
+    output = f"{THIRD}/half-learned"
+    summary = run("segment", f"{THIRD}/videos/scene-0.mp4", output, "report.num_samples=0")
+    assert (summary["images"], len(learned)) == (10, 6)
+    assert not storage.exists(f"{output}/model/work")
+    assert verify(output) == []
