@@ -167,7 +167,7 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
     if not ends or highest - ends[0] > FAR_BEYOND * (ends[1] - ends[0]):
         raise UnreadableImageError(
             f"{name} has other values than the images beside it ({kind}, {lowest:g} to {highest:g}): do it apart, or "
-            "say with decode.value_range=[BLACK,WHITE] what is black and white in all"
+            "say with decode.value_range=[BLACK,WHITE] what is black and white in all, in another output"
         )
     black, white = ends
     scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))

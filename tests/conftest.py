@@ -38,6 +38,7 @@ cli.main()
 """The command `ray`, without the check that refuses a second node where Ray stays on loopback."""
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
 
+os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # botocore would ask there for missing credentials
 os.environ.setdefault("RAY_AUTH_MODE", "disabled")
 os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # on Linux too, Ray then stays on loopback
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")

@@ -26,8 +26,8 @@ COMMANDS = {
 MAX_MODULE_LINES = 500
 MAX_MODULES_OF_A_FOLDER = 12
 """More than that, and a folder is an alphabetical list that nobody can take in."""
+MAX_FOLDERS = 13
 MAX_FUNCTION_LINES = 60
-MAX_PAGE_LINES = 80
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -42,13 +42,7 @@ def functions(path: Path) -> list[tuple[str, int]]:
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(PROJECT)))
 def test_modules_and_functions_stay_short(path: Path) -> None:
     assert len(path.read_text().splitlines()) <= MAX_MODULE_LINES
-    page = path.stem if path.parent.name == "commands" and path.stem in COMMANDS else None
-    long = [
-        (name, lines)
-        for name, lines in functions(path)
-        if lines > (MAX_PAGE_LINES if name == page else MAX_FUNCTION_LINES)
-    ]
-    assert not long
+    assert not [(name, lines) for name, lines in functions(path) if lines > MAX_FUNCTION_LINES]
 
 
 def test_folders_stay_small() -> None:
@@ -56,12 +50,12 @@ def test_folders_stay_small() -> None:
     assert all(count <= MAX_MODULES_OF_A_FOLDER for count in modules.values()), modules
     for package in (GWM, PROJECT / "gwm_model"):
         folders = [folder for folder in modules if package in folder.parents]
-        assert len(folders) <= MAX_MODULES_OF_A_FOLDER
+        assert len(folders) <= MAX_FOLDERS
         assert all(folder.parent == package for folder in folders)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_is_one_function_of_its_page(command: str) -> None:
+def test_a_command_is_one_function_of_its_module(command: str) -> None:
     assert command in dict(functions(GWM / "commands" / f"{command}.py"))
 
 

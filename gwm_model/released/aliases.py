@@ -37,6 +37,10 @@ MODULES = {
     "pipeline.prepare": "gwm.commands.prepare",
     "pipeline.segment": "gwm.commands.segment",
     "pipeline.train": "gwm.commands.train",
+    "gwm.runtime.run": "gwm.runtime.job_run",
+    "pipeline.runtime.run": "gwm.runtime.job_run",
+    "gwm.training.photographs": "gwm.learning.photographs",
+    "pipeline.training.photographs": "gwm.learning.photographs",
     "pipeline.common.rows": "gwm.datasets.units",
     "pipeline.runtime.device": "gwm.runtime.resources",
     "pipeline.runtime.local_ray": "gwm.common.local_ray",
@@ -94,6 +98,27 @@ NAMES = {
         "at_image_size": "gwm_model.released.wrappers:at_image_size",
         "object_at_image_size": "gwm_model.released.wrappers:object_at_image_size",
     },
+    "gwm.cli.main": {"open_page": "import_command"},
+    "gwm.commands.adapt": {
+        **{
+            name: f"gwm.learning.{module}:{name}"
+            for module, names in {
+                "plan": "CLIP_FRAMES SECONDS_ON_CPU SECONDS_ON_GPU chosen_inputs check flow_estimator forecast "
+                "objective_of",
+                "motion": "FINE_TUNING SHORT_FRAMES SHORT_BATCH SHORT_SHARE CHECKPOINTS FRAMES_COMPARED Measured "
+                "is_short in_small_steps with_fresh_head unexplained_flow",
+            }.items()
+            for name in names.split()
+        },
+        "learn": "gwm.released:learn",
+        "learn_from_videos": "gwm.released:learn_from_videos",
+    },
+    "gwm.commands.segment": {
+        "learned_model": "gwm.released:learned_model",
+        "open_job": "gwm.released:open_job",
+    },
+    "gwm.commands.train": {"open_job": "gwm.training.job:open_job"},
+    "gwm.common.local_ray": {"can_start": "gwm.released:can_start"},
     "gwm.datasets.model": {
         "KNOWN": "CACHED_LOGITS",
         "read_known": "read_cached_logits",
@@ -126,11 +151,22 @@ NAMES = {
         name: f"gwm.inputs.video_frames:{name}"
         for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
     },
+    "gwm.runtime.engine": {
+        name: f"gwm.released:{name}" for name in ("is_little", "needs_no_ray", "run_stages")
+    },
+    "gwm.runtime.job_run": {
+        "Run": "JobRun",
+        "is_soon_done": "gwm.released:is_soon_done",
+        "start_run": "gwm.released:start_run",
+    },
+    "gwm.stages.plan_clips": {"Run": "UnitGroup", "planned": "gwm.released:planned"},
     "gwm.runtime.failures": {
+        "actor_words": "actor_options",
+        "task_words": "task_options",
         "in_rounds": "gwm.runtime.engine:in_rounds",
         "is_fault_of_device": "gwm.runtime.workers:is_fault_of_device",
     },
-    "gwm.runtime.workers": {"needs_no_ray": "gwm.runtime.engine:needs_no_ray"},
+    "gwm.runtime.workers": {"needs_no_ray": "gwm.released:needs_no_ray"},
     "gwm.stages.score_sequence": {
         "ScoreModel": "gwm.stages.score_model:ScoreModel",
         "protocol_scores": "gwm.stages.score_model:protocol_scores",
@@ -143,7 +179,7 @@ NAMES = {
         "decoded": "gwm_model.released.wrappers:decoded",
     },
     "gwm.training.log": {"ClusterMailbox": "gwm.training.on_ray:ClusterMailbox"},
-    "gwm.training.photographs": {"Known": "CachedLogits"},
+    "gwm.learning.photographs": {"Known": "CachedLogits"},
 }
 """Today's module -> former name -> today's name in it, or `module:name` in another."""
 

@@ -11,7 +11,7 @@ from gwm.datasets.flow_record import encode_flow, flow_parquet_options
 from gwm.datasets.ledger import input_key, write_part
 from gwm.datasets.units import Clip, ClipFlow
 from gwm.media.frames import FrameList
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 from gwm.stages.write_flow_shard import flow_shard
 
 Flow = npt.NDArray[np.float32]

@@ -31,9 +31,9 @@ from gwm.datasets.ledger import Ledger, ShardEntry, input_key, shard_metadata
 from gwm.datasets.masks import MaskRow, mask_table
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Clip, Input, Outcome
-from gwm.runtime.engine import run_stages
+from gwm.runtime.engine import execute
+from gwm.runtime.job_run import resolve
 from gwm.runtime.ray_start import NO_DASHBOARD, start_ray
-from gwm.runtime.run import resolve
 from gwm.stage import Stage
 from gwm.stages.decode_clip import DecodeClip
 from gwm.stages.estimate_flow import EstimateFlow
@@ -86,7 +86,7 @@ def rate(workers: int, folder: Path) -> float:
     videos = JobInputs(config)
     job = resolve("prepare", config, has_network=False).begin(videos.root)
     stages = [PlanClips(job), DecodeClip(job), SleepingFlow(job), WriteFlowShard(job)]
-    for _ in run_stages(stages, videos.to_do(job.output, Ledger([])), config.placement):
+    for _ in execute(stages, videos.to_do(job.output, Ledger([])), config.placement, on_ray=True):
         pass
     logs = [log.read_text().split() for log in Path(f"{config.output}-times").iterdir()]
     done = [[float(time_s) for time_s in log] for log in logs]
@@ -197,7 +197,7 @@ def dispatched(inputs: Iterator[Input | Outcome]) -> tuple[float, list[int]]:
 
     watcher = Thread(target=look, daemon=True)
     began = time.perf_counter()
-    units = run_stages([PlanNothing()], inputs)
+    units = execute([PlanNothing()], inputs, on_ray=True)
     next(units)
     first_s = time.perf_counter() - began
     watcher.start()

@@ -22,9 +22,9 @@ from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.to_do import JobInputs
 from gwm.job import Job
-from gwm.runtime.engine import run_stages
+from gwm.runtime.engine import execute
+from gwm.runtime.job_run import resolve
 from gwm.runtime.ray_start import start_ray
-from gwm.runtime.run import resolve
 from gwm.stage import Stage
 from gwm.stages.decode_clip import DecodeClip
 from gwm.stages.estimate_flow import EstimateFlow
@@ -95,7 +95,7 @@ def measure(estimator: str, folder: Path) -> None:
     job, videos, stages = open_stages(config)
     to_do = videos.to_do(job.output, Ledger([]))
     (rate, busy), peak = peak_store_bytes(
-        lambda: steady_rates(run_stages(stages, to_do, job.config.placement), "estimate_flow")
+        lambda: steady_rates(execute(stages, to_do, job.config.placement, on_ray=True), "estimate_flow")
     )
     cores = int(ray.cluster_resources()["CPU"])
     shards = [len(list(Path(each.output).glob("shards/*"))) for each in (alone_config, config)]

@@ -25,7 +25,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from common import DATA, davis_frames, report, rounded
 
-from gwm.commands.segment import open_job
+from gwm.commands.segment import check
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
@@ -159,7 +159,7 @@ def tars(folder: Path) -> None:
             images=str(inputs), output=f"{inputs}-masks", model=TINY_MODEL, write_files=False
         )
         images = JobInputs(config)
-        job = open_job(config, images).begin(images.root)
+        job = check(config, images).job.begin(images.root)
         for left in images.to_do(job.output, Ledger([])):
             for (chunk,) in PlanChunks(job)(left):
                 chunk.masks = [

@@ -309,8 +309,9 @@ class SegmentConfig:
     """Images or videos: a file, a folder, a glob or a prefix, also of archives or lists."""
     output: str
     model: str | None = None
-    """A segmenter folder, local or in a bucket, or models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID of an
-    MLflow server. Without one, gwm adapt first learns one from `images`, which stays in the output's folder `model`."""
+    """A segmenter folder, local or in a bucket; builtin; or models:/NAME@ALIAS, models:/NAME/VERSION or
+    models:/MODEL_ID of an MLflow server. Without one, one is learned from `images`, into the output's folder
+    `model`."""
     examples: str | None = None
     """Masks of some of the images, to which the model is first fitted: a folder of them, or a COCO file."""
     flow: str | None = None
@@ -326,7 +327,7 @@ class SegmentConfig:
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
-    """Images of one chunk, the unit of work."""
+    """Images of one chunk, the unit of work. A rerun may change it, as batch_size; begun videos keep theirs."""
     anchor_frames: int = 16
     """Frames that decide which regions are the object, for every 512 frames of a video; at least 4 for a shot."""
     decode: DecodeLimits = DecodeLimits()

@@ -39,7 +39,7 @@ from gwm.media.pictures import (
     read_background,
 )
 from gwm.media.sandbox import sandboxed
-from gwm.runtime.registered_model import model_folder
+from gwm.runtime.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
 from gwm_model.images import decode_image, encode_downscaled, resize_image
@@ -165,7 +165,7 @@ def load(
 
     Args:
         model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
-            on the Hugging Face hub. None is the built-in general model.
+            on the Hugging Face hub. None or `builtin` is the built-in general model.
         device: `auto` uses a GPU if there is one.
         options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
             `refine={"colour_cut": False}`.
@@ -188,7 +188,7 @@ def _survive_fork(device: str) -> None:
 
 def _open_model(model: str | Path | None) -> Model:
     """Only OWNER/NAME can mean a repository on the hub, and only if there is no folder OWNER here."""
-    name = None if model is None else str(model)
+    name = None if model is None or is_builtin(str(model)) else str(model)
     owner = re.fullmatch(r"(\w[\w.-]*)/\w[\w.-]*", model) if isinstance(model, str) else None
     if name is not None and (owner is None or Path(owner[1]).exists()):
         with TemporaryDirectory(prefix="gwm-") as copy:

@@ -1,6 +1,6 @@
-"""A command, resolved once when it begins: what its stages and all else below its page are given."""
+"""A job: a config that was resolved once, and the output that it makes. Its stages are given this."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
@@ -25,7 +25,7 @@ OUTPUTS: Mapping[str, tuple[Kind, int]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job(Generic[C]):
-    """A command's configuration, and what was found out from it."""
+    """A job's config, and what was found out from it."""
 
     command: str
     config: C
@@ -47,7 +47,17 @@ class Job(Generic[C]):
             root=root,
             kept_types=kept_types,
         )
+        chunk_images = getattr(self.config, "chunk_images", None)
+        if chunk_images is not None and chunk_images != self.values["chunk_images"]:
+            output.add_chunk_size(chunk_images)
         return replace(self, output=output)
+
+    def check_output(self, root: str = "", unknown: Collection[str] = ()) -> None:
+        """Raises the GwmError that `begin` would, and writes nothing; values that are `unknown` yet may differ."""
+        kind, version = OUTPUTS[self.command]
+        Dataset.check(
+            self.output.url, kind=kind, values=self.values, schema_version=version, root=root, unknown=unknown
+        )
 
     @property
     def part(self) -> str | None:

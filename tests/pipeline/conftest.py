@@ -18,7 +18,7 @@ import pytest
 import torch
 
 from gwm.cli.main import main
-from gwm.commands.segment import open_job
+from gwm.commands.segment import check
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import (
     CacheConfig,
@@ -36,7 +36,7 @@ from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Chunk, Clip, Failure, Input, Outcome
 from gwm.job import Job
 from gwm.media.scenes import render_scene, write_video
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 from gwm.stage import Stage
 from gwm.stages.decode_clip import DecodeClip
 from gwm.stages.estimate_flow import EstimateFlow
@@ -255,7 +255,7 @@ class StagesOfSegment(StagesOfCommand):
     def job(self, config: SegmentConfig) -> Job[SegmentConfig]:
         """The command as its stages get it."""
         images = JobInputs(config)
-        return open_job(config, images).begin(images.root)
+        return check(config, images).job.begin(images.root)
 
     def plan(self, config: SegmentConfig) -> list[Chunk | Failure | Outcome]:
         """What is planned for all inputs."""

@@ -14,15 +14,16 @@ import torch
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands import adapt as page
-from gwm.commands.adapt import adapt, objective_of
+from gwm.commands.adapt import adapt
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, ReportConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import Model
+from gwm.learning import motion
+from gwm.learning.plan import objective_of
 from gwm.media.scenes import render_scene, write_video
 from gwm.media.sources import Spread
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import Segmenter, build_segmenter, save_segmenter
@@ -161,7 +162,7 @@ def test_photographs_and_videos_together_teach_a_model_with_a_part_for_each(
 ) -> None:
     make_photo("photo.jpg")
     better = count()
-    monkeypatch.setattr("gwm.training.photographs.agreement", lambda *_: next(better))
+    monkeypatch.setattr("gwm.learning.photographs.agreement", lambda *_: next(better))
     backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
     size = {"height_px": 64, "width_px": 96, "hidden_channels": 16, "decoder_layers": 1}
     own = replace(config, images=str(tmp_path), model=None, num_steps=2)
@@ -191,7 +192,7 @@ def test_a_video_teaches_a_head_beside_what_photographs_have_taught(
     config = replace(config, model=str(tmp_path / "photographs"), num_steps=2)
     save_segmenter(taught, str(config.model))
     given = Model.open(str(config.model)).segmenter()
-    monkeypatch.setattr(page, "unexplained_flow", lambda model, *_: 0.2 if is_same(model, given) else 0.1)
+    monkeypatch.setattr(motion, "unexplained_flow", lambda model, *_: 0.2 if is_same(model, given) else 0.1)
     adapt(config)
     learned = Model.open(config.output).segmenter()
     assert learned.config.architecture == "maskformer"
@@ -206,10 +207,10 @@ def test_a_short_clip_is_learned_in_small_steps_unless_an_earlier_version_began_
     tmp_path: Path,
 ) -> None:
     trained = str(tmp_path / "model")
-    assert page.is_short(48, trained)
-    assert not page.is_short(65, trained)
+    assert motion.is_short(48, trained)
+    assert not motion.is_short(65, trained)
     Dataset.open(trained, kind="model", values={"batch_size": 8}, schema_version=1)
-    assert not page.is_short(48, trained)
+    assert not motion.is_short(48, trained)
 
 
 @pytest.mark.parametrize(
@@ -225,9 +226,9 @@ def test_a_model_that_did_not_become_better_is_the_given_one(
 ) -> None:
     """Its agreement was 0.5, and its loss 0.1: the loss decides only where agreement hardly changes."""
     given = Model.open(str(config.model)).segmenter()
-    monkeypatch.setattr(page, "unexplained_flow", lambda model, *_: 0.1 if is_same(model, given) else loss)
+    monkeypatch.setattr(motion, "unexplained_flow", lambda model, *_: 0.1 if is_same(model, given) else loss)
     monkeypatch.setattr(
-        page.Validation,
+        motion.Validation,
         "run",
         lambda self: {"motion_agreement": 0.5 if is_same(self.loader.segmenter, given) else agreement},
     )

@@ -17,10 +17,10 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.datasets.masks import decode_mask
+from gwm.learning.example_images import ExampleSearch, read_example
 from gwm.media.pictures import encode_mask_png, encode_png
 from gwm.media.sources import find_images
 from gwm.scoring.example_files import read_example_masks
-from gwm.training.example_images import ExampleSearch, read_example
 from tests.pipeline.inputs.test_archives import write_tar
 from tests.spotted import spotted
 

@@ -235,5 +235,5 @@ def test_a_video_whose_learning_was_stopped_goes_on_with_its_flow(
     output = f"{THIRD}/half-learned"
     summary = run("segment", f"{THIRD}/videos/scene-0.mp4", output, "report.num_samples=0")
     assert (summary["images"], len(learned)) == (10, 6)
-    assert not storage.exists(f"{output}/model/work")
+    assert not [*storage.list_files(f"{output}/model/work")]
     assert verify(output) == []

@@ -10,7 +10,7 @@ from gwm.cli.main import main
 from gwm.common.console import without_secrets
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 
 URL = "https://user:secret@127.0.0.1:9/net.pth?token=secret&x=1"
 

@@ -18,7 +18,8 @@ from gwm.common.placement import SegmentPlacement
 from gwm.config import ReportConfig
 from gwm.job import Job
 from gwm.media.pictures import encode_png
-from gwm.runtime.run import is_soon_done
+from gwm.run import uses_ray
+from gwm.runtime.engine import Workload
 from gwm_model.config import RefineConfig
 
 
@@ -46,8 +47,8 @@ def test_what_cannot_be_done_is_one_sentence_before_anything_is_written(
 
 def test_an_output_of_another_configuration_is_refused(segment_stages, make_frame_folder) -> None:
     make_frame_folder("folder", num_frames=3)
-    segment_stages.job(segment_stages.config(batch_size=3))
-    with pytest.raises(GwmError, match="with batch_size=3, not null"):
+    segment_stages.job(segment_stages.config(anchor_frames=3))
+    with pytest.raises(GwmError, match="with anchor_frames=3, not 16"):
         segment(segment_stages.config())
 
 
@@ -55,7 +56,7 @@ def test_a_cluster_gets_the_work_before_it_is_counted(segment_stages) -> None:
     """Counting reads what the dataset holds, which may be a million shards."""
     config = segment_stages.config(placement=SegmentPlacement(address="10.0.0.1:6379"))
     job = Job(command="segment", config=config, output=None, values={})
-    assert not is_soon_done(job, inputs=None)
+    assert uses_ray(Workload.left_of(job, inputs=None), config.placement)
 
 
 def test_the_model_is_opened_once_and_the_inputs_are_listed_once(

@@ -29,7 +29,7 @@ from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
 from gwm.media.video import kept_frames, probe
 from gwm.runtime.progress import units_in_all
-from gwm.runtime.registered_model import is_registered, lasting_name
+from gwm.runtime.registered_model import is_builtin, is_registered, lasting_name
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8
@@ -162,6 +162,8 @@ def _shards(output: str, sources: Iterable[Source], chunk_images: int = 1) -> di
 
 
 def _model(model: str, tracking: TrackingConfig) -> str:
+    if is_builtin(model):
+        return model
     return lasting_name(model, tracking) if is_registered(model) else _needed(model, "model")
 
 

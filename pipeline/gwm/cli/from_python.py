@@ -5,18 +5,20 @@ from typing import Any
 
 from gwm.cli.command_line import read_command_line
 from gwm.common.load_config import as_overrides
-from gwm.common.local_ray import keep_ray_to_this_machine
+from gwm.common.local_ray import local_ray_environment
+from gwm.common.torch_setup import keeping_torch_settings
 
 
 def segment(images: str | Path, output: str | Path | None = None, **values: Any) -> dict[str, Any]:
     """Writes the masks of photographs and videos as `gwm segment` does, and returns its summary.
 
     `values` are the command's options: `model="masks/model"`, `cutouts=True`, `decode={"timeout_s": 60}`.
-    Raises GwmError where the command ends with an error message.
+    Raises GwmError where the command ends with an error message. The caller's settings of torch and of Ray Data stay as
+    they were; a Ray that this starts goes on running.
     """
     paths = {"images": images} if output is None else {"images": images, "output": output}
     config = read_command_line("segment", None, [*as_overrides(paths | values)])
-    keep_ray_to_this_machine(config.placement.address)
-    from gwm.commands.segment import segment as run  # Ray reads the environment when it is imported
+    with local_ray_environment(config.placement.address), keeping_torch_settings():
+        from gwm.commands.segment import segment as run  # Ray reads the environment when it is imported
 
-    return run(config)
+        return run(config)

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,10 @@ from gwm.cli.places import PATHS, RESULTS
 from gwm.common import storage
 from gwm.common.console import print_result, say, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
-from gwm.common.fingerprint import digest, fingerprint
+from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
-from gwm.runtime.registered_model import is_registered
+from gwm.config import SegmentConfig
+from gwm.runtime.registered_model import is_named
 from gwm_model.errors import first_line
 
 PREFIX = "gwm-"
@@ -72,6 +74,11 @@ def submit(
 
 def job_name(command: str, config: Any) -> str:
     """A name that is equal for submissions that compute the same part of the same into the same output."""
+    if isinstance(
+        config, SegmentConfig
+    ):  # two jobs that cut one video differently would write its frames twice
+        defaults = SegmentConfig(images="", output="")
+        config = replace(config, **{name: getattr(defaults, name) for name in WORK_SIZES})
     values = {"output": storage.absolute(config.output), "fingerprint": fingerprint(config)}
     if part := getattr(config, "part", None):
         values["part"] = part
@@ -201,7 +208,7 @@ def _refuse_relative_places(config: Any) -> None:
     """GwmError for a value with a relative path, which other machines cannot find."""
     for name in PATHS:
         value = getattr(config, name, None)
-        if not value or is_registered(value) or not storage.is_local(value):
+        if not value or (name.endswith("model") and is_named(value)) or not storage.is_local(value):
             continue
         if not Path(value.removeprefix("file://")).is_absolute():
             raise GwmError(

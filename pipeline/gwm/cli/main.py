@@ -23,7 +23,9 @@ from gwm.cli.schema import CONFIGS, complete_command, complete_word, see_equals_
 from gwm.common.console import end_waiting, getting_ready, print_result, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError
 from gwm.common.local_ray import keep_ray_to_this_machine
+from gwm.common.torch_setup import shorten_spin_waits
 from gwm_model.errors import first_line
+from gwm_model.released import add_former_names
 
 GOES_ON = "gwm: interrupted; the same command goes on where this one stopped."
 
@@ -46,7 +48,7 @@ Address = Annotated[
 ]
 
 
-class _Page(TyperCommand):
+class _Command(TyperCommand):
     """A command whose help begins with what to type."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -54,7 +56,7 @@ class _Page(TyperCommand):
         self.format_options(ctx, formatter)
 
 
-class _FirstPage(TyperGroup):
+class _Group(TyperGroup):
     """The same for gwm itself; its text also lists the commands, in their order of use."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -67,7 +69,7 @@ class _FirstPage(TyperGroup):
 
 
 app = typer.Typer(
-    name="gwm", cls=_FirstPage, help=help_pages.GWM, pretty_exceptions_enable=False, rich_markup_mode=None
+    name="gwm", cls=_Group, help=help_pages.GWM, pretty_exceptions_enable=False, rich_markup_mode=None
 )
 
 
@@ -76,7 +78,7 @@ def options(
     context: typer.Context,
     show_version: Annotated[bool, typer.Option("--version", help="Print the version and leave.")] = False,
 ) -> int:
-    """The version, or the first page."""
+    """The version, or the help text."""
     if show_version:
         from gwm.common.console import version
 
@@ -86,8 +88,8 @@ def options(
     return DONE
 
 
-def _page_command(name: str) -> Callable[..., int]:
-    """The command `gwm NAME`, whose page is the function `name` of the module commands/NAME.py."""
+def _config_command(name: str) -> Callable[..., int]:
+    """The command `gwm NAME`, which runs the function `name` of the module commands/NAME.py."""
 
     def command(
         words: Words = None,
@@ -96,22 +98,22 @@ def _page_command(name: str) -> Callable[..., int]:
         dry_run: DryRun = False,
         debug: Debug = False,
     ) -> int:
-        return _guarded(partial(_run_page, name, words or [], config, print_config, dry_run), debug)
+        return _guarded(partial(_run_command, name, words or [], config, print_config, dry_run), debug)
 
     return command
 
 
 for _name in ("segment", "adapt", "prepare", "train", "evaluate"):
-    app.command(_name, cls=_Page, help=getattr(help_pages, _name.upper()))(_page_command(_name))
+    app.command(_name, cls=_Command, help=getattr(help_pages, _name.upper()))(_config_command(_name))
 
 
-@app.command(cls=_Page, help=help_pages.EXPORT)
+@app.command(cls=_Command, help=help_pages.EXPORT)
 def export(words: Words = None, debug: Debug = False) -> int:
     """Masks, flow or a model in a format of other tools."""
-    return _guarded(partial(_run_page, "export", words or [], None, False, False), debug)
+    return _guarded(partial(_run_command, "export", words or [], None, False, False), debug)
 
 
-@app.command(cls=_Page, help=help_pages.SERVE)
+@app.command(cls=_Command, help=help_pages.SERVE)
 def serve(values: Words = None, debug: Debug = False) -> int:
     """A model behind HTTP."""
 
@@ -122,14 +124,14 @@ def serve(values: Words = None, debug: Debug = False) -> int:
         named = [word if "=" in word else f"model={word}" for word in values or []]
         config = load_config(ServeConfig, None, named)
         with getting_ready():
-            page = open_page("serve")
-        page(config)
+            run_server = import_command("serve")
+        run_server(config)
         return DONE
 
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.REVIEW)
+@app.command(cls=_Command, help=help_pages.REVIEW)
 def review(values: Words = None, debug: Debug = False) -> int:
     """A page on which masks become examples."""
 
@@ -139,16 +141,18 @@ def review(values: Words = None, debug: Debug = False) -> int:
         if not values:
             raise GwmError("MASKS is missing: it is gwm review MASKS, with the output of gwm segment.")
         with getting_ready():
-            page = open_page("review")
+            run_server = import_command("review")
         from gwm.commands.review import ReviewConfig
 
-        page(load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values]))
+        run_server(
+            load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values])
+        )
         return DONE
 
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.DEMO)
+@app.command(cls=_Command, help=help_pages.DEMO)
 def demo(
     output: Annotated[
         str, typer.Option("--output", metavar="DIR", help="Where everything goes.")
@@ -166,14 +170,14 @@ def demo(
 
         began = time.monotonic()
         with getting_ready():
-            summary = open_page("demo")(output=output, videos=videos)
+            summary = import_command("demo")(output=output, videos=videos)
         show_result(summary, videos or "rendered videos", output, time.monotonic() - began)
         return _exit_code(summary)
 
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.STATUS)
+@app.command(cls=_Command, help=help_pages.STATUS)
 def status(
     outputs: Annotated[list[str] | None, typer.Argument(hidden=True)] = None,
     address: Address = None,
@@ -193,7 +197,7 @@ def status(
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.SUBMIT)
+@app.command(cls=_Command, help=help_pages.SUBMIT)
 def submit(
     command: Command,
     words: Words = None,
@@ -218,7 +222,7 @@ def submit(
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.VERIFY)
+@app.command(cls=_Command, help=help_pages.VERIFY)
 def verify(
     dataset: Annotated[str, typer.Argument(metavar="DATASET", hidden=True)],
     repair: Annotated[
@@ -239,7 +243,7 @@ def verify(
     return _guarded(run, debug)
 
 
-@app.command(cls=_Page, help=help_pages.SCHEMA)
+@app.command(cls=_Command, help=help_pages.SCHEMA)
 def schema(command: Command, debug: Debug = False) -> int:
     """The JSON Schema of a command's config."""
 
@@ -255,6 +259,7 @@ def schema(command: Command, debug: Debug = False) -> int:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     see_equals_sign()
+    shorten_spin_waits()
     before = signal.signal(signal.SIGTERM, _on_terminate)
     try:
         return int(
@@ -276,8 +281,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         signal.signal(signal.SIGTERM, before)
 
 
-def _run_page(name: str, words: list[str], path: str | None, print_config: bool, dry_run: bool) -> int:
-    """What all commands with values do around their page."""
+def _run_command(name: str, words: list[str], path: str | None, print_config: bool, dry_run: bool) -> int:
+    """Reads a command's config, runs the command, and shows its result; returns the exit code."""
     from gwm.cli.command_line import read_command_line
     from gwm.cli.last_words import show_plan, show_result
     from gwm.cli.places import input_of, with_keys
@@ -296,12 +301,12 @@ def _run_page(name: str, words: list[str], path: str | None, print_config: bool,
         keep_ray_to_this_machine(config.placement.address)
     began = time.monotonic()
     with getting_ready():
-        summary = open_page(name)(config)
+        summary = import_command(name)(config)
     show_result(summary, input_of(name, config), config.output, time.monotonic() - began)
     return _exit_code(summary)
 
 
-def open_page(name: str) -> Callable[..., Mapping[str, Any]]:
+def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
     """The function that does a command's work; its libraries take seconds to import.
 
     Some of them abort with a long report when an exception comes in between: an interrupt ends the process at once.
@@ -309,11 +314,11 @@ def open_page(name: str) -> Callable[..., Mapping[str, Any]]:
     module = "export.export" if name == "export" else f"commands.{name}"  # export is a folder of formats
     before = {number: signal.signal(number, _leave) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        page: Callable[..., Mapping[str, Any]] = getattr(import_module(f"gwm.{module}"), name)
+        command: Callable[..., Mapping[str, Any]] = getattr(import_module(f"gwm.{module}"), name)
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
-    return page
+    return command
 
 
 def _guarded(command: Callable[[], int], debug: bool) -> int:
@@ -360,3 +365,6 @@ def _leave(_number: int, _frame: FrameType | None) -> None:
 def _on_terminate(_number: int, _frame: FrameType | None) -> None:
     """SIGTERM ends a command as Ctrl-C does: what is finished stays, and a rerun goes on."""
     raise KeyboardInterrupt
+
+
+add_former_names(__name__)

@@ -16,7 +16,7 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
 from gwm.datasets.dataset import kind_of
-from gwm.runtime.registered_model import PREFIX, is_registered
+from gwm.runtime.registered_model import PREFIX, is_named, is_registered
 
 KEY = re.compile(r"([a-z_][a-z0-9_.]*)=")
 PATHS = ("videos", "images", "flow", "masks", "data", "model", "initial_model", "output")
@@ -95,7 +95,7 @@ def _as_typed(places: list[str]) -> list[str]:
 
 def _key(choices: tuple[str, ...], place: str) -> str:
     """The key of a place; among several, the files there decide."""
-    kind = None if len(choices) == 1 else "model" if is_registered(place) else kind_of(place)
+    kind = None if len(choices) == 1 else "model" if is_named(place) else kind_of(place)
     return kind if kind in choices else choices[0]
 
 

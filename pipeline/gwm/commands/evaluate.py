@@ -8,9 +8,10 @@ from gwm.common.console import say
 from gwm.config import EvaluateConfig
 from gwm.datasets.model import Model, check_finder
 from gwm.report.scores import write_evaluate_report
-from gwm.runtime.engine import FEW_PHOTOGRAPHS, in_rounds, needs_no_ray, run_stages
+from gwm.run import SharedOptions, open_run
+from gwm.runtime.engine import Workload, in_rounds
+from gwm.runtime.job_run import for_workers, resolve
 from gwm.runtime.registered_model import model_folder
-from gwm.runtime.run import for_workers, resolve, start_run
 from gwm.runtime.tracking import link_scored
 from gwm.scoring.layouts import missing_sentence, read_layout
 from gwm.scoring.plan import ScoredFrames, check_inputs, image_files, plan_scores
@@ -57,24 +58,23 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         stage = ScoreMasks(job, predictions)
     left = {(frames.sequence, frames.names[0]): frames for frames in planned}
     num_frames = sum(len(frames.names) for frames in planned)
-    is_little = num_frames <= FEW_PHOTOGRAPHS and needs_no_ray(job.config.placement)
-    with start_run(
-        job, unit="frames", total=num_frames, place=job.config.placement, is_little=is_little
-    ) as run:
-        link_scored(run.tracker, job)
-        scored = list[ScoredFrames]()
-        for some in in_rounds(lambda: run_stages([stage], [*left.values()], job.config.placement)):
-            scored.append(some)
-            del left[some.frames.sequence, some.frames.names[0]]
-            run.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
-        table = score_table(scored, config.protocol)
-        storage.write_bytes(storage.join(job.output.url, "scores.parquet"), parquet_bytes(table))
-        for doubt in doubts(table):
-            say(f"gwm: {doubt}")
-        means = protocol_means(table, truth, config.protocol)
-        run.tracker.log_metrics(score_metrics(means), are_scores=True)
-        num_resized = sum(some.num_resized for some in scored)
-        scores = score_summary(means, truth) | quality_correlation(table)
-        summary = run.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
-    write_evaluate_report(job.config, scored, table, summary)
+    workload = Workload.of_images(num_frames)
+    with open_run(job, SharedOptions.of(config), workload) as run:
+        with run.start(job, workload, unit="frames", total=num_frames) as running:
+            link_scored(run.tracker, job)
+            scored = list[ScoredFrames]()
+            for some in in_rounds(lambda: running.execute([stage], [*left.values()])):
+                scored.append(some)
+                del left[some.frames.sequence, some.frames.names[0]]
+                running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
+            table = score_table(scored, config.protocol)
+            storage.write_bytes(storage.join(job.output.url, "scores.parquet"), parquet_bytes(table))
+            for doubt in doubts(table):
+                say(f"gwm: {doubt}")
+            means = protocol_means(table, truth, config.protocol)
+            run.tracker.log_metrics(score_metrics(means), are_scores=True)
+            num_resized = sum(some.num_resized for some in scored)
+            scores = score_summary(means, truth) | quality_correlation(table)
+            summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
+        write_evaluate_report(job.config, scored, table, summary, on_ray=running.on_ray)
     return summary

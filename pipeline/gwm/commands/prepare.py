@@ -1,61 +1,37 @@
-"""gwm prepare: videos -> flow shards, with Ray Data."""
+"""gwm prepare: videos -> flow shards. Its stages are listed in `learning/flow.py`."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from gwm.common import storage
-from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
-from gwm.datasets.to_do import JobInputs
-from gwm.runtime.run import is_soon_done, resolve, start_run
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.estimate_flow import EstimateFlow, open_flow_source
-from gwm.stages.plan_clips import PlanClips
-from gwm.stages.write_flow_shard import WriteFlowShard
+from gwm.learning.flow import compute_flow, flow_job
+from gwm.run import SharedOptions, open_run
+from gwm.runtime.engine import Workload
+from gwm.stages.estimate_flow import open_flow_source
 
 SHORT_CLIP_FRAMES = 8
 """Of a frame budget's clips: it then reaches more videos, and more places in each."""
 
 
-def prepare(config: PrepareConfig, *, urls: Sequence[str] | None = None) -> dict[str, Any]:
-    """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing.
-
-    `urls` are the entries of the list `config.videos`, with the signatures that no file may hold.
-    """
+def prepare(config: PrepareConfig) -> dict[str, Any]:
+    """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing."""
     # Whatever cannot work is refused here, before anything is written.
-    config = with_short_clips(config)
-    videos = JobInputs(config, urls)
+    job, videos = flow_job(with_short_clips(config))
     open_flow_source(config, "cpu")  # the network has its weights
-    config = config if config.estimate_flow.has_network else replace(config, device="cpu")
-    job = resolve("prepare", config, sources=videos).begin(videos.root)
+    job = job.begin(videos.root)
     if not config.skip_motionless:
         storage.delete_folder(storage.join(job.output.url, SKIPPED))
 
-    stages = (
-        PlanClips(job),  # a video -> its clips, in runs; reads packets
-        DecodeClip(job),  # bound by the codec
-        EstimateFlow(job),  # bound by the network, which every worker of its pool holds
-        WriteFlowShard(job),  # bound by storage
-    )
-    place = None if is_soon_done(job, videos) else job.config.placement
-    with start_run(job, unit="clips", place=place) as run:
-        for clip in run.units(stages, videos):
-            if clip.reason:
-                say(f"{clip.source}: {clip.reason}")
-        num_motionless = sum(entry.is_video for entry in job.output.skipped())
-        summary = run.write_summary(
-            videos=run.totals.num_inputs,
-            rows=run.totals.num_rows,
-            motionless_clips=num_motionless,
-            **run.sum_up(),
-        )
-    if not run.entries and not summary["units"]["quarantined"] and config.part is None:
+    workload = Workload.left_of(job, videos)
+    with open_run(job, SharedOptions.of(config), workload) as run:
+        summary = compute_flow(run, job, videos, workload)
+    if not summary["dataset"]["num_shards"] and not summary["units"]["quarantined"] and config.part is None:
         raise GwmError(
             f"Nothing moves in {config.videos}, so it teaches nothing: skip_motionless=false estimates its flow anyway."
-            if num_motionless
+            if summary["motionless_clips"]
             else f"There is no video in {config.videos}."
         )
     return summary

@@ -17,8 +17,7 @@ import numpy as np
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from gwm.commands.adapt import chosen_inputs
-from gwm.commands.serve import listen
+from gwm.commands.listening import listen
 from gwm.common import storage
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError, UnitError
@@ -26,14 +25,15 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import sam_obstacle
+from gwm.learning.example_images import ExampleSearch
+from gwm.learning.plan import chosen_inputs
+from gwm.learning.review_session import ReviewSession
 from gwm.media.images import Mask, encode_image
 from gwm.media.pictures import encode_cutout, encode_jpeg, opaque_part, overlay
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import find_images
-from gwm.runtime.run import with_value_range
+from gwm.runtime.job_run import with_value_range
 from gwm.scoring.example_files import read_example_masks
-from gwm.training.example_images import ExampleSearch
-from gwm.training.review_session import ReviewSession
 from gwm_model.config import require
 
 FILES = Path(__file__).parent

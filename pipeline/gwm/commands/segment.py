@@ -1,67 +1,128 @@
-"""gwm segment: images or videos and a segmenter -> mask shards, with Ray Data."""
+"""gwm segment: images or videos -> mask shards, by a model that is given or that is learned from them first."""
 
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, cast
 
 from gwm.common import storage
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError
-from gwm.common.placement import AdaptPlacement
+from gwm.common.fingerprint import Scalar
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.model import Model, check_finder, read_supervision, read_validation
+from gwm.datasets.model import Model, check_finder, read_supervision, read_validation, write_cached_logits
 from gwm.datasets.names import CUTOUTS
 from gwm.datasets.to_do import JobInputs, lost_files
 from gwm.job import Job
 from gwm.report.masks import write_segment_report
 from gwm.report.overlays import write_overlays
-from gwm.runtime.engine import run_stages
+from gwm.run import Run, SharedOptions, open_run
+from gwm.runtime.engine import Workload, execute
+from gwm.runtime.job_run import JobRun, for_workers, resolve
 from gwm.runtime.registered_model import model_folder
-from gwm.runtime.run import for_workers, is_soon_done, resolve, start_run
 from gwm.scoring.example_files import examples_digest, read_example_masks
 from gwm.stage import Stage
 from gwm.stages.write_mask_shard import WriteLostFiles, WriteMaskShard
 from gwm_model.config import CONFIG_FILE
+from gwm_model.released import add_former_names
+
+if TYPE_CHECKING:
+    from gwm.learning.plan import LearningPlan
 
 
 def segment(config: SegmentConfig) -> dict[str, Any]:
     """Writes the masks of all images as shards; returns the summary. A rerun does only what is missing."""
-    # Whatever cannot work is refused here, before anything is written.
-    check_finder(config)
     images = JobInputs(config)
-    draws_overlays = config.write_files  # whatever their number, if somebody asks for files
-    if config.write_files is None:
-        config = replace(config, write_files=storage.is_local(config.output))
-    job = open_job(config, images).begin(images.root, images.kept_types())
-
-    soon = is_soon_done(job, images)
-    with start_run(job, unit="chunks", place=job.config.placement, is_little=soon) as run:
-        if job.model is not None:
-            run.tracker.use_model(job.model.sha256)
-        for _ in run.units(lambda: stages_of(for_workers(job)), images):
-            pass
-        if run.totals.units["skipped"]:
-            write_lost_files(job, images)
-        films: dict[str, Any] = {"overlays": {}}
-        if job.config.write_files:
-            films["overlays"] = write_overlays(run, images, is_asked=draws_overlays is True)
-        if job.config.cutouts:
-            films["cutouts"] = write_overlays(run, images, is_asked=True, cut_out=True)
-        summary = run.write_summary(
-            images=run.totals.num_rows,
-            errors=run.totals.num_errors,
-            **run.sum_up(),
-            **films,
-            **read_validation(str(job.config.model)),
-            **registration(config),
-        )
-    if not run.entries and not summary["units"]["quarantined"] and config.part is None:
-        raise GwmError(f"There is no image or video in {config.images}.")  # only archives of something else
-    write_segment_report(job, summary, run.entries, images)
+    checked = check(config, images)
+    workload = Workload.left_of(checked.job, images)
+    options = SharedOptions.of(config, checked.plan.job if checked.plan else None)
+    with open_run(checked.job, options, workload) as run:
+        job, registration = learn(run, config, checked)
+        job = job.begin(images.root, checked.kept_types)
+        with run.start(job, workload, unit="chunks") as running:
+            summary = predict(running, images, registration, draws_all=config.write_files is True)
+        if not running.entries and not summary["units"]["quarantined"] and config.part is None:
+            raise GwmError(
+                f"There is no image or video in {config.images}."
+            )  # only archives of something else
+        write_segment_report(job, summary, running.entries, images, on_ray=running.on_ray)
     if learns(config):
-        storage.delete_folder(storage.join(str(job.config.model), "work"))
+        storage.delete_folder(storage.join(own_model(config), "work"))
     return summary
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checked:
+    """What was found out while the command was checked."""
+
+    job: Job[SegmentConfig]
+    """Without a model, if there is a plan to learn one."""
+    images: JobInputs
+    kept_types: list[tuple[str, str]]
+    """As in `Dataset`."""
+    plan: "LearningPlan | None"
+
+
+def check(config: SegmentConfig, images: JobInputs) -> Checked:
+    """Refuses whatever cannot work, with a GwmError, before anything is learned or written."""
+    check_finder(config)
+    kept_types, has_served = images.kept_types(), Dataset.found(config.output) is not None
+    check_examples(config)
+    plan = learning_plan(config, images) if learns(config) else None
+    model = None
+    if plan is None:
+        url = (
+            own_model(config)
+            if learns(config)
+            else model_folder(str(config.model), config.tracking, config.output)
+        )
+        model = Model.open(url, config.input_scales, has_served=has_served)
+    job = masks_job(config, images, model)
+    job.check_output(images.root, unknown=() if model else decided_by_learning(job))
+    return Checked(job=job, images=images, kept_types=kept_types, plan=plan)
+
+
+def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[SegmentConfig], dict[str, str]]:
+    """The job with its model, and the summary's `registration_error` if a model of its own was not registered."""
+    job = checked.job
+    if job.model is not None:
+        is_asked = learns(config) and config.tracking.registered_model
+        return job, run.store_model(job.model, 0, is_new=False) if is_asked else {}
+    from gwm.learning import steps  # with all that trains; a model at hand needs none of it
+
+    learned, summary = steps.learn(run, cast("LearningPlan", checked.plan))
+    if learned.logits:
+        write_cached_logits(own_model(config), learned.logits)
+    job = masks_job(
+        config, checked.images, replace(cast("Model", learned.model), scale=max(config.input_scales))
+    )
+    run.continue_with(job)
+    return job, {key: value for key, value in summary.items() if key == "registration_error"}
+
+
+def predict(
+    running: JobRun, images: JobInputs, registration: dict[str, Any], *, draws_all: bool
+) -> dict[str, Any]:
+    """Writes the missing masks, files and overlays, and the summary. Only `draws_all` draws many hours of video."""
+    job: Job[SegmentConfig] = running.job
+    running.tracker.use_model(cast("Model", job.model).sha256)
+    for _ in running.units(lambda: stages_of(for_workers(job)), images):
+        pass
+    if running.totals.units["skipped"]:
+        write_lost_files(job, images, on_ray=running.on_ray)
+    overlays: dict[str, Any] = {"overlays": {}}
+    if job.config.write_files:
+        overlays["overlays"] = write_overlays(running, images, is_asked=draws_all)
+    if job.config.cutouts:
+        overlays["cutouts"] = write_overlays(running, images, is_asked=True, cut_out=True)
+    return running.write_summary(
+        images=running.totals.num_rows,
+        errors=running.totals.num_errors,
+        **running.sum_up(),
+        **overlays,
+        **read_validation(str(job.config.model)),
+        **registration,
+    )
 
 
 def stages_of(job: Job[SegmentConfig]) -> list[Stage[Any, Any]]:
@@ -72,7 +133,7 @@ def stages_of(job: Job[SegmentConfig]) -> list[Stage[Any, Any]]:
 
     refine = [RefineMasks(job)] if job.config.refines_apart else []
     return [
-        PlanChunks(job),  # photographs or a video -> chunks, in runs; reads packets
+        PlanChunks(job),  # photographs or a video -> chunks; reads packets
         LoadChunk(job),  # bound by the codec
         SegmentImages(job),  # bound by the network, which every worker of its pool holds
         *refine,  # postprocessing: bound by CPUs, and spread over all of them
@@ -80,7 +141,7 @@ def stages_of(job: Job[SegmentConfig]) -> list[Stage[Any, Any]]:
     ]
 
 
-def write_lost_files(job: Job[SegmentConfig], images: JobInputs) -> None:
+def write_lost_files(job: Job[SegmentConfig], images: JobInputs, *, on_ray: bool = False) -> None:
     """Writes the files that are not there of photographs that are done."""
     folders = [job.output.url] if job.config.write_files else []
     folders += [storage.join(job.output.url, CUTOUTS)] if job.config.cutouts else []
@@ -88,101 +149,97 @@ def write_lost_files(job: Job[SegmentConfig], images: JobInputs) -> None:
     if lost:
         total = sum(len(unit.names) for unit in lost)
         with Progress("files", unit="photographs", total=total) as progress:
-            for _ in run_stages([WriteLostFiles(job)], lost):
+            for _ in execute([WriteLostFiles(job)], lost, on_ray=on_ray):
                 progress.advance()
 
 
-def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
-    """The job with its model, and with the contents of this and of the flow by which masks are refined."""
-    begun = Dataset.found(config.output)
-    has_served, examples = begun is not None, same_examples(config, begun)
-    if learns(config):
-        model = replace(learned_model(config, images, has_served=has_served), scale=max(config.input_scales))
-    else:
-        url = model_folder(str(config.model), config.tracking, config.output)
-        model = Model.open(url, config.input_scales, has_served=has_served)
-    flow_content = None
+def masks_job(config: SegmentConfig, images: JobInputs, model: Model | None) -> Job[SegmentConfig]:
+    """The job with the digests of its model, flow and examples; without a model, as far as it is known."""
+    contents: dict[str, Scalar] = {"model_sha256": model.sha256 if model else None, "flow_content": None}
+    if config.write_files is None:
+        config = replace(config, write_files=storage.is_local(config.output))
     if config.flow is not None:
         flow = open_flow_dataset(storage.absolute(config.flow))
-        config, flow_content = replace(config, flow=flow.dataset.url), flow.content_digest()
-    config = replace(config, model=model.url, examples=config.examples and storage.absolute(config.examples))
-    if supervision := read_supervision(model.url):
+        config, contents["flow_content"] = replace(config, flow=flow.dataset.url), flow.content_digest()
+    if config.examples is not None:
+        config = replace(config, examples=storage.absolute(config.examples))
+        contents["examples_sha256"] = digest_of_examples(config)
+    if model is not None and (supervision := read_supervision(model.url)):
         config = replace(config, refine=supervision.applied_to(config.refine))
-    contents = {"model_sha256": model.sha256, "flow_content": flow_content, **examples}
+    config = replace(config, model=model.url if model else own_model(config))
     return resolve("segment", config, contents, model=model, sources=images)
 
 
 def learns(config: SegmentConfig) -> bool:
-    """Whether the command makes a model of its own, in the output's folder `model`."""
+    """Whether the command makes a model of its own."""
     return config.model is None or config.examples is not None
 
 
-def same_examples(config: SegmentConfig, begun: Dataset | None) -> dict[str, str]:
-    """The digest of the examples, if there are any; GwmError if the output or its model was begun with others."""
-    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
-    digest = examples_digest(masks) if masks else None
-    begun = begun or Dataset.found(storage.join(config.output, "model"))
-    if (
-        learns(config)
-        and begun
-        and (before := begun.description()["config"].get("examples_sha256")) != digest
-    ):
-        made = "without examples" if before is None else "with other examples" if masks else "with examples"
-        start = (
-            f", and add model={config.output}/model to start from its model"
-            if masks and config.model is None
-            else ""
-        )
-        raise GwmError(
-            f"{config.output} was made {made}, and no output mixes two models: choose another output{start}."
-        )
-    return {"examples_sha256": digest} if digest else {}
+def own_model(config: SegmentConfig) -> str:
+    """The folder of that model."""
+    return storage.join(storage.absolute(config.output), "model")
 
 
-def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:
-    """The model in the output's folder `model`, which the first run learns from the images themselves."""
-    output = learning(config).output
-    if storage.exists(storage.join(output, CONFIG_FILE)):
-        learned_from = Dataset.read(output, kind="model").description()["config"].get("images")
+def learning_plan(config: SegmentConfig, images: JobInputs) -> "LearningPlan | None":
+    """How the command learns its model; None if an earlier run has, and GwmError if that was from other images."""
+    folder = own_model(config)
+    if storage.exists(storage.join(folder, CONFIG_FILE)):
+        learned_from = Dataset.read(folder, kind="model").description()["config"].get("images")
         if learned_from != storage.absolute(config.images):
             raise GwmError(
                 f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
                 f"{config.images}, or choose another output."
             )
         if config.model is None:
-            return Model.open(output, has_served=has_served)
-    from gwm.commands.adapt import learn  # with all that trains; a model at hand needs none of it
+            return None
+    from gwm.learning.plan import plan_learning
 
-    return learn(learning(config), images)[1]
-
-
-def learning(config: SegmentConfig) -> AdaptConfig:
-    """How a command without a model, or with examples, learns one."""
-    at = config.placement
-    return AdaptConfig(
+    learning = AdaptConfig(
         images=config.images,
+        output=folder,
         model=config.model,
         examples=config.examples,
-        frames=config.frames,
-        output=storage.join(storage.absolute(config.output), "model"),
-        device=config.device,
         precision=config.precision,
-        decode=config.decode,
-        tracking=config.tracking,
         report=ReportConfig(num_samples=0),  # that of the masks shows the same
-        placement=AdaptPlacement(
-            address=at.address,
-            no_progress_timeout_s=at.no_progress_timeout_s,
-            watched_units=at.watched_units,
-            see_photographs=at.segment_images,
-        ),
     )
+    plan = plan_learning(SharedOptions.of(config).applied_to(learning), images)
+    return None if plan.is_finished else plan
 
 
-def registration(config: SegmentConfig) -> dict[str, Any]:
-    """Registers the learned model, if that was asked for and is missing; returns the summary's `registration_error`."""
-    if not learns(config) or not config.tracking.registered_model:
-        return {}
-    from gwm.commands.adapt import adapt
+def decided_by_learning(job: Job[SegmentConfig]) -> list[str]:
+    """The values of a begun output that a model which is yet to be learned may turn out to have.
 
-    return {key: value for key, value in adapt(learning(config)).items() if key == "registration_error"}
+    That is possible only if the output was made by a model of its own, which somebody has deleted since.
+    """
+    begun = Dataset.found(job.output.url)
+    values = begun.description()["config"] if begun else {}
+    if values.get("model") != job.values["model"]:
+        return []
+    by_examples = [key for key in {*values, *job.values} if key.startswith("refine.") and job.config.examples]
+    return ["model_sha256", *by_examples]
+
+
+def digest_of_examples(config: SegmentConfig) -> str | None:
+    """The digest of the example masks, if there are any."""
+    return config.examples and examples_digest(read_example_masks(config.examples, config.decode))
+
+
+def check_examples(config: SegmentConfig) -> None:
+    """GwmError if the command learns, and the output or its model was begun with other examples."""
+    begun = learns(config) and (Dataset.found(config.output) or Dataset.found(own_model(config)))
+    if not begun:
+        return
+    before, now = begun.description()["config"].get("examples_sha256"), digest_of_examples(config)
+    if before != now:
+        made = "without examples" if before is None else "with other examples" if now else "with examples"
+        start = (
+            f", and add model={config.output}/model to start from its model"
+            if now and config.model is None
+            else ""
+        )
+        raise GwmError(
+            f"{config.output} was made {made}, and no output mixes two models: choose another output{start}."
+        )
+
+
+add_former_names(__name__)

@@ -5,7 +5,6 @@ transparent background, or JSON. What cannot be answered gets a status and an er
 """
 
 import asyncio
-import os
 import warnings
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +17,8 @@ import numpy as np
 from aiohttp import BodyPartReader, web
 from aiohttp.http import HttpProcessingError
 
-from gwm.common.console import printable, say
+from gwm.commands.listening import listen
+from gwm.common.console import printable
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.datasets.masks import encode_mask
@@ -42,21 +42,6 @@ def serve(config: ServeConfig) -> None:
     model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
     sentence = f"{model} answers at {address}, which is also a page for photographs. Ctrl-C ends it."
     listen(app, config.host, config.port, sentence)
-
-
-def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
-    """Says the sentence once the server answers, and goes on until it is stopped."""
-
-    def say_ready(_: object) -> None:
-        say(f"gwm: {sentence}")
-
-    try:
-        web.run_app(app, host=host, port=port, print=say_ready, access_log=None)
-    except OSError as error:
-        reason = os.strerror(error.errno or 0).lower()
-        raise GwmError(
-            f"Cannot listen on {host}:{port} ({reason}): choose another port, as port={port % 65535 + 1}."
-        ) from error
 
 
 def make_app(find: Finder, config: ServeConfig) -> web.Application:

@@ -36,7 +36,9 @@ NOT_PART_OF_A_RESULT = (
     "picture_every_steps",
 )
 """Values that say where and how a job runs, what is drawn of its result, or which model it uses: a model counts by its
-content, not by its place."""
+content, not by its path."""
+WORK_SIZES = ("chunk_images", "batch_size")
+"""Options of `gwm segment` that an output records, and that a rerun may change all the same."""
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "names": None,

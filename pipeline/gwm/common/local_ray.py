@@ -5,9 +5,11 @@ Also the environment of a Ray that a command starts itself: to be set before Ray
 
 import os
 import sys
-from importlib.util import find_spec
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from gwm.common.placement import ClusterPlacement
+from gwm_model.released import add_former_names
 
 ENVIRONMENT = {
     # Without a mode, Ray 2.60 would turn token authentication on and leave ~/.ray/auth_token behind, which changes
@@ -28,6 +30,18 @@ def keep_ray_to_this_machine(address: str | None) -> None:
             os.environ.setdefault(name, value)
 
 
+@contextmanager
+def local_ray_environment(address: str | None) -> Iterator[None]:
+    """`keep_ray_to_this_machine`, taken back if no Ray was started: the calling program may start one of its own."""
+    added = ENVIRONMENT.keys() - os.environ.keys()
+    keep_ray_to_this_machine(address)
+    try:
+        yield
+    finally:
+        for name in () if is_own else added:
+            os.environ.pop(name, None)
+
+
 def is_running() -> bool:
     """Whether this process is connected to a Ray."""
     ray = sys.modules.get("ray")
@@ -40,6 +54,4 @@ def is_one_machine(at: ClusterPlacement) -> bool:
     return not named and (is_own or not is_running())
 
 
-def can_start(at: ClusterPlacement) -> bool:
-    """Whether a command can have Ray's workers; without them, this machine does everything in one process."""
-    return not is_one_machine(at) or find_spec("ray") is not None
+add_former_names(__name__)

@@ -79,7 +79,7 @@ class TrainPlacement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdaptPlacement(ClusterPlacement):
-    """Resources for learning from photographs; videos pass the stages of prepare and train, with their defaults."""
+    """Resources for learning; flow is estimated by workers like those of see_photographs."""
 
     see_photographs: StagePlacement = StagePlacement()
 

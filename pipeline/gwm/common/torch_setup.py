@@ -7,7 +7,8 @@ import ctypes
 import os
 import platform
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
@@ -16,6 +17,34 @@ from gwm.common.console import say
 # Numbers from malloc.h
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 INT32_MAX = 2**31 - 1
+SPIN_COUNT = 10_000
+"""How often a thread of OpenMP looks for work before it sleeps. libgomp's default is 300,000."""
+
+
+def shorten_spin_waits() -> None:
+    """Lets torch's idle threads sleep soon, unless the user has said how they wait; call it before torch is imported.
+
+    A spinning thread keeps a core from the thread that it waits for, as soon as another process is busy too. Sleeping
+    at once, as with OMP_WAIT_POLICY=PASSIVE, costs time on an idle machine. Processes that start later inherit it.
+    """
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ.setdefault("GOMP_SPINCOUNT", str(SPIN_COUNT))
+
+
+@contextmanager
+def keeping_torch_settings() -> Iterator[None]:
+    """Gives a program that has called gwm its own threads, random numbers and denormals back."""
+    import torch
+
+    num_threads = torch.get_num_threads()
+    flushes = not (torch.tensor(1e-30, dtype=torch.float32, device="cpu") * 1e-10).item()
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)  # type: ignore[no-untyped-call]
+    try:
+        with torch.random.fork_rng(gpus):
+            yield
+    finally:
+        torch.set_num_threads(num_threads)
+        torch.set_flush_denormal(flushes)
 
 
 @cache

@@ -5,6 +5,7 @@
 <url>/quarantine/<unit>.json    one for each unit that cannot be done, with the reason
 <url>/skipped/<unit>.parquet    one without rows for each unit that had nothing to compute
 <url>/ledger/*.parquet          what these three folders hold, so that a rerun need not read them
+<url>/chunk-sizes/<number>      one for each other chunk_images with which a rerun went on
 
 Ray Data can resume a job itself, but it counts an input as done when its first row is written. Where a stage makes
 several units of one input, the others are then lost.
@@ -57,7 +58,7 @@ INPUTS = frozenset({"images", "videos"})
 """Those of shards may change too: the names of all inputs count from one root."""
 OWN_FAULT = "UnitError"
 """In the traceback of a unit that is in quarantine by its own fault."""
-SKIPPED = "skipped"
+SKIPPED, CHUNK_SIZES = "skipped", "chunk-sizes"
 MAX_DIFFERENCES = 3
 """More say only that everything is different."""
 
@@ -123,21 +124,10 @@ class Dataset:
         Its inputs may be others than then: their names count from the `root` that the first ones gave it. Raises
         GwmError with the differing values where others made it.
         """
-        if url.startswith("hf://") and not url.startswith("hf://buckets/"):
-            raise GwmError(
-                f"{url} cannot be an output, as a repository takes some hundred files an hour: choose a folder or a "
-                "bucket."
-            )
+        _check_writable(url)
         naming: Naming = "stem" if "names" in values else "full"
         dataset = Dataset(url=storage.absolute(url), root=root, naming=naming, kept_types=tuple(kept_types))
-        description: dict[str, Any] = {
-            "kind": kind,
-            "schema_version": schema_version,
-            "fingerprint": digest(_without(values, INPUTS if root else ())),
-            "config": {**values},
-            "root": root,
-            "names": naming,
-        }
+        description = _described(kind, values, schema_version, root) | {"names": naming}
         if kind == "masks":
             description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True}
             description |= {"kept_types": [*kept_types]} if kept_types else {}
@@ -152,6 +142,23 @@ class Dataset:
                 "one kind, choose a new output."
             )
         return dataset._as_described(found)
+
+    @staticmethod
+    def check(
+        url: str,
+        *,
+        kind: Kind,
+        values: Mapping[str, Scalar],
+        schema_version: int,
+        root: str = "",
+        unknown: Collection[str] = (),
+    ) -> None:
+        """Raises the GwmError that `open` would, and writes nothing; values that are `unknown` yet may differ."""
+        _check_writable(url)
+        if begun := Dataset.found(url):
+            found = begun.description()
+            values = {**_without(values, unknown), **{key: found["config"].get(key) for key in unknown}}
+            _check_same(found, _described(kind, values, schema_version, root), url)
 
     @staticmethod
     def read(url: str, *, kind: Kind) -> "Dataset":
@@ -196,6 +203,15 @@ class Dataset:
     def skipped_url(self, unit: str) -> str:
         """Where it is written down that a unit had nothing to compute."""
         return storage.join(self.url, SKIPPED, f"{unit}.parquet")
+
+    def add_chunk_size(self, chunk_images: int) -> None:
+        """Writes down that a rerun cuts its inputs into chunks of another size than dataset.json states."""
+        storage.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n")
+
+    def added_chunk_sizes(self) -> list[int]:
+        """Those sizes."""
+        names = (url.rpartition("/")[2] for url in storage.list_folder(storage.join(self.url, CHUNK_SIZES)))
+        return [int(name) for name in names if name.isdecimal() and int(name)]
 
     def take_up(self, *, retry: bool = False) -> Ledger:
         """What earlier runs did. What the ledger did not know yet, as after a kill, is read and written down.
@@ -381,6 +397,24 @@ class Dataset:
     @property
     def _description_url(self) -> str:
         return storage.join(self.url, "dataset.json")
+
+
+def _check_writable(url: str) -> None:
+    if url.startswith("hf://") and not url.startswith("hf://buckets/"):
+        raise GwmError(
+            f"{url} cannot be an output, as a repository takes some hundred files an hour: choose a folder or a "
+            "bucket."
+        )
+
+
+def _described(kind: Kind, values: Mapping[str, Scalar], schema_version: int, root: str) -> dict[str, Any]:
+    return {
+        "kind": kind,
+        "schema_version": schema_version,
+        "fingerprint": digest(_without(values, INPUTS if root else ())),
+        "config": {**values},
+        "root": root,
+    }
 
 
 def _check_same(found: dict[str, Any], expected: dict[str, Any], url: str) -> None:

@@ -128,6 +128,16 @@ def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
             raise GwmError(f"segmenter.backbone cannot be built: {error}") from error
 
 
+def builtin_segmenter() -> "Segmenter":
+    """The built-in general model; GwmError if its backbone cannot be had."""
+    from gwm_model.networks.segmenter import general_segmenter
+
+    try:
+        return general_segmenter()
+    except ValueError as error:
+        raise GwmError(str(error)) from error
+
+
 def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     """Which weights give a segmenter its features, for the summary; what is known of them is said, too."""
     if segmenter.backbone is None:

@@ -188,9 +188,11 @@ class JobInputs:
             elif (before := known.as_before(source)).kind != "image":
                 max_units = None if allowed is None else allowed.get(source.name, 0)
                 settled = known.begun_video(before, has_enough=max_units == 0)
-                found = (
-                    None if settled is None else Input(sources=[before], settled=settled, max_units=max_units)
-                )
+                if settled is not None:
+                    begun = [
+                        unit.entry for unit in ledger.find(before.name, before.size_bytes) if unit.is_current
+                    ]
+                    found = Input(sources=[before], settled=settled, begun=begun, max_units=max_units)
             elif not known.has_photograph(before):
                 photographs.append(source)
                 if len(photographs) == group_size * (run_length if is_web(photographs[0].url) else 1):

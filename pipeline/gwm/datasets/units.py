@@ -33,6 +33,8 @@ class Input:
     sources: Sequence[Source]
     settled: Settled = field(default_factory=dict)
     """Units of the video or the archive that need no work."""
+    begun: Sequence[ShardEntry] = ()
+    """All its units that earlier runs wrote, also those that are to be tried again."""
     max_units: int | None = None
     """How many of its other units the frame budget allows."""
     num_chunks: int = 1

@@ -23,7 +23,7 @@ from gwm.media.pictures import (
     overlay_objects,
     picture_size,
 )
-from gwm.runtime.engine import run_stages
+from gwm.runtime.engine import execute
 from gwm.runtime.failures import unwrap
 from gwm.scoring.predictions import read_truth
 from gwm.stage import Stage
@@ -32,14 +32,16 @@ SIDE_PX = 480
 """The longest side of a picture: a page of 100 samples stays one file that opens."""
 
 
-def draw_samples(samples: Sequence[Sample], limits: DecodeLimits, flow: str | None) -> list[Sample]:
+def draw_samples(
+    samples: Sequence[Sample], limits: DecodeLimits, flow: str | None, *, on_ray: bool = False
+) -> list[Sample]:
     """The samples with their pictures, by their names; `flow` is a flow dataset of their videos."""
     drawn: list[Sample] = []
     if not samples:
         return drawn
     try:
         with Progress("report", unit="pictures", total=len(samples)) as progress:
-            for sample in run_stages([DrawSample(limits, flow)], samples):
+            for sample in execute([DrawSample(limits, flow)], samples, on_ray=on_ray):
                 drawn.append(sample)
                 progress.advance()
     except Exception as error:

@@ -39,6 +39,8 @@ def write_segment_report(
     summary: Mapping[str, Any],
     entries: Sequence[ShardEntry] | None = None,
     sources: Iterable[Source] | None = None,
+    *,
+    on_ray: bool = False,
 ) -> None:
     """Writes report.html beside finished masks; one that shows the same masks is left as it is.
 
@@ -58,7 +60,7 @@ def write_segment_report(
     update_report(
         storage.join(output.url, NAME),
         state,
-        lambda: _segment_report(config, output, summary, links, entries, sources),
+        lambda: _segment_report(config, output, summary, links, entries, sources, on_ray=on_ray),
     )
 
 
@@ -69,6 +71,8 @@ def _segment_report(
     links: Sequence[str],
     entries: Sequence[ShardEntry],
     sources: Iterable[Source] | None,
+    *,
+    on_ray: bool,
 ) -> Report:
     rows = chosen_masks(dataset, config.report.num_samples, entries)
     labelled = {*read_labelled(str(config.model))}
@@ -95,7 +99,7 @@ def _segment_report(
             "in quarantine": f"{num_quarantined:,} of {sum(summary['units'].values()):,} chunks",
             "gwm": summary["version"],
         },
-        samples=draw_samples(samples, config.decode, config.flow),
+        samples=draw_samples(samples, config.decode, config.flow, on_ray=on_ray),
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         failures=quarantined_units(dataset)

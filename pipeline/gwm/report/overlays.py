@@ -11,19 +11,20 @@ from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.names import CUTOUTS, cutout_url, overlay_url
 from gwm.datasets.to_do import JobInputs
 from gwm.inputs.kinds import Member, Source
-from gwm.runtime.engine import run_stages
-from gwm.runtime.run import Run
+from gwm.runtime.job_run import JobRun
 from gwm.stages.write_overlay import Overlay, WriteOverlay, read_masks
 
 MAX_FRAMES = 2 * 60 * 60 * 25
 """Overlays of more frames, about two hours, are drawn only where somebody asks for them: it takes longer than masks."""
 
 
-def write_overlays(run: Run, inputs: JobInputs, *, is_asked: bool, cut_out: bool = False) -> dict[str, Any]:
+def write_overlays(
+    run: JobRun, inputs: JobInputs, *, is_asked: bool, cut_out: bool = False
+) -> dict[str, Any]:
     """Writes the overlays that are not there yet; returns how many were `written`, `skipped` and have `failed`.
 
     `look_at` says where they are. A failure has no other consequence than the `reason` of one of them; a rerun tries
-    again. Unless `is_asked` for them, those of many hours of video are not drawn. With `cut_out`, it writes films with
+    again. Unless `is_asked` for them, those of many hours of video are not drawn. With `cut_out`, it writes videos with
     the object cut out.
     """
     job, url_of = run.job, cutout_url if cut_out else overlay_url
@@ -86,10 +87,10 @@ def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
     return sum(entry.num_rows for entry in entries if entry.source in names)
 
 
-def _drawn(run: Run, videos: list[Source], stage: WriteOverlay) -> Iterable[Overlay]:
+def _drawn(run: JobRun, videos: list[Source], stage: WriteOverlay) -> Iterable[Overlay]:
     """How far the overlays are, and what became of each."""
     if videos:
         with Progress("overlays", unit="frames") as progress:
-            for overlay in run_stages([stage], videos, run.job.config.placement):
+            for overlay in run.execute([stage], videos):
                 progress.advance(overlay.num_frames)
                 yield overlay

@@ -28,7 +28,12 @@ Frame = tuple[str, int]
 
 
 def write_evaluate_report(
-    config: EvaluateConfig, scored: Iterable[ScoredFrames], table: pa.Table, summary: Mapping[str, Any]
+    config: EvaluateConfig,
+    scored: Iterable[ScoredFrames],
+    table: pa.Table,
+    summary: Mapping[str, Any],
+    *,
+    on_ray: bool = False,
 ) -> None:
     """Writes report.html beside the scores."""
     if config.report.num_samples == 0:
@@ -36,7 +41,8 @@ def write_evaluate_report(
     flow = config.flow if config.refine.use_flow else None
     samples = extreme_samples(scored, table, config.report.num_samples)
     url = storage.join(config.output, NAME)
-    write_report(url, evaluation_report(config, draw_samples(samples, config.decode, flow), table, summary))
+    drawn = draw_samples(samples, config.decode, flow, on_ray=on_ray)
+    write_report(url, evaluation_report(config, drawn, table, summary))
 
 
 def evaluation_report(

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain, islice
 from typing import Any
 
@@ -14,12 +15,16 @@ import joblib
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.common.local_ray import is_one_machine, is_running
-from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
-from gwm.datasets.units import Ended, Outcome, Postponed
+from gwm.common.placement import StagePlacement, TaskPlacement
+from gwm.config import PrepareConfig, SegmentConfig
+from gwm.datasets.dataset import Dataset
+from gwm.datasets.to_do import MOST_KEPT, JobInputs
+from gwm.datasets.units import Ended, Input, Outcome, Postponed
+from gwm.job import Job
 from gwm.media.sources import Source
 from gwm.runtime.resources import torch_device
 from gwm.stage import Stage
+from gwm_model.released import add_former_names
 
 Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
 """The stages of a command, or what makes them once there is something to do: some import torch, which takes seconds."""
@@ -41,15 +46,43 @@ faulty_devices: Counter[str] = Counter()
 """In how many rounds of the job each has postponed units: in the next one its workers begin after the others."""
 
 
-def needs_no_ray(place: ClusterPlacement) -> bool:
-    """Whether the command's own process may do a little work: no Ray is named, and none runs."""
-    return is_one_machine(place) and not is_running()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """How much a job has to do, by which `gwm.run.uses_ray` decides where it runs."""
+
+    is_small: Callable[[], bool] = lambda: False
+    """Whether one process is done before Ray's workers would be. It may list inputs, so a cluster never asks."""
+    training_workers: int = 0
+
+    @staticmethod
+    def of(sources: Iterable[Source]) -> "Workload":
+        """That of these photographs and videos."""
+        return Workload(is_small=cache(lambda: are_few(sources)))
+
+    @staticmethod
+    def of_images(count: int) -> "Workload":
+        """That of so many photographs or frames."""
+        return Workload(is_small=lambda: count <= FEW_PHOTOGRAPHS)
+
+    @staticmethod
+    def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
+        """That of the inputs which the job's output, begun or not, does not hold yet."""
+
+        def is_small() -> bool:
+            if job.config.retry_quarantined:
+                return False
+            output = Dataset.found(job.output.url) or job.output
+            known = output.take_up()
+            if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
+                return False
+            left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))
+            return are_few(source for each in left for source in each.sources)
+
+        return Workload(is_small=cache(is_small))
 
 
-def is_little(sources: Iterable[Source], place: ClusterPlacement) -> bool:
-    """Whether the command's own process does all of these sooner than Ray's workers."""
-    if not needs_no_ray(place):
-        return False
+def are_few(sources: Iterable[Source]) -> bool:
+    """Whether one process does all of these sooner than Ray's workers."""
     photographs = num_bytes = 0
     for source in sources:
         if source.kind == "image":
@@ -67,13 +100,13 @@ def is_little(sources: Iterable[Source], place: ClusterPlacement) -> bool:
     return True
 
 
-def run_stages(stages: Stages, units: Iterable[Any], placement: object = None) -> Iterator[Any]:
-    """What the last stage makes of the units.
+def execute(stages: Stages, units: Iterable[Any], placement: object = None, *, on_ray: bool) -> Iterator[Any]:
+    """What the last stage makes of the units, on a Ray that is running or in this process.
 
     `placement` says under each stage's name what its workers get: one CPU where it does not. Units in a list are there
     already. Others are taken as they come, in the background, while stages work.
     """
-    if not is_running():
+    if not on_ray:
         others = iter(units)
         while first := [*islice(others, UNITS_COUNTED)]:
             if not all(isinstance(unit, Ended) for unit in first):
@@ -84,21 +117,21 @@ def run_stages(stages: Stages, units: Iterable[Any], placement: object = None) -
         units = chain(first, others)
     stages = stages() if callable(stages) else stages
     placed = [(stage, getattr(placement, stage.name(), TaskPlacement())) for stage in stages]
-    if is_running():
+    if on_ray:
         from gwm.runtime.workers import run_on_ray
 
         yield from run_on_ray(placed, units, faulty_devices)
         return
-    for stage, place in placed:
-        units = _here(stage, units, place)
+    for stage, resources in placed:
+        units = _in_process(stage, units, resources)
     yield from units
 
 
-def _here(
-    stage: Stage[Any, Any], units: Iterable[Any], place: TaskPlacement | StagePlacement
+def _in_process(
+    stage: Stage[Any, Any], units: Iterable[Any], resources: TaskPlacement | StagePlacement
 ) -> Iterator[Any]:
     """The stage in this process; it gets what it holds before the first unit that it works on."""
-    device = torch_device(place) if isinstance(place, StagePlacement) else "cpu"
+    device = torch_device(resources) if isinstance(resources, StagePlacement) else "cpu"
     if stage.is_shared and device == "cpu":
         from gwm_model.cores import on_all_cores  # torch takes seconds to import
 
@@ -182,3 +215,6 @@ class _Round:
         num_failing = sum(count >= UNITS_TO_BE_SURE for count in self.in_a_row.values())
         is_late = 0 < patience_s() < time.monotonic() - self.failing_s
         return is_late or (self.postponed is not None and num_failing >= self.postponed.num_workers)
+
+
+add_former_names(__name__)

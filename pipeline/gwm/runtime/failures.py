@@ -3,7 +3,7 @@
 Two kinds of failure are kept apart. What a stage raises is an answer: units that cannot be done are caught by
 the stages and go to quarantine, so any exception that leaves a stage stops the job, and is not tried again. A
 worker or a machine that fails is an accident: its work is done again elsewhere, a bounded number of times. GPUs that
-fail are in `faulty_devices.py`.
+fail are in `workers.py`.
 """
 
 import re
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from gwm.common.errors import GwmError
 from gwm.common.missing_packages import missing_package
+from gwm_model.released import add_former_names
 
 if TYPE_CHECKING:
     from ray.data import DataContext
@@ -43,12 +44,12 @@ LOCAL_ENVIRONMENT = {
 """For the Ray that a command starts itself; a cluster's own settings are its operator's."""
 
 
-def task_words() -> dict[str, Any]:
+def task_options() -> dict[str, Any]:
     """Arguments of Dataset.map for a stage of tasks."""
     return {"max_retries": MAX_TASK_RETRIES}
 
 
-def actor_words() -> dict[str, Any]:
+def actor_options() -> dict[str, Any]:
     """Arguments of Dataset.map for a stage of actors."""
     return {"max_restarts": MAX_WORKER_RESTARTS, "max_task_retries": -1}
 
@@ -92,8 +93,9 @@ def failure_sentence(error: BaseException) -> GwmError | None:
         return GwmError(_no_progress(str(error)))
     if isinstance(error, OutOfMemoryError):
         return GwmError(
-            "A worker was stopped because its machine ran out of memory, again and again: smaller clips, chunks or "
-            "batches, or fewer workers on a machine, need less. What is finished stays, and a rerun goes on."
+            "A worker was stopped because its machine ran out of memory, again and again. What is finished stays, "
+            "and a rerun goes on with less: fewer workers (num_actors in placement, or num_workers of gwm train), or "
+            "in gwm segment a lower batch_size or chunk_images."
         )
     if said := re.findall(r"GwmError: (.+)", str(error)):  # in the text of an actor that could not start
         return GwmError(said[-1])
@@ -180,3 +182,6 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
         pending += [current.__cause__, current.__context__, getattr(current, "cause", None)]
         failures = getattr(current, "worker_failures", None)
         pending += list(failures.values()) if isinstance(failures, dict) else []
+
+
+add_former_names(__name__)

@@ -71,6 +71,8 @@ class SegmenterFiles:
     """The name under which it becomes a new version."""
     step: int
     """Steps that it was trained."""
+    is_new: bool = True
+    """Whether this run has made it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,6 +90,8 @@ def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> None:
     from mlflow.entities import LoggedModelOutput
 
     client, model_id = run.client, find_logged_model(run, files.sha256, source_run_id=run.run_id)
+    if model_id is None and not files.is_new:
+        model_id = find_logged_model(run, files.sha256)
     if model_id is None:
         model_id = _upload(run, files)
         client.log_outputs(run.run_id, [LoggedModelOutput(model_id, step=files.step)])

@@ -59,6 +59,8 @@ class MetricValue:
     timestamp_ms: int
     is_score: bool = False
     """Says how good the run's model is, and not how the run went."""
+    is_of_training: bool = True
+    """Whether `step` is one of training, which a resumed run may repeat."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +117,7 @@ class MlflowRun:
                 model_id=self._model_id if value.is_score else None,
             )
             for value in values
-            if value.step > self._logged_step
+            if value.step > self._logged_step or not value.is_of_training
         ]
         for start in range(0, len(metrics), METRICS_IN_BATCH):
             self.client.log_batch(self.run_id, metrics=metrics[start : start + METRICS_IN_BATCH])

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Literal
 
 from gwm.common import storage
-from gwm.common.console import Field, Progress, say, version
+from gwm.common.console import Field, Progress, say_once, version
 from gwm.common.local_ray import is_running
 from gwm.common.storage import write_json
 from gwm.datasets.units import Input, Outcome
@@ -213,6 +213,10 @@ class JobProgress(Progress):
         self._photographs_each = 0.0
         """In a unit, where all that is to do are photographs."""
         self._metrics = JobMetrics(command)
+        self.is_last = True
+        """Whether the output is finished when this progress ends."""
+        self.frames_were_asked = False
+        """Whether the user has said that folders of pictures are videos, and so need not be told."""
 
     def __enter__(self) -> "JobProgress":
         super().__enter__()
@@ -225,7 +229,12 @@ class JobProgress(Progress):
     ) -> None:
         super().__exit__(kind, error, trace)
         if kind is None:
-            self._write("finished")
+            self._write("finished" if self.is_last else "running")
+
+    def write_finished(self) -> None:
+        """Marks the output as finished without showing any progress."""
+        self._done = self._total or 0
+        self._write("finished")
 
     def reach(self, done: int, **fields: Field) -> None:
         """Sets the number of units done, as a resumed training does."""
@@ -260,9 +269,9 @@ class JobProgress(Progress):
         if self._num_inputs is None:
             self._photographs_each = num_photographs / kinds["image"] if {*kinds} == {"image"} else 0.0
             self._num_inputs = num_inputs
-            if folder:
+            if folder and not self.frames_were_asked:
                 count = "a folder" if kinds["frames"] == 1 else f"{kinds['frames']:,} folders"
-                say(
+                say_once(
                     f"gwm: {count} of numbered pictures counted as a video ({folder}); frames=false changes that."
                 )
 

@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import tempfile
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
 from gwm_model.errors import first_line
 
 CONNECT_TIMEOUT_S = 10.0
+LOGGERS = ("ray.data", "ray.train")
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Ray sets it in a job that runs on the cluster; its workers have the job's environment."""
 
@@ -53,7 +55,31 @@ class _Job(JobConfig):
         return super()._serialize()
 
 
+@contextlib.contextmanager
+def using_ray(at: ClusterPlacement) -> Iterator[None]:
+    """Ray with gwm's settings. A program that uses Ray itself gets its own back afterwards; Ray goes on running."""
+    loggers = {logger: ([*logger.handlers], logger.propagate) for logger in map(logging.getLogger, LOGGERS)}
+    connect(at)
+    with DataContext.current(DataContext.get_current().copy()), warnings.catch_warnings():
+        start_ray(at)
+        try:
+            yield
+        finally:
+            for logger, (handlers, propagate) in loggers.items():
+                logger.propagate = propagate
+                for handler in handlers:
+                    logger.addHandler(handler)
+
+
 def start_ray(at: ClusterPlacement) -> None:
+    """`connect`, and gwm's settings of Ray Data and of Ray's loggers, which stay."""
+    connect(at)
+    set_data_context(DataContext.get_current(), at.no_progress_timeout_s)
+    for name in LOGGERS:
+        silence(name)
+
+
+def connect(at: ClusterPlacement) -> None:
     """Joins the cluster at `at.address` or RAY_ADDRESS, or starts a local Ray; a running one is used as it is.
 
     Raises GwmError where the cluster does not answer.
@@ -71,9 +97,6 @@ def start_ray(at: ClusterPlacement) -> None:
         if callable(on_terminate):
             # ray.init takes SIGTERM for itself; the command line's handler says that a rerun continues.
             signal.signal(signal.SIGTERM, on_terminate)
-    set_data_context(DataContext.get_current(), at.no_progress_timeout_s)
-    silence("ray.data")
-    silence("ray.train")
 
 
 def machines() -> list[dict[str, float]]:

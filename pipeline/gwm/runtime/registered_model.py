@@ -1,7 +1,8 @@
-"""Models by their name in an MLflow server: models:/NAME@ALIAS, models:/NAME/VERSION, models:/MODEL_ID.
+"""Models by name: `builtin`, or in an MLflow server models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID.
 
 What a name means is asked once, where the command starts. The segmenter is then copied into the output, which every
-worker reads anyway: workers need no MLflow, and the output keeps what it was made by when the name moves on.
+worker reads anyway: workers need no MLflow and no download, and the output keeps what it was made by when the name
+moves on.
 """
 
 import os
@@ -19,13 +20,14 @@ from gwm.config import (
     ExportConfig,
     TrackingConfig,
 )
+from gwm.datasets.model import builtin_segmenter, write_segmenter
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.errors import first_line
 
 if TYPE_CHECKING:
     from gwm.runtime.mlflow_models import FoundModel
 
-PREFIX = "models:/"
+PREFIX, BUILTIN = "models:/", "builtin"
 COPIES = "models"
 """In an output: the segmenters that were copied into it, by name and version."""
 FILES = (WEIGHTS_FILE, "dataset.json", CONFIG_FILE)
@@ -37,8 +39,20 @@ def is_registered(model: str | None) -> TypeGuard[str]:
     return model is not None and model.startswith(PREFIX)
 
 
+def is_builtin(model: str | None) -> bool:
+    """Whether a model's name means the built-in one; a folder of that name comes first."""
+    return model == BUILTIN and not Path(BUILTIN).is_dir()
+
+
+def is_named(model: str | None) -> TypeGuard[str]:
+    """Whether a model is given by a name, and not by its path."""
+    return is_registered(model) or is_builtin(model)
+
+
 def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
     """The folder of a model: of one that is given by its name, a copy in `output`, which is made once."""
+    if is_builtin(model):
+        return _builtin_copy(storage.join(storage.absolute(output), COPIES, BUILTIN))
     if not is_registered(model):
         return model
     from gwm.runtime.mlflow_models import download_segmenter
@@ -61,7 +75,7 @@ def lasting_name(model: str, tracking: TrackingConfig) -> str:
 @contextmanager
 def with_model_at_hand(config: ExportConfig) -> Iterator[ExportConfig]:
     """The configuration with a temporary copy of a model that was given by its name."""
-    if not is_registered(config.model):
+    if not is_named(config.model):
         yield config
         return
     with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
@@ -75,6 +89,12 @@ def copy_segmenter(url: str, to: str) -> str:
         if name in (WEIGHTS_FILE, CONFIG_FILE) or storage.exists(source):
             storage.write_bytes(storage.join(to, name), storage.read_bytes(source))
     return to
+
+
+def _builtin_copy(url: str) -> str:
+    if not storage.exists(storage.join(url, CONFIG_FILE)):
+        write_segmenter(builtin_segmenter(), url)
+    return url
 
 
 def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:

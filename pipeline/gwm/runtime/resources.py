@@ -62,7 +62,7 @@ def with_devices(config: Config) -> Config:
 
 
 def say_device(config: Any) -> None:
-    """Says where a placed configuration computes: once, for commands call each other and compute in one place."""
+    """Says where a placed configuration computes; once, for the demo runs several commands."""
     _, place = network_stage(config)
     if place.num_gpus is None:
         return  # it was not placed, for it needs no network
@@ -108,7 +108,7 @@ def machines_at(at: ClusterPlacement) -> Machines:
         return [{"CPU": joblib.cpu_count(), "GPU": usable_gpus()}]
     from gwm.runtime import ray_start
 
-    ray_start.start_ray(at)
+    ray_start.connect(at)
     return ray_start.machines()
 
 

@@ -16,7 +16,7 @@ from gwm.common import storage
 from gwm.common.console import say, say_once, version, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
-from gwm.config import EvaluateConfig, TrackingConfig
+from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry, ShardIndex, content_digest
 from gwm.datasets.model import Model
@@ -131,7 +131,12 @@ class Tracker:
         for name, value in metrics.items():
             self._put(
                 MetricValue(
-                    name=name, value=float(value), step=step or 0, timestamp_ms=now_ms, is_score=are_scores
+                    name=name,
+                    value=float(value),
+                    step=step or 0,
+                    timestamp_ms=now_ms,
+                    is_score=are_scores,
+                    is_of_training="step" in metrics,
                 )
             )
 
@@ -163,10 +168,10 @@ class Tracker:
 
         self._put(use)
 
-    def log_segmenter(self, url: str, sha256: str, step: int) -> str | None:
+    def log_segmenter(self, url: str, sha256: str, step: int, *, is_new: bool = True) -> str | None:
         """Stores the trained segmenter as a model that MLflow serves, and registers it by option; waits for it.
 
-        Returns the reason if that was not done.
+        Returns the reason if that was not done. Unless it `is_new`, another run may have logged it already.
         """
         if self._description is None:
             return "the run is not tracked (tracking.uri= names an MLflow server)"
@@ -177,7 +182,10 @@ class Tracker:
                 folder = copy_segmenter(url, f"{temporary}/{FOLDER}")
                 name = self._registered_model
                 log_segmenter(
-                    run, SegmenterFiles(folder=Path(folder), sha256=sha256, registered_model=name, step=step)
+                    run,
+                    SegmenterFiles(
+                        folder=Path(folder), sha256=sha256, registered_model=name, step=step, is_new=is_new
+                    ),
                 )
             is_stored.set()
 
@@ -286,18 +294,20 @@ class Tracker:
         return False
 
 
-def store_model(tracker: Tracker, job: Job[Any], sha256: str, step: int) -> dict[str, str]:
-    """Logs the model in a job's output; returns `registration_error` for the summary if an asked registration fails."""
-    reason = tracker.log_segmenter(job.output.url, sha256, step)
-    return {"registration_error": reason} if reason and job.config.tracking.registered_model else {}
+def store_model(
+    tracker: Tracker, model: Model, tracking: TrainTrackingConfig, step: int, *, is_new: bool = True
+) -> dict[str, str]:
+    """Logs a model; returns `registration_error` for the summary if an asked registration fails."""
+    reason = tracker.log_segmenter(model.url, model.sha256, step, is_new=is_new)
+    return {"registration_error": reason} if reason and tracking.registered_model else {}
 
 
 def register_again(job: Job[Any], step: int) -> dict[str, str]:
     """`store_model` for a model that an earlier run has finished, if it is to be registered; nothing is there twice."""
     if not job.config.tracking.registered_model:
         return {}
-    sha256, tracker = Model.open(job.output.url, has_served=True).sha256, Tracker.start(job)
-    result = store_model(tracker, job, sha256, step)
+    model, tracker = Model.open(job.output.url, has_served=True), Tracker.start(job)
+    result = store_model(tracker, model, job.config.tracking, step, is_new=False)
     tracker.finish("FINISHED")
     return result
 

@@ -32,7 +32,7 @@ from ray.data.datasource import ReadTask
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.datasets.units import Ended, Failure, Input, Postponed, Unit
-from gwm.runtime.failures import actor_words, task_words
+from gwm.runtime.failures import actor_options, task_options
 from gwm.runtime.resources import cpus_of, torch_device, torch_threads
 from gwm.stage import Stage, failed
 from gwm_model.errors import first_line
@@ -129,7 +129,7 @@ def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
     Resources are stated even where they are Ray's default: neighbours without any would be fused into the
     next stage's actors.
     """
-    return {"num_cpus": cpus_of(place)} | task_words()
+    return {"num_cpus": cpus_of(place)} | task_options()
 
 
 def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
@@ -144,7 +144,7 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
     if num_actors is None:
         num_actors, num_cpus = _filled(place)
     resources = {"num_cpus": num_cpus} | ({"num_gpus": place.num_gpus} if place.num_gpus else {})
-    return {"compute": ActorPoolStrategy(size=num_actors), **resources, **actor_words()}
+    return {"compute": ActorPoolStrategy(size=num_actors), **resources, **actor_options()}
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:

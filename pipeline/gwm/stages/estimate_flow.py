@@ -21,8 +21,13 @@ from gwm.stage import Stage
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 
 
-def load_estimator(config: EstimateFlowConfig, device: str) -> FlowEstimator:
-    """Return the configured estimator on a device; GwmError if the weights cannot be had or do not fit."""
+def load_estimator(
+    config: EstimateFlowConfig, device: str, *, section: str = "estimate_flow."
+) -> FlowEstimator:
+    """Return the configured estimator on a device; GwmError if the weights cannot be had or do not fit.
+
+    Its advice names the options of the command, in which `estimator` stands under `section`.
+    """
     weights = config.weights
     try:
         with storage.local_weights(weights) as path:
@@ -35,8 +40,9 @@ def load_estimator(config: EstimateFlowConfig, device: str) -> FlowEstimator:
             )
     except (ValueError, OSError) as error:
         fits = getattr(error, "fits", None)  # weights of the other RAFT
-        hint = f"; give estimate_flow.estimator={fits}" if fits else ""
-        raise GwmError(f"estimate_flow.weights: {error}{hint}.") from error
+        hint = f"; give {section}estimator={fits}" if fits else ""
+        subject = f"{section}weights" if section else "Optical flow"
+        raise GwmError(f"{subject}: {error}{hint}.") from error
 
 
 def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | FlowFiles:

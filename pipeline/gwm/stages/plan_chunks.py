@@ -4,11 +4,12 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 
 from gwm.common import storage
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import input_key
+from gwm.datasets.ledger import ShardEntry, input_key
 from gwm.datasets.names import cutout_url, overlay_url
 from gwm.datasets.units import Chunk, Input, Unit
 from gwm.job import Job
@@ -20,18 +21,17 @@ from gwm.media.video import probe
 from gwm.stage import Stage
 from gwm.stages.plan_clips import (
     Plan,
-    Run,
+    UnitGroup,
     attempted,
     check_size,
     clip_spans,
     in_runs,
     missing_end,
     opened,
-    planned,
 )
 
 
-class PlanChunks(Stage[Input, Run[Chunk]]):
+class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     """Makes the chunks that are still to do.
 
     A chunk of a video knows all frames of its window, some chunks that are decoded at once (`LoadChunk`). Where objects
@@ -41,8 +41,9 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
+        self._first_size = int(job.values.get("chunk_images") or job.config.chunk_images)
 
-    def work(self, unit: Input) -> Iterator[Run[Chunk]]:
+    def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
         """The chunk of some photographs, or those of a video or an archive, in runs."""
         if not unit.is_video:
             yield self._of_files(unit)
@@ -53,10 +54,29 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
         )
-        if source.kind == "archive":
-            yield from in_runs(self.name(), whole, self._of_archive(source, whole), unit.settled)
-        else:
-            yield from planned(self.name(), whole, lambda: self._plan(source, whole.unit), unit.settled)
+        yield from in_runs(self.name(), whole, self._plans_as_begun(source, whole, unit.begun), unit.settled)
+
+    def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
+        """A video or an archive that was begun keeps the size of its chunks: those of another size would overlap."""
+        tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
+        for size in self._chunk_sizes():
+            config = replace(self._config, chunk_images=size)
+            if source.kind == "archive":
+                plans = self._of_archive(source, whole, config)
+            else:
+                plans = [attempted(self.name(), whole, partial(self._plan, source, whole.unit, config))]
+            units = {each.unit for chunks, _, _ in plans for each in chunks}
+            units |= {each.unit.unit for _, failures, _ in plans for each in failures}
+            fit = sum(entry.unit in units for entry in begun), all(e.video_units == len(units) for e in begun)
+            if fit == (len(begun), True):
+                return plans
+            tried.append((fit, plans))
+        return max(tried, key=itemgetter(0))[1]
+
+    def _chunk_sizes(self) -> Iterator[int]:
+        """This run's `chunk_images`, then those of the output's other runs."""
+        yield self._config.chunk_images
+        yield from sorted({self._first_size, *self._output.added_chunk_sizes()} - {self._config.chunk_images})
 
     def _of_files(self, unit: Input) -> list[Chunk]:
         size, chunks = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images, []
@@ -77,9 +97,8 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
             archive=archive,
         )
 
-    def _of_archive(self, archive: Source, whole: Unit) -> list[Plan[Chunk]]:
+    def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
         """A run of photographs is long enough that little is read in vain to reach its first one."""
-        config = self._config
         contents, plans = opened(self.name(), whole, archive, config.decode, config.keep_columns)
         members = [replace(each, columns=(*archive.columns, *each.columns)) for each in contents.members]
         photographs = [member for member in members if member.kind == "image"]
@@ -93,19 +112,23 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
             if member.kind == "video":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
                 plans.append(
-                    attempted(self.name(), video, partial(self._plan, member, video.unit, archive.name))
+                    attempted(
+                        self.name(), video, partial(self._plan, member, video.unit, config, archive.name)
+                    )
                 )
         return plans
 
-    def _plan(self, source: Source, video: str, archive: str | None = None) -> Plan[Chunk]:
+    def _plan(
+        self, source: Source, video: str, config: SegmentConfig, archive: str | None = None
+    ) -> Plan[Chunk]:
         index = sandboxed(self._config.decode, probe, source)
         check_size(source, index.height_px, index.width_px, self._config.decode)
         files = all_frames(source, index)
-        windows = [(0, len(files))] if self._config.write_objects else window_spans(len(files), self._config)
+        windows = [(0, len(files))] if config.write_objects else window_spans(len(files), config)
         of_window = {start: files.pick(range(start, stop)) for start, stop in windows}
         starts = [*of_window]
         chunks = []
-        for unit, start, stop in chunk_units(video, len(files), self._config):
+        for unit, start, stop in chunk_units(video, len(files), config):
             window = starts[bisect_right(starts, start) - 1]
             chunks.append(
                 Chunk(
@@ -122,11 +145,11 @@ class PlanChunks(Stage[Input, Run[Chunk]]):
                     archive=archive,
                 )
             )
-        self._forget_films(source)
+        self._delete_overlays(source)
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
-    def _forget_films(self, source: Source) -> None:
+    def _delete_overlays(self, source: Source) -> None:
         """Removes what was drawn of a video before more of its masks are made: it is drawn anew."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
             if storage.exists(url):

@@ -23,10 +23,11 @@ from gwm.media.sources import Source, with_size
 from gwm.media.video import SLOWEST_BYTES_PER_S, VideoIndex, fitted_size, kept_frames, probe
 from gwm.stage import Stage, failed
 from gwm_model.images import anchor_positions
+from gwm_model.released import add_former_names
 
 T = TypeVar("T")
 U = TypeVar("U", Clip, Chunk)
-Run = Sequence[U | Failure | Outcome]
+UnitGroup = Sequence[U | Failure | Outcome]
 """Units that one worker decodes, one after another."""
 Plan = tuple[list[U], list[Failure], Numbers | None]
 """A video's units, those that have failed already, and where the decoding of each frame begins; without the latter,
@@ -35,7 +36,7 @@ GOLDEN_RATIO = (5**0.5 - 1) / 2
 STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 
 
-class PlanClips(Stage[Input, Run[Clip]]):
+class PlanClips(Stage[Input, UnitGroup[Clip]]):
     """Makes the clips that are still to do.
 
     A video without an index is a unit itself and fails as a whole; so does the missing end of a cut file, while the
@@ -45,7 +46,7 @@ class PlanClips(Stage[Input, Run[Clip]]):
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._config, self._fingerprint = job.config, job.unit_fingerprint
 
-    def work(self, unit: Input) -> Iterator[Run[Clip]]:
+    def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """The clips of a video, or of an archive's videos, in runs."""
         source = with_size(unit.sources[0])
         whole = Unit(
@@ -166,14 +167,9 @@ def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
         return [], [failed(video, stage, error)], None
 
 
-def planned(stage: str, video: Unit, plan: Callable[[], Plan[U]], settled: Settled) -> Iterator[Run[U]]:
-    """`in_runs` for one video."""
-    return in_runs(stage, video, [attempted(stage, video, plan)], settled)
-
-
 def in_runs(
     stage: str, whole: Unit, plans: Sequence[Plan[U]], settled: Settled, max_units: int | None = None
-) -> Iterator[Run[U]]:
+) -> Iterator[UnitGroup[U]]:
     """The units of a video or an archive in runs, and counts of those that earlier runs have `settled`.
 
     Of the others it takes `max_units`, spread evenly. What comes first also counts the input, `whole`.
@@ -221,7 +217,7 @@ def spread(items: Sequence[T]) -> list[T]:
     return [*(items[place] for place in places), *items[-1:]]
 
 
-def _runs(units: list[U], keyframes: Numbers | None) -> Iterator[Run[U]]:
+def _runs(units: list[U], keyframes: Numbers | None) -> Iterator[UnitGroup[U]]:
     if keyframes is None:
         yield from [units] if units else []
         return
@@ -242,3 +238,6 @@ def _counts(source: str, settled: Sequence[tuple[Status, int]]) -> Iterator[Outc
     for status in STATUSES:
         if errors := [num_errors for other, num_errors in settled if other == status]:
             yield Outcome(status=status, source=source, num_units=len(errors), num_errors=sum(errors))
+
+
+add_former_names(__name__)

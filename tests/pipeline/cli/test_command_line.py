@@ -37,7 +37,7 @@ def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Capture
         reached.append(config)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "open_page", lambda _name: page)
+    monkeypatch.setattr(cli, "import_command", lambda _name: page)
 
     def type_in(line: str) -> Any:
         before = sorted(tmp_path.rglob("*"))

@@ -9,7 +9,7 @@ from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 
 
 @pytest.fixture

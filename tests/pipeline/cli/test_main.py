@@ -35,7 +35,7 @@ def page(monkeypatch: pytest.MonkeyPatch, result: Any) -> list[PrepareConfig]:
             raise result
         return result
 
-    monkeypatch.setattr(cli, "open_page", {"prepare": prepare}.get)
+    monkeypatch.setattr(cli, "import_command", {"prepare": prepare}.get)
     return calls
 
 
@@ -176,7 +176,7 @@ def test_an_interrupted_command_says_that_a_rerun_continues(number: signal.Signa
         "def prepare(config):\n"
         "    print('ready', flush=True)\n"
         "    while True: time.sleep(0.1)\n"  # a pause would miss a signal that comes just before it
-        "cli.open_page = lambda name: prepare\n"
+        "cli.import_command = lambda name: prepare\n"
         "sys.exit(cli.main(['prepare', 'videos=a', 'output=b']))"
     )
     assert process.stdout is not None

@@ -16,13 +16,13 @@ import pytest
 import webdataset
 
 from gwm.cli.main import main
-from gwm.commands.adapt import chosen_inputs
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig
 from gwm.datasets.verify import verify
 from gwm.inputs.files import read_contents, read_input
 from gwm.inputs.kinds import Source
+from gwm.learning.plan import chosen_inputs
 from gwm.media.sources import find_images
 
 

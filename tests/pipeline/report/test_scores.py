@@ -12,7 +12,7 @@ from gwm.media.scenes import render_scene, write_davis_layout
 from gwm.report.curves import j_curve, loss_curve
 from gwm.report.draw import DrawSample
 from gwm.report.scores import evaluation_report, extreme_frames, extreme_samples
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 from gwm.scoring.layouts import read_layout
 from gwm.scoring.plan import plan_scores
 from gwm.scoring.predictions import find_predictions

@@ -22,8 +22,9 @@ from gwm.datasets import to_do
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Input
 from gwm.media.sources import Kind, Source
-from gwm.runtime import engine, ray_start, workers
-from gwm.runtime.engine import run_stages
+from gwm.run import uses_ray
+from gwm.runtime import ray_start, workers
+from gwm.runtime.engine import Workload, execute
 from gwm.runtime.failures import unwrap
 from gwm.runtime.ray_start import start_ray
 from gwm.runtime.resources import with_devices
@@ -71,7 +72,7 @@ class DoneBy(Stage[int, tuple[int, str]]):
 def test_work_begins_before_the_listing_ends_and_no_unit_is_lost(tmp_path: Path) -> None:
     begun, place = tmp_path / "begun", TaskPlacement(num_cpus=0.5)
     at = SimpleNamespace(plan=place, done_by=place)
-    done = list(run_stages([Plan(begun), DoneBy()], inputs_that_wait(begun), at))
+    done = list(execute([Plan(begun), DoneBy()], inputs_that_wait(begun), at, on_ray=True))
     seen = dict(done)
     assert sorted(unit for unit, _ in done) == list(range(2 * NUM_INPUTS))
     assert all(seen[unit] == seen[unit + 1] for unit in range(0, 2 * NUM_INPUTS, 2)), "a run has one worker"
@@ -150,7 +151,7 @@ def test_a_sentence_from_a_worker_arrives_as_it_was(
 ) -> None:
     at = SimpleNamespace(refuses_in_pool=StagePlacement(num_cpus=0.5))
     with pytest.raises(Exception, match="the disk is full") as raised:
-        list(run_stages([stage], make_units(), at))
+        list(execute([stage], make_units(), at, on_ray=True))
     answer = unwrap(raised.value)
     assert type(answer) is GwmError
     assert str(answer) == "the disk is full."
@@ -163,13 +164,13 @@ class Breaks(Stage[int, int]):
 
 def test_another_error_in_a_worker_stops_the_job() -> None:
     with pytest.raises(ZeroDivisionError) as raised:
-        list(run_stages([Breaks()], [0]))
+        list(execute([Breaks()], [0], on_ray=True))
     assert unwrap(raised.value) is raised.value
 
 
 def test_a_bug_in_the_listing_is_named_with_its_place() -> None:
     with pytest.raises(Exception, match="ZeroDivisionError: a bug") as raised:
-        list(run_stages([Passes()], listing_that_fails(ZeroDivisionError("a bug"))))
+        list(execute([Passes()], listing_that_fails(ZeroDivisionError("a bug")), on_ray=True))
     assert "in listing_that_fails" in str(raised.value)
 
 
@@ -185,7 +186,7 @@ def test_a_round_that_is_broken_off_lists_no_more() -> None:
         finally:
             has_ended.set()
 
-    made = run_stages([Passes()], listing())
+    made = execute([Passes()], listing(), on_ray=True)
     assert next(made) < 100  # two work at a time
     made.close()
     assert has_ended.is_set()
@@ -228,7 +229,7 @@ def test_a_cluster_that_is_not_there_and_actors_that_leave_no_room_are_refused(
 def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(engine, "is_running", lambda: False)
+    monkeypatch.setattr("gwm.run.is_running", lambda: False)
     (tmp_path / "small.mp4").write_bytes(b"0" * 1000)
     photograph, video = Source(url="a", name="a", kind="image"), Source(url="b", name="b", kind="video")
     listed = replace(video, url=str(tmp_path / "small.mp4"))
@@ -241,10 +242,12 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         ([listed], True),
         ([replace(listed, url="s3://bucket/small.mp4")], False),  # its size would take a request
     ):
-        assert engine.is_little(sources, here) is expected
-        assert not engine.is_little(sources, cluster)
-    monkeypatch.setattr(engine, "is_running", lambda: True)
-    assert not engine.is_little([photograph], here)
+        assert uses_ray(Workload.of(sources), here) is not expected
+        assert uses_ray(Workload.of(sources), cluster)
+    monkeypatch.setattr("gwm.run.is_running", lambda: True)
+    assert uses_ray(Workload.of([photograph]), here)
+    assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
+    assert uses_ray(Workload(training_workers=1), cluster)
 
 
 def test_a_slow_listing_of_finished_photographs_is_no_hang(
@@ -267,8 +270,8 @@ def test_a_slow_listing_of_finished_photographs_is_no_hang(
 
     monkeypatch.setattr(to_do.JobInputs, "_listed", slowly)
     output, skipped = Dataset.read(config.output, kind="masks"), 0
-    for outcome in run_stages(
-        [Plan(tmp_path / "begun")], to_do.JobInputs(config).to_do(output, output.take_up())
+    for outcome in execute(
+        [Plan(tmp_path / "begun")], to_do.JobInputs(config).to_do(output, output.take_up()), on_ray=True
     ):
         skipped += outcome.num_units
         heard.release(2)

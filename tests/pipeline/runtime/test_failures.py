@@ -16,7 +16,7 @@ from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.runtime import failures
-from gwm.runtime.engine import run_stages
+from gwm.runtime.engine import execute
 from gwm.runtime.failures import failure_sentence, unwrap
 from gwm.runtime.ray_start import start_ray
 from gwm.stage import Stage
@@ -92,7 +92,7 @@ class HangOnThree(Stage[int, int]):
 def five_by(stage: Stage[int, int]) -> list[int]:
     """What a stage makes of five units."""
     place = POOL if stage.has_network else TASK
-    return list(run_stages([stage], range(5), SimpleNamespace(**{stage.name(): place})))
+    return list(execute([stage], range(5), SimpleNamespace(**{stage.name(): place}), on_ray=True))
 
 
 def sentence_of(stage: Stage[int, int]) -> str:
@@ -171,7 +171,7 @@ def test_a_bug_in_a_stage_stops_the_job_with_its_traceback(
 ) -> None:
     make_video(num_frames=16)
     config = stages.config()
-    monkeypatch.setattr("gwm.commands.prepare.DecodeClip", DecodeClipWithBug)
+    monkeypatch.setattr("gwm.learning.flow.DecodeClip", DecodeClipWithBug)
     assert main(["prepare", *words_of(config), "--debug"]) == 1
     said = capfd.readouterr().err
     assert "in breaks" in said

@@ -21,7 +21,7 @@ from gwm.common.errors import GwmError
 from gwm.common.placement import StagePlacement
 from gwm.datasets.units import Clip
 from gwm.runtime import workers
-from gwm.runtime.engine import in_rounds, run_stages
+from gwm.runtime.engine import execute, in_rounds
 from gwm.runtime.workers import is_fault_of_device
 from gwm.stage import Stage
 from gwm.stages.estimate_flow import EstimateFlow
@@ -113,12 +113,12 @@ def run(words: list[str]) -> None:
     print(json.dumps(prepare.prepare(config)["units"]))
     left, done = [*range(40)], []
     stage, place = OnLostGpu(Path(config.output).parent), SimpleNamespace(on_lost_gpu=TWO)
-    for unit, gpu in in_rounds(lambda: run_stages([stage], [*left], place)):
+    for unit, gpu in in_rounds(lambda: execute([stage], [*left], place, on_ray=True)):
         left.remove(unit)
         done.append(gpu)
     print(json.dumps({gpu: done.count(gpu) for gpu in "01"}))
     try:
-        list(in_rounds(lambda: run_stages([Fails()], range(20), SimpleNamespace(fails=TWO))))
+        list(in_rounds(lambda: execute([Fails()], range(20), SimpleNamespace(fails=TWO), on_ray=True)))
     except GwmError as error:
         print(json.dumps(str(error)))
 

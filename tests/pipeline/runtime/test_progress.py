@@ -12,8 +12,8 @@ from gwm.config import PrepareConfig
 from gwm.datasets.units import Input, Outcome, Status
 from gwm.media.sources import Source
 from gwm.runtime import progress as job_progress
+from gwm.runtime.job_run import resolve
 from gwm.runtime.progress import JobProgress, UnitTotals
-from gwm.runtime.run import resolve
 
 
 def outcome(status: Status, *, input_units: int = 0) -> Outcome:

@@ -64,15 +64,15 @@ def run_of(tmp_path: Path, tiny_model: str, rendered_flow: str, monkeypatch: pyt
     def begin(page: Any, **values: Any) -> Any:
         began: list[Any] = []
 
-        def start_run(job: Any, **_: object) -> None:
+        def open_run(job: Any, *_: object) -> None:
             began.append(job.config)
             raise KeyboardInterrupt
 
-        monkeypatch.setattr(f"{page.__module__}.start_run", start_run)
+        monkeypatch.setattr(f"{page.__module__}.open_run", open_run)
         monkeypatch.setattr(
             "gwm.commands.prepare.open_flow_source", lambda *_: None
         )  # weights are not the matter
-        monkeypatch.setattr("gwm.commands.train.initial_segmenter", lambda *_: None)
+        monkeypatch.setattr("gwm.training.job.initial_segmenter", lambda *_: None)
         monkeypatch.setattr("gwm.commands.train.describe_backbone", lambda *_: {})
         with pytest.raises(KeyboardInterrupt):
             page(replace(configs[page], **values))

@@ -15,8 +15,10 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.units import Outcome, Postponed, Status
 from gwm.job import Job
-from gwm.runtime import run as runs
-from gwm.runtime.run import Run, start_run
+from gwm.run import SharedOptions, open_run
+from gwm.runtime import job_run as runs
+from gwm.runtime.engine import Workload
+from gwm.runtime.job_run import JobRun
 from gwm.runtime.tracking import Tracker
 
 
@@ -49,12 +51,12 @@ class Seen:
         config = PrepareConfig(videos="in", output=str(output))
         job = Job(command="prepare", config=config, output=Dataset(url=config.output), values={})
         parts: Any = {"tracker": tracker, "progress": progress}
-        self.run = Run(job=job, failures=deque(maxlen=watched), **parts)
+        self.run = JobRun(job=job, failures=deque(maxlen=watched), **parts)
 
     def units(self) -> Iterator[Outcome]:
         inputs: Any = SimpleNamespace(to_do=lambda *_, **__: iter(()))
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(runs, "run_stages", lambda *_: iter(self.rounds.pop(0)))
+            patch.setattr(runs, "execute", lambda *_, **__: iter(self.rounds.pop(0)))
             yield from self.run.units([], inputs)
 
 
@@ -133,13 +135,19 @@ def test_mlflow_gets_sums_now_and_then_and_always_the_last(
     ],
 )
 def test_a_little_job_is_recorded_where_somebody_asks_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tracking: TrainTrackingConfig, *, records: bool
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    without_ray: None,
+    tracking: TrainTrackingConfig,
+    *,
+    records: bool,
 ) -> None:
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
     started: list[Any] = []
     monkeypatch.setattr(Tracker, "start", lambda job: started.append(job) or Tracker(None))
     config = AdaptConfig(images="in", output=str(tmp_path), tracking=tracking)
     job = Job(command="adapt", config=config, output=Dataset(url=config.output), values={})
-    with start_run(job, unit="photographs", is_little=True):
+    small = Workload.of_images(1)
+    with open_run(job, SharedOptions.of(config), small) as run, run.start(job, small, unit="photographs"):
         pass
     assert bool(started) == records

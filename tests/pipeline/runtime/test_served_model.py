@@ -18,8 +18,8 @@ from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask, encode_mask
 from gwm.datasets.model import Model
 from gwm.media.scenes import render_scene
+from gwm.runtime.job_run import resolve
 from gwm.runtime.mlflow_models import REQUIREMENTS, served_values
-from gwm.runtime.run import resolve
 from gwm.runtime.served_model import _load_pyfunc
 from gwm.scoring.layouts import read_layout
 from gwm.scoring.plan import plan_scores

@@ -8,7 +8,7 @@ import torch
 
 from gwm.config import EvaluateConfig
 from gwm.datasets.model import Model
-from gwm.runtime.run import resolve
+from gwm.runtime.job_run import resolve
 from gwm.scoring.layouts import read_layout
 from gwm.scoring.metrics import jaccard, mask_scores
 from gwm.scoring.plan import ScoredFrames, plan_scores

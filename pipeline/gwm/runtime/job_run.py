@@ -1,35 +1,32 @@
-"""What every command does around its own work, from its start to its end: Ray, MLflow, progress and the summary."""
+"""One job of a command: how it is resolved, and how its units are run, counted and summed up."""
 
 import json
 import math
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
 from gwm.common import storage
 from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError
-from gwm.common.fingerprint import Scalar, result_values
-from gwm.common.local_ray import can_start, is_one_machine
-from gwm.common.placement import ClusterPlacement
+from gwm.common.fingerprint import WORK_SIZES, Scalar, result_values
+from gwm.common.local_ray import is_one_machine
 from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import PartWriter, ShardEntry
 from gwm.datasets.ledger import totals as sums_of
 from gwm.datasets.model import Model, check_precision, with_shared_weights
-from gwm.datasets.to_do import MOST_KEPT, JobInputs
-from gwm.datasets.units import Input, Outcome
+from gwm.datasets.to_do import JobInputs
+from gwm.datasets.units import Outcome
 from gwm.job import Job
 from gwm.media.sources import Source, value_range
-from gwm.runtime.engine import Stages, in_rounds, is_little, needs_no_ray, run_stages
-from gwm.runtime.failures import unwrap
+from gwm.runtime.engine import Stages, execute, in_rounds
 from gwm.runtime.progress import JobProgress, UnitTotals, write_summary
-from gwm.runtime.resources import network_stage, say_device, torch_device, with_devices
+from gwm.runtime.resources import network_stage, torch_device, with_devices
 from gwm.runtime.tracking import Tracker
+from gwm_model.released import add_former_names
 
 Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
 Inference = TypeVar("Inference", SegmentConfig, EvaluateConfig)
@@ -49,7 +46,7 @@ def resolve(
 ) -> Job[Config]:
     """A command's configuration with all that can be found out before it begins; nothing is written.
 
-    `contents` are digests of what the configuration names by its place, and decides the result too. GwmError where the
+    `contents` are digests of what the configuration names by its path, and decides the result too. GwmError where the
     devices that a stage with a network asks for are not there.
     """
     config = with_architecture(with_value_range(config, sources))
@@ -59,6 +56,9 @@ def resolve(
         del values["precision"]
     if isinstance(config, PrepareConfig):
         values.pop("max_frames", None)  # a larger one adds to the same output
+    if isinstance(config, SegmentConfig) and (begun := Dataset.found(config.output)):
+        # They only size the work, so a rerun may change them. The first ones stay, as the names of units rest on them.
+        values |= {key: value for key, value in begun.description()["config"].items() if key in WORK_SIZES}
     placed = with_devices(config) if has_network else config
     if model is not None and isinstance(placed, AdaptConfig | SegmentConfig | EvaluateConfig):
         check_precision(placed.precision, model, torch_device(network_stage(placed)[1]))
@@ -108,21 +108,9 @@ def with_value_range(config: Config, sources: Iterable[Source]) -> Config:
     return replace(config, decode=replace(config.decode, value_range=(black, white)))
 
 
-def is_soon_done(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> bool:
-    """Whether the command's own process does what is left sooner than Ray's workers."""
-    config = job.config
-    if config.retry_quarantined or not needs_no_ray(config.placement):
-        return False
-    known = job.output.take_up()
-    if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
-        return False
-    left = (each for each in inputs.to_do(job.output, known) if isinstance(each, Input))
-    return is_little((source for each in left for source in each.sources), config.placement)
-
-
 @dataclass(slots=True, kw_only=True)
-class Run:
-    """A command at work."""
+class JobRun:
+    """A job at work, as `gwm.run.Run.start` gives it."""
 
     job: Job[Any]
     tracker: Tracker
@@ -133,6 +121,13 @@ class Run:
     entries: Sequence[ShardEntry] = ()
     """The output's shards, once `sum_up` has listed them."""
     began: float = field(default_factory=time.monotonic)
+    on_ray: bool = False
+    is_main: bool = True
+    """Whether it makes the command's output. MLflow gets the sums and datasets of no other job."""
+
+    def execute(self, stages: Stages, units: Iterable[Any]) -> Iterator[Any]:
+        """What the last stage makes of the units, with the job's placement."""
+        return execute(stages, units, self.job.config.placement, on_ray=self.on_ray)
 
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
         """Runs the stages on the inputs that are still to do.
@@ -151,7 +146,7 @@ class Run:
             known = self.job.output.take_up(retry=retry)
             self.totals.plan_anew()
             to_do = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
-            return run_stages(stages, self.progress.counted(self.totals, to_do), config.placement)
+            return self.execute(stages, self.progress.counted(self.totals, to_do))
 
         def has_budget_left() -> bool:
             if getattr(config, "max_frames", None) is None:
@@ -178,7 +173,8 @@ class Run:
             self._send_sums()
 
     def _send_sums(self) -> None:
-        self.tracker.log_metrics(self.totals.metrics(), step=self.totals.units.total())
+        if self.is_main:
+            self.tracker.log_metrics(self.totals.metrics(), step=self.totals.units.total())
 
     def _watch(self, outcome: Outcome) -> None:
         """GwmError where most of the last units failed: it is not their inputs, then."""
@@ -197,7 +193,8 @@ class Run:
     def sum_up(self) -> dict[str, Any]:
         """What the summary says of the output, with what this run and others have added."""
         self.entries = entries = self.job.output.entries()
-        self.tracker.log_dataset(self.job.output.url, entries, context="output")
+        if self.is_main:
+            self.tracker.log_dataset(self.job.output.url, entries, context="output")
         gone = {"gone": self.totals.num_gone} if self.totals.num_gone else {}
         return {"bytes": self.totals.num_bytes, **gone, "dataset": asdict(sums_of(entries))}
 
@@ -220,40 +217,4 @@ def _repeated(
             return
 
 
-@contextmanager
-def start_run(
-    job: Job[Any],
-    *,
-    unit: str,
-    total: int | None = None,
-    place: ClusterPlacement | None = None,
-    is_little: bool = False,
-) -> Iterator[Run]:
-    """Says where it computes, starts Ray, an MLflow run and the progress, and ends the latter two whatever happens.
-
-    Progress counts in `unit`, of which there are `total` where that is known. Ray runs the stages at `place`; without
-    one, for a job that `is_little`, and where Ray is not installed, the command works in its own process. Raises
-    GwmError for what Ray has wrapped around one.
-    """
-    say_device(job.config)
-    if is_little or (place is not None and not can_start(place)):
-        place = None
-    if place is not None:
-        from gwm.runtime.ray_start import start_ray
-
-        start_ray(place)
-    tracking = job.config.tracking
-    is_asked = (
-        tracking.uri or getattr(tracking, "registered_model", None) or os.environ.get("MLFLOW_TRACKING_URI")
-    )
-    # A new store takes seconds to make, which is longer than a little job takes.
-    tracker = Tracker(None) if is_little and not is_asked else Tracker.start(job)
-    progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
-    try:
-        with progress:
-            failures = deque[bool](maxlen=place.watched_units if place else 0)
-            yield Run(job=job, tracker=tracker, progress=progress, failures=failures)
-    except BaseException as error:
-        tracker.finish("FAILED" if isinstance(error, Exception) else "KILLED")
-        raise unwrap(error) from error
-    tracker.finish("FINISHED")
+add_former_names(__name__)

@@ -8,12 +8,11 @@ from torch import Tensor
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.common.local_ray import is_running
 from gwm.config import AdaptConfig
 from gwm.datasets.model import Model, fresh_segmenter, write_segmenter, write_typical
 from gwm.media.sources import Source
-from gwm.runtime.engine import in_rounds, run_stages
-from gwm.runtime.run import Run
+from gwm.runtime.engine import in_rounds
+from gwm.runtime.job_run import JobRun
 from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotographs
 from gwm_model.learning.examples import typical_images
 from gwm_model.learning.linear_probe import (
@@ -42,7 +41,7 @@ CachedLogits = dict[str, Tensor]
 
 
 def learn_from_photographs(
-    run: Run, model: Model | None, photographs: Sequence[Source]
+    run: JobRun, model: Model | None, photographs: Sequence[Source]
 ) -> tuple[Segmenter, Measured, CachedLogits]:
     """The model, or a fresh segmenter, with a new linear probe if that is better; the measure; and its logits."""
     config: AdaptConfig = run.job.config
@@ -51,7 +50,7 @@ def learn_from_photographs(
         fresh = fresh_segmenter(replace(config.segmenter, architecture="linear", num_masks=2))
         start = storage.join(run.job.output.url, "work", "start")
         # Ray's workers need not fetch the backbone's weights
-        model = Model.of(fresh, start, write_segmenter(fresh, start) if is_running() else "")
+        model = Model.of(fresh, start, write_segmenter(fresh, start) if run.on_ray else "")
     seen = seen_photographs(run, model, photographs, has_learned=has_learned)
     features = [torch.from_numpy(each.features) for each in seen]
     pseudo_labels = [[*map(torch.from_numpy, each.pseudo_labels)] for each in seen]
@@ -83,7 +82,7 @@ def learn_from_photographs(
 
 
 def seen_photographs(
-    run: Run, model: Model, photographs: Sequence[Source], *, has_learned: bool
+    run: JobRun, model: Model, photographs: Sequence[Source], *, has_learned: bool
 ) -> list[SeenPhotograph]:
     """Features and pseudo-labels of the readable photographs, in their order whichever worker is first."""
     urls = [photograph.url for photograph in photographs]
@@ -91,7 +90,7 @@ def seen_photographs(
     left = {first: Photographs(first=first, urls=urls[first : first + BATCH_SIZE]) for first in starts}
     stage = SeePhotographs(run.job, model, has_learned=has_learned)
     done = dict[int, Sequence[SeenPhotograph]]()
-    for seen in in_rounds(lambda: run_stages([stage], [*left.values()], run.job.config.placement)):
+    for seen in in_rounds(lambda: run.execute([stage], [*left.values()])):
         del left[seen.photographs.first]
         run.progress.advance(len(seen.photographs.urls))
         done[seen.photographs.first] = seen.readable

@@ -14,6 +14,7 @@ from gwm.datasets.model import (
     LABELLED,
     TYPICAL,
     Model,
+    builtin_segmenter,
     expectation,
     read_supervision,
     read_validation,
@@ -22,12 +23,12 @@ from gwm.datasets.model import (
 )
 from gwm.inputs.kinds import Source
 from gwm.job import Job
+from gwm.learning.example_images import Picture, some_pictures
 from gwm.runtime.resources import torch_device
-from gwm.training.example_images import Picture, some_pictures
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
 from gwm_model.images import Image
 from gwm_model.learning.examples import Example, ExampleLearner
-from gwm_model.networks.segmenter import Segmenter, general_segmenter
+from gwm_model.networks.segmenter import Segmenter
 
 WITHOUT_EXAMPLES = "without-examples"
 """In the folder of a model that has seen labels: the model that it started from."""
@@ -42,10 +43,7 @@ def without_examples(model: Model) -> Segmenter:
     earlier = storage.join(model.url, WITHOUT_EXAMPLES)
     if storage.exists(storage.join(earlier, CONFIG_FILE)):
         return Model.open(earlier).segmenter()
-    try:
-        return general_segmenter()
-    except ValueError as error:
-        raise GwmError(str(error)) from error
+    return builtin_segmenter()
 
 
 def example_learner(

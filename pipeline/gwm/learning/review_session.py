@@ -18,6 +18,8 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import Inputs, MaskRow, decode_mask
 from gwm.datasets.model import Model, expectation
 from gwm.inputs.kinds import Source, suffix_of
+from gwm.learning.example_images import ExampleSearch, Picture, read_example, resized_mask
+from gwm.learning.examples import example_learner, without_examples
 from gwm.media.images import Image, Mask
 from gwm.media.pictures import encode_mask_png
 from gwm.media.sandbox import sandboxed
@@ -29,8 +31,6 @@ from gwm.scoring.example_files import (
     read_example_mask,
     read_example_masks,
 )
-from gwm.training.example_images import ExampleSearch, Picture, read_example, resized_mask
-from gwm.training.supervised import example_learner, without_examples
 from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.examples import Example, ExampleLearner

@@ -1,0 +1,23 @@
+"""Starts the web server of `gwm serve` or `gwm review`."""
+
+import os
+
+from aiohttp import web
+
+from gwm.common.console import say
+from gwm.common.errors import GwmError
+
+
+def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
+    """Says the sentence once the server answers, and goes on until it is stopped."""
+
+    def say_ready(_: object) -> None:
+        say(f"gwm: {sentence}")
+
+    try:
+        web.run_app(app, host=host, port=port, print=say_ready, access_log=None)
+    except OSError as error:
+        reason = os.strerror(error.errno or 0).lower()
+        raise GwmError(
+            f"Cannot listen on {host}:{port} ({reason}): choose another port, as port={port % 65535 + 1}."
+        ) from error

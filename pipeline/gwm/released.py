@@ -1,0 +1,111 @@
+"""Released functions whose work `Run` and the steps of learning do today. See `gwm_model/released/aliases.py`."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+from gwm.commands import segment
+from gwm.common.local_ray import is_running
+from gwm.common.placement import ClusterPlacement
+from gwm.config import AdaptConfig, PrepareConfig, SegmentConfig
+from gwm.datasets.model import Model, write_cached_logits
+from gwm.datasets.to_do import JobInputs
+from gwm.datasets.units import Settled, Unit
+from gwm.job import Job
+from gwm.media.sources import Source
+from gwm.run import SharedOptions, open_run, uses_ray
+from gwm.runtime.engine import Stages, Workload, execute
+from gwm.runtime.job_run import JobRun
+from gwm.stages.plan_clips import Plan, attempted, in_runs
+from gwm_model.config import ObjectiveConfig
+
+
+def run_stages(stages: Stages, units: Iterable[Any], placement: object = None) -> Iterator[Any]:
+    """`execute` on the Ray that runs, if any does."""
+    yield from execute(stages, units, placement, on_ray=is_running())
+
+
+def can_start(at: ClusterPlacement) -> bool:
+    """Whether a large job would run on Ray."""
+    return uses_ray(Workload(), at)
+
+
+def needs_no_ray(place: ClusterPlacement) -> bool:
+    """Whether a small job would run in this process."""
+    return not uses_ray(Workload.of(()), place)
+
+
+def is_little(sources: Iterable[Source], place: ClusterPlacement) -> bool:
+    """Whether these are few, and would be done in this process."""
+    return needs_no_ray(place) and Workload.of(sources).is_small()
+
+
+def is_soon_done(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> bool:
+    """The same of what is left of a job."""
+    return needs_no_ray(job.config.placement) and Workload.left_of(job, inputs).is_small()
+
+
+@contextmanager
+def start_run(
+    job: Job[Any],
+    *,
+    unit: str,
+    total: int | None = None,
+    place: ClusterPlacement | None = None,
+    is_little: bool = False,
+) -> Iterator[JobRun]:
+    """A `Run` of a single job."""
+    options = replace(SharedOptions.of(job.config), cluster=place or ClusterPlacement())
+    with (
+        open_run(job, options, Workload(is_small=lambda: is_little)) as run,
+        run.start(job, Workload(is_small=lambda: is_little or not place), unit=unit, total=total) as running,
+    ):
+        yield running
+
+
+def planned(stage: str, video: Unit, plan: Callable[[], Plan[Any]], settled: Settled) -> Iterator[Any]:
+    """`in_runs` for one video."""
+    return in_runs(stage, video, [attempted(stage, video, plan)], settled)
+
+
+def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
+    """The job of `gwm segment` with its model, which is learned here if there is none."""
+    checked = segment.check(config, images)
+    if checked.plan is None:
+        return checked.job
+    options = SharedOptions.of(config, checked.plan.job)
+    with open_run(checked.job, options, Workload.left_of(checked.job, images)) as run:
+        return segment.learn(run, config, checked)[0]
+
+
+def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:  # noqa: ARG001
+    """The model in the output's folder `model`, which is learned if it is not there."""
+    return cast("Model", open_job(config if config.examples else replace(config, model=None), images).model)
+
+
+def learn(config: AdaptConfig, sources: Iterable[Source] | None = None) -> tuple[dict[str, Any], Model]:
+    """The summary of `gwm adapt`, and its model."""
+    from gwm.commands.adapt import adapt
+    from gwm.learning import steps
+    from gwm.learning.plan import plan_learning
+
+    plan = plan_learning(config, sources)
+    if plan.is_finished:
+        return adapt(config), Model.open(plan.job.output.url)
+    with open_run(plan.job, SharedOptions.of(config, plan.job), plan.workload) as run:
+        learned, summary = steps.learn(run, plan)
+    if learned.logits and sources is not None:
+        write_cached_logits(plan.job.output.url, learned.logits)
+    return summary, cast("Model", learned.model)
+
+
+def learn_from_videos(
+    job: Job[AdaptConfig], objective: ObjectiveConfig, videos: Sequence[Source]
+) -> tuple[Model, dict[str, float]]:
+    """`learn_from_motion` in a `Run` of its own, which is not tracked."""
+    from gwm.learning.motion import learn_from_motion
+
+    untracked = replace(job, config=replace(job.config, tracking=replace(job.config.tracking, uri="none")))
+    with open_run(untracked, SharedOptions.of(untracked.config), Workload.of(videos)) as run:
+        return learn_from_motion(run, job, objective, videos)

@@ -1,0 +1,95 @@
+"""The job that trains a segmenter on flow shards: all of `gwm train`, and the end of learning motion."""
+
+from dataclasses import dataclass, replace
+
+from gwm.common import storage
+from gwm.common.console import say
+from gwm.config import TrainConfig
+from gwm.datasets.flow_reader import FlowDataset, flow_of_training, fraction_read, open_flow_dataset
+from gwm.datasets.model import Model
+from gwm.job import Job
+from gwm.run import Run, SharedOptions, uses_ray
+from gwm.runtime.engine import Workload
+from gwm.runtime.job_run import resolve
+from gwm.runtime.registered_model import model_folder
+from gwm.training.checkpoints import TrainingState
+from gwm.training.log import Listener, TrainingLog
+from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
+from gwm_model.config import CONFIG_FILE
+from gwm_model.networks.segmenter import Segmenter
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """A training that was checked, and whose output is begun."""
+
+    job: Job[TrainConfig]
+    """With the number of its steps."""
+    flow: FlowDataset
+    segmenter: Segmenter
+    """As it is before the first step."""
+    workload: Workload
+    is_finished: bool
+    """By an earlier run."""
+
+    @property
+    def fraction_read(self) -> float:
+        """The share of the flow's frames that it reads."""
+        return fraction_read(self.flow.num_frames, self.job.config.num_steps, self.job.config.batch_size)
+
+
+def begin_training(config: TrainConfig) -> Training:
+    """Opens the flow and builds the segmenter; weights that do not fit are refused before anything is written."""
+    flow = open_flow_dataset(config.flow, compact=True)
+    is_finished = storage.exists(storage.join(config.output, CONFIG_FILE))
+    job, workload = (
+        open_job(config, has_network=not is_finished),
+        Workload(training_workers=config.num_workers),
+    )
+    if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
+        set_up_training(job.config.placement.train_worker)
+    segmenter = initial_segmenter(job.config, job.model)
+    job = job.begin()
+    flow = flow_of_training(job.output.url, flow)
+    num_steps = config.num_steps or flow.steps_needed()
+    job = replace(
+        job, config=replace(job.config, num_steps=num_steps), values={**job.values, "num_steps": num_steps}
+    )
+    return Training(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
+
+
+def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
+    """The job with the model that it starts from, if any."""
+    config = storage.with_absolute_paths(config)
+    if config.initial_model is None:
+        return resolve("train", config, has_network=has_network)
+    url = model_folder(config.initial_model, config.tracking, config.output)
+    model = Model.open(url)
+    config = replace(config, initial_model=url)
+    return resolve(
+        "train", config, {"initial_model_sha256": model.sha256}, has_network=has_network, model=model
+    )
+
+
+def train_segmenter(run: Run, training: Training) -> TrainingState:
+    """Trains from the last checkpoint to the last step, and writes the segmenter; returns the final state."""
+    job, flow = training.job, training.flow
+    if training.fraction_read < 1:
+        say(
+            f"gwm: training reads {100 * training.fraction_read:.3g} % of the {flow.num_frames:,} frames: "
+            f"{job.config.num_steps:,} steps (num_steps) of {job.config.batch_size} (batch_size). gwm prepare "
+            "max_frames=N computes less flow."
+        )
+    with run.start(job, training.workload, unit="steps", total=job.config.num_steps) as running:
+        if running.is_main:
+            run.tracker.log_dataset(flow.dataset.url, flow.shards, context="training")
+        log = TrainingLog(job.output.url, run.tracker, running.progress)
+        work = TrainJob(config=job.config, segmenter=training.segmenter, flow=flow, events=Listener(log.take))
+        if running.on_ray:
+            from gwm.training.on_ray import train_on_ray
+
+            train_on_ray(work)
+        else:
+            train_worker(work, Ranks())
+        log.check_finished()
+    return log.state

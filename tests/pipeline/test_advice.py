@@ -1,0 +1,161 @@
+"""What a message advises is done, with the options that the message itself names, and it helps."""
+
+import json
+import re
+import tarfile
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import cv2
+import pytest
+from ray.exceptions import OutOfMemoryError
+
+from gwm.cli.jobs import job_name
+from gwm.cli.main import main
+from gwm.commands.segment import segment
+from gwm.commands.train import train
+from gwm.common.errors import DONE, FAILED, PARTIAL
+from gwm.config import SegmentConfig, TrainConfig
+from gwm.datasets.verify import verify
+from gwm.media.scenes import render_scene, write_video
+from gwm.runtime.failures import failure_sentence
+from gwm.stages.write_mask_shard import WriteMaskShard
+
+Say = Callable[..., str]
+OUT_OF_MEMORY = str(failure_sentence(OutOfMemoryError("")))
+
+
+@pytest.fixture
+def said(
+    without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Say:
+    """Runs a command in a folder of its own; all that it has printed."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(*arguments: str, code: int = DONE) -> str:
+        capfd.readouterr()
+        assert main(arguments) == code
+        return "".join(capfd.readouterr())
+
+    return run
+
+
+def advised(message: str) -> list[str]:
+    options = re.findall(r"\b[a-z_.]+=\w+", message.partition("gwm: ")[2])
+    return [option for option in options if not option.startswith("device=")]
+
+
+def stop_after(num_shards: int, config: SegmentConfig) -> None:
+    write, calls = WriteMaskShard.work, count()
+
+    def work(self: WriteMaskShard, unit: Any) -> Any:
+        if next(calls) == num_shards:
+            raise KeyboardInterrupt
+        return write(self, unit)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WriteMaskShard, "work", work)
+        with pytest.raises(KeyboardInterrupt):
+            segment(config)
+
+
+@pytest.mark.parametrize("kind", ["photographs", "videos", "archives"])
+def test_after_out_of_memory_segment_goes_on_with_smaller_chunks_and_batches(
+    kind: str, segment_stages: Any, make_video: Any, without_ray: None, tmp_path: Path
+) -> None:
+    """Three inputs of 24 images each; it is stopped twice inside one, and takes three sizes."""
+    assert "in gwm segment a lower batch_size or chunk_images" in OUT_OF_MEMORY
+    folder = tmp_path / "videos"
+    folder.mkdir()
+    frames = render_scene(0, num_frames=24, height_px=48, width_px=64).frames
+    for name in "abc":
+        if kind == "videos":
+            make_video(f"{name}.mp4", num_frames=24)
+            continue
+        files = [(folder if kind == "photographs" else tmp_path) / f"{name}{n}.png" for n in range(24)]
+        for file, frame in zip(files, frames, strict=True):
+            cv2.imwrite(str(file), frame)
+        if kind == "archives":
+            with tarfile.open(folder / f"{name}.tar", "w") as archive:
+                for file in files:
+                    archive.add(file, file.name)
+    config = segment_stages.config(chunk_images=8, batch_size=4, frames=False)
+    stop_after(1, config)
+    stop_after(3, replace(config, chunk_images=6, batch_size=2))
+    finished = {path: path.read_bytes() for path in Path(config.output, "shards").iterdir()}
+    summary = segment(replace(config, chunk_images=3, batch_size=1))
+
+    assert {path: path.read_bytes() for path in finished} == finished
+    assert len(segment_stages.masks(config)) == summary["dataset"]["num_rows"] == 72  # each once
+    assert summary["units"]["done"] == {"photographs": 16}.get(kind, 3 + 8)
+    assert verify(config.output) == []
+    assert segment(config)["units"]["done"] == 0
+
+
+def test_submissions_that_differ_only_in_sizes_are_one_job() -> None:
+    config = SegmentConfig(images="s3://in", output="s3://out", model="builtin")
+    assert job_name("segment", config) == job_name("segment", replace(config, chunk_images=8, batch_size=1))
+
+
+def test_after_out_of_memory_training_and_flow_go_on_with_fewer_workers(
+    train_config: TrainConfig, stages: Any, make_video: Any, without_ray: None
+) -> None:
+    assert "num_actors in placement, or num_workers of gwm train" in OUT_OF_MEMORY
+    with pytest.raises(Exception, match="ray"):  # two workers need it
+        train(replace(train_config, num_steps=2, num_workers=2))
+    assert Path(train_config.output, "dataset.json").exists()
+    assert train(replace(train_config, num_steps=2))["units"]["done"] == 1
+
+    make_video(num_frames=4)
+    config = stages.config()
+    stages.job(config)
+    fewer = replace(config.placement, estimate_flow=replace(config.placement.estimate_flow, num_actors=None))
+    assert [outcome.status for outcome in stages.run(replace(config, placement=fewer))] == ["done"]
+
+
+def test_motionless_videos_get_their_flow(said: Say) -> None:
+    write_video("still.mp4", render_scene(0, num_frames=1, height_px=48, width_px=64).frames.repeat(6, 0))
+    command = ("prepare", "still.mp4", "flow", "estimate_flow.estimator=dis")
+    message = said(*command, code=FAILED).splitlines()[-1]
+    assert json.loads(said(*command, *advised(message)).splitlines()[0])["rows"] == 6
+
+
+def test_a_limit_that_a_reason_names_can_be_raised(said: Say, make_video: Any, tiny_model: str) -> None:
+    command = ("segment", str(make_video(num_frames=4)), "masks", f"model={tiny_model}", "write_files=false")
+    said(*command, "decode.max_bytes=1000", code=PARTIAL)
+    (record,) = Path("masks/quarantine").iterdir()
+    assert "decode.max_bytes" in json.loads(record.read_text())["reason"]
+    said(*command, "decode.max_bytes=2000000000", "retry_quarantined=true")
+    assert json.loads(Path("masks/summary.json").read_text())["images"] == 4
+
+
+def test_frames_that_were_taken_for_a_video_become_photographs(
+    said: Say, make_frame_folder: Any, tiny_model: str
+) -> None:
+    command = ("segment", str(make_frame_folder("guessed", num_frames=4)), "masks", f"model={tiny_model}")
+    (message,) = (line for line in said(*command).splitlines() if "counted as a video" in line)
+    said(*command, *advised(message))
+    assert json.loads(Path("masks/summary.json").read_text())["dataset"]["num_photographs"] == 4
+
+
+@pytest.mark.parametrize(
+    ("command", "wrong"),
+    [("prepare", "estimate_flow.estimator=raft_large"), ("adapt", "estimator=raft_large")],
+)
+def test_weights_of_the_other_raft_name_an_option_of_the_command_itself(
+    command: str,
+    wrong: str,
+    said: Say,
+    make_video: Any,
+    tiny_model: str,
+    test_data: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(test_data / "weights/raft-small.pth"))
+    quick = {"prepare": ["estimate_flow.gaps=1"], "adapt": [f"model={tiny_model}", "num_steps=1"]}[command]
+    arguments = (command, str(make_video(num_frames=2)), "out", *quick)
+    message = said(*arguments, wrong, code=FAILED).splitlines()[-1]
+    said(*arguments, *advised(message))
