@@ -1,8 +1,8 @@
 """Pages do what they say: their blocks are run, in order, in a folder with what the tour left.
 
 Blocks of `bash`, `python` and `sql` run; those of python share their names. A block that needs what a test does not
-have says so above itself or in its heading: "(needs Docker)". What is only to be read is a block of no language, or of
-another.
+have says so on the line above it, in a comment that readers do not see: `<!-- needs Docker -->`. What is only to be read
+is a block of no language, or of another.
 """
 
 import os
@@ -31,7 +31,7 @@ from tests.pipeline import tour
 PROJECT = Path(__file__).parents[2]
 PAGES = (PROJECT / "README.md", *sorted((PROJECT / "infra" / "guides").glob("*.md")))
 BLOCK = re.compile(r"^```([^\n`]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-NEED = re.compile(r"\(needs ([^)]+)\)")
+NEED = re.compile(r"^<!-- needs (.+) -->\n(?=```\w)", re.MULTILINE)
 NEEDS = {
     "AWS",
     "Docker",
@@ -71,16 +71,13 @@ class Block:
 def blocks(page: Path) -> Iterator[Block]:
     """All blocks of a page."""
     text = page.read_text()
+    needs = {found.end(): found[1] for found in NEED.finditer(text)}
     for found in BLOCK.finditer(text):
-        above = text[: found.start()]
-        headings = [line for line in BLOCK.sub("", above).splitlines() if line.startswith("#")]
-        paragraph = above.rstrip().rpartition("\n\n")[2]
-        need = NEED.search(paragraph) or NEED.search(headings[-1] if headings else "")
         yield Block(
             page=page.name,
             language=found[1].strip(),
             text="\n" * text[: found.start(2)].count("\n") + found[2],
-            need=" ".join(need[1].split()) if need else None,
+            need=needs.get(found.start()),
         )
 
 
@@ -100,6 +97,11 @@ def test_no_block_escapes() -> None:
         else:
             shown = block.text.strip()
             assert not COMMAND.search(shown), f"{block.page} shows commands that no test looks at: {shown}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_readers_see_no_marker_and_each_stands_at_a_block(page: Path) -> None:
+    assert not re.findall(r"\(needs\s[^)]*\)|<!--\s*needs.*", NEED.sub("", page.read_text()))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
