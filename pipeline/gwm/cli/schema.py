@@ -22,7 +22,9 @@ CONFIGS: dict[str, Any] = {
     "evaluate": config.EvaluateConfig,
     "export": config.ExportConfig,
 }
-"""The commands that take `key=value` words."""
+"""The commands that take `key=value` words, and end with a result."""
+SERVERS = ("serve", "review")
+"""The others that take such words."""
 PLACES: dict[str, dict[str, tuple[str, ...]]] = {
     "prepare": {"IN": ("videos",), "OUT": ("output",)},
     "train": {"FLOW": ("flow",), "MODEL": ("output",)},
@@ -38,19 +40,31 @@ Completions = list[tuple[str, str]]
 """Words and their descriptions, which some shells show too."""
 
 
-def config_schema(command: str) -> Schema:
-    """The JSON Schema of a command's YAML file; nothing is required, because `key=value` words may give the rest."""
+def config_class(command: str) -> Any:
+    """The dataclass with a command's options; GwmError if it has none."""
+    if command == "review":
+        from gwm.commands.review import ReviewConfig  # imports torch, which takes seconds
+
+        return ReviewConfig
+    if command == "serve":
+        return config.ServeConfig
     if command not in CONFIGS:
-        raise GwmError(f"'{command}' has no configuration: choose {', '.join(CONFIGS)}.")
-    schema, classes = type_adapter(CONFIGS[command]).json_schema(), vars(config) | vars(placement)
+        raise GwmError(f"'{command}' has no configuration: choose {', '.join([*CONFIGS, *SERVERS])}.")
+    return CONFIGS[command]
+
+
+def config_schema(command: str) -> Schema:
+    """The JSON Schema of a command's options; nothing is required, because `key=value` words may give the rest."""
+    schema, classes = type_adapter(config_class(command)).json_schema(), vars(config) | vars(placement)
     for name, section in schema["$defs"].items():  # pydantic leaves out the texts of inherited fields
         for base in classes.get(name, object).__mro__[1:-1]:
             for key, inherited in type_adapter(base).json_schema()["properties"].items():
                 section["properties"][key] = inherited | section["properties"][key]
-    schema["properties"][EXTENDS] = {
-        "type": "string",
-        "description": "A file, by its path beside this one, that this one differs from.",
-    }
+    if command not in SERVERS:  # they read no file
+        schema["properties"][EXTENDS] = {
+            "type": "string",
+            "description": "A file, by its path beside this one, that this one differs from.",
+        }
     return schema | {"title": f"gwm {command}", "required": []}
 
 
@@ -60,8 +74,10 @@ def schema_json(command: str) -> str:
 
 
 def complete_command(ctx: typer.Context) -> list[str]:
-    """The commands that take `key=value` words; a cluster runs no export."""
-    return [command for command in CONFIGS if (ctx.info_name, command) != ("submit", "export")]
+    """The commands that take `key=value` words; a cluster runs no export and no server."""
+    if ctx.info_name == "submit":
+        return [command for command in CONFIGS if command != "export"]
+    return [*CONFIGS, *SERVERS]
 
 
 def complete_word(ctx: typer.Context, incomplete: str) -> Completions:

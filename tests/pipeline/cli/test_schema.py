@@ -5,7 +5,8 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 
-from gwm.cli.schema import CONFIGS, schema_json
+from gwm.cli.main import main
+from gwm.cli.schema import CONFIGS, SERVERS, config_class, schema_json
 from gwm.common.errors import GwmError
 from gwm.common.load_config import config_yaml
 
@@ -19,6 +20,18 @@ def test_a_schema_takes_every_value_of_its_command_and_no_other(command: str) ->
     assert validator.is_valid({})  # words may give the rest
     wrong: list[dict[str, Any]] = [{"ouput": "x"}, {"decode": 3}, {"output": 3}]
     assert not any(validator.is_valid(each) for each in wrong)
+
+
+@pytest.mark.parametrize("command", SERVERS)
+def test_the_servers_have_a_schema_too(command: str, capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["schema", command]) == 0
+    schema = json.loads(capfd.readouterr().out)
+    values = yaml.safe_load(config_yaml(config_class(command), None, []))
+    assert schema["properties"].keys() == values.keys()
+    assert "address" in schema["properties"]["host"]["description"]
+    validator = Draft202012Validator(schema)
+    assert validator.is_valid(values)
+    assert not validator.is_valid({"prot": 8000})
 
 
 def test_texts_and_defaults_are_those_of_the_dataclasses() -> None:
