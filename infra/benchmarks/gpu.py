@@ -1,8 +1,8 @@
 """A GPU's speed: a training step, the network of `gwm segment` and one of its workers, and optical flow.
 
-Images and networks are random, because speed does not depend on them, and nothing is downloaded. The pipeline needs the
-packages of `gwm`, but no Ray; the rest needs those of `gwm_model` alone. `--try-on-cpu` runs the same with a few small
-inputs, to see whether it works; its numbers mean nothing.
+The networks are the default ones. Their weights and the images are random, because speed does not depend on them, and
+nothing is downloaded. The pipeline needs the packages of `gwm`, but no Ray; the rest needs those of `gwm_model` alone.
+`--try-on-cpu` runs the same with a few small inputs, to see whether it works; its numbers mean nothing.
 """
 
 import argparse
@@ -19,6 +19,7 @@ from common import report, side_by_side
 
 from gwm_model import save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.training import (
     Backpropagation,
     GraphedBackpropagation,
@@ -29,17 +30,21 @@ from gwm_model.learning.training import (
     train_step,
 )
 from gwm_model.networks.precision import autocast
-from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.networks.segmenter import Segmenter
 
-RANDOM = BackboneConfig(weights="none")
 FRAMES, BATCH, ROUNDS, CHUNKS = 24, 64, 20, 48
 """Frames of the clip for flow, images of a batch and of a chunk, repetitions, chunks that pass the pipeline."""
 GAPS = (1, -1, 2, -2)
 
 
+def default_segmenter() -> Segmenter:
+    """The default backbone and head with random weights, for which `architecture=auto` would take MaskFormer."""
+    return Segmenter(SegmenterConfig(architecture="residual", backbone=BackboneConfig(weights="none")))
+
+
 def training_steps(device: str, tell: Callable[..., None], rounds: int) -> None:
-    """A step of 8 frames whose features are known, before self-training begins and after."""
-    module = SegmenterLoss(build_segmenter(SegmenterConfig(backbone=RANDOM)), ObjectiveConfig())
+    """A step of 8 frames whose features are known; half of them have the pseudo-labels of a fixed camera."""
+    module = SegmenterLoss(default_segmenter(), ObjectiveConfig())
     module.to(device).train()
     optimizer = make_optimizer(module, OptimizerConfig())
     images = torch.rand(8, 3, *module.segmenter.input_size(), device=device)
@@ -48,31 +53,25 @@ def training_steps(device: str, tell: Callable[..., None], rounds: int) -> None:
         size = module.segmenter.logits(features, images).shape[2:]
     coarse = 5 * torch.randn(16, 2, 6, 10, device=device)
     flow = torch.nn.functional.interpolate(coarse, size, mode="bicubic").view(8, 2, 2, *size)
+    labels = (flow[:, 0, 0] > 5).float()
+    labels[::2] = NO_LABEL
+    batch = TrainBatch(images, features, flow, pseudo_labels=labels)
 
-    def step(progress: float, backward: Backpropagation) -> None:
-        batch = TrainBatch(images, features, flow, progress)
+    def step(backward: Backpropagation) -> None:
         train_step(module, optimizer, batch, learning_rate=1e-4, max_gradient_norm=1.0, backward=backward)
 
-    for half, progress in (("first half", 0.0), ("second half, with self-training", 0.5)):
-        compared = side_by_side(
-            partial(step, progress, backpropagate),
-            partial(step, progress, GraphedBackpropagation()),
-            rounds=rounds,
-            warmup=3,
-        )
-        case = f"a training step of 8 frames, {half}"
-        tell(
-            case,
-            "ms, as in gwm train: a CUDA graph, unless it said otherwise",
-            1000 * compared.ours_s,
-            at_most=7,
-        )
-        tell(case, "ms, launched kernel by kernel", 1000 * compared.reference_s)
+    compared = side_by_side(
+        partial(step, backpropagate), partial(step, GraphedBackpropagation()), rounds=rounds, warmup=3
+    )
+    case = "a training step of 8 frames"
+    graphed = "ms, as in gwm train: a CUDA graph, unless it said otherwise"
+    tell(case, graphed, 1000 * compared.ours_s, at_most=7)
+    tell(case, "ms, launched kernel by kernel", 1000 * compared.reference_s)
 
 
 def network(device: str, tell: Callable[..., None], rounds: int, batch: int) -> None:
     """The segmenter alone, on images that are on the device."""
-    segmenter = build_segmenter(SegmenterConfig(backbone=RANDOM)).to(device).eval()
+    segmenter = default_segmenter().to(device).eval()
     images = torch.randint(0, 256, (batch, 3, *segmenter.input_size()), dtype=torch.uint8, device=device)
 
     @torch.inference_mode()
@@ -128,7 +127,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
         ]
         for number in range(num_chunks * batch):
             (folder / f"{number:05d}-image.jpg").write_bytes(pictures[number % len(pictures)])
-        save_segmenter(build_segmenter(SegmenterConfig(backbone=RANDOM)), model)
+        save_segmenter(default_segmenter(), model)
         config = SegmentConfig(images=str(folder), model=str(model), output=str(output), chunk_images=batch)
         inputs = JobInputs(config)
         job = open_job(config, inputs).begin(inputs.root)
