@@ -56,6 +56,11 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
     assert np.array_equal(cv2.imread(str(saved), cv2.IMREAD_GRAYSCALE) > 0, spot)
 
 
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
 @contextmanager
 def review_server(masks: Path, port: int) -> Iterator[None]:
     """The command, which is killed in the end."""
@@ -153,10 +158,7 @@ def test_correct_undo_reload_restart_and_learn(
     )
     (photos / "0.jpg").rename(photos / NAME)
     gwm.segment(photos, masks, model=spotted_masks / "model", frames=False)
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    user = Reviewer(page, tmp_path / "masks-examples")
+    port, user = free_port(), Reviewer(page, tmp_path / "masks-examples")
     with review_server(masks, port):
         page.goto(f"http://127.0.0.1:{port}")
         user.wait()
@@ -196,7 +198,7 @@ def test_correct_undo_reload_restart_and_learn(
         user.wait()
         assert page.inner_text("#count") == "4 examples"
         user.press("l")
-        page.evaluate("Promise.all([...document.images].map(image => image.decode()))")
+        page.evaluate("filling")
         user.screenshot("learned")
         assert page.locator("#compared img").count() == 8
         assert page.inner_text("#expectation").startswith("With 4 examples, expect J")
@@ -208,3 +210,52 @@ def test_correct_undo_reload_restart_and_learn(
         for output in (masks, Path(command[3]))
     )
     assert before < 0.3 < 0.7 < after
+
+
+@pytest.mark.slow
+def test_a_picture_says_that_it_is_being_computed_or_why_it_is_missing(
+    page: Any, spotted_masks: Path, without_ray: None, tmp_path: Path
+) -> None:
+    photos = Path(shutil.copytree(spotted_masks.with_name("photos"), tmp_path / "photos"))
+    gwm.segment(photos, tmp_path / "masks", model=spotted_masks / "model", frames=False)
+    port, user, held = free_port(), Reviewer(page, tmp_path / "masks-examples"), list[Any]()
+    note, notes, computing = page.locator("#note"), page.locator("#compared .note"), "Computing the mask …"
+
+    def release(pattern: str) -> None:
+        while not held:
+            page.evaluate("new Promise(requestAnimationFrame)")
+        held.pop().continue_()
+        page.unroute(pattern)
+
+    with review_server(tmp_path / "masks", port):
+        page.route("**/mask", lambda route: held.append(route))
+        page.goto(f"http://127.0.0.1:{port}")
+        note.get_by_text(computing).wait_for()
+        user.screenshot("computing")
+        release("**/mask")
+        user.wait()
+        assert note.is_hidden()
+
+        page.route("**/before", lambda route: held.append(route))
+        user.press("Enter", "l")
+        assert notes.all_inner_texts() == [computing] * 8
+        user.screenshot("comparing")
+        gone = photos / page.locator("#compared figcaption").last.inner_text()
+        gone.rename(tmp_path / gone.name)
+        release("**/before")
+        page.evaluate("filling")
+        assert page.locator("#compared img").count() == 6
+        assert ["cannot be shown" in text and gone.name in text for text in notes.all_inner_texts()] == [
+            True
+        ] * 2
+
+        button = page.get_by_title(gone.name, exact=True)
+        button.click()
+        user.wait()
+        user.screenshot("missing")
+        assert note.is_visible()
+        assert gone.name in note.inner_text()
+        (tmp_path / gone.name).rename(gone)
+        button.click()
+        user.wait()
+        assert note.is_hidden()

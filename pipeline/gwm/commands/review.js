@@ -4,6 +4,7 @@ const $ = id => document.getElementById(id)
 const view = document.querySelector("canvas"), mask = document.createElement("canvas")
 const paint = mask.getContext("2d", { willReadFrequently: true })
 const COLOUR = "rgb(0, 200, 255)", MOST_UNDONE = 30, RETRY_MS = 1000
+const COMPUTING = "Computing the mask …"
 const HINTS = {
   box: "Drag a box around the object. The first box replaces gwm's mask, and others add to it.",
   click: "Click on the object; with Shift, on what does not belong to it.",
@@ -14,13 +15,18 @@ let pictures = [], withoutSam = null, current, image, tool, drag, pointer, isHid
 let prompt = null  // of the object that SAM draws: its box, its clicks, and the mask without it
 let turn = Promise.resolve()  // actions wait for each other
 const unsent = new Map()  // by picture: its latest PNG, or null to delete it
-let sending = null
+let sending = null, filling = null
 
 const inTurn = action => turn = turn.then(action).catch(error => say(error.message, true))
 
 function say(text, isFault = false) {
   $("message").textContent = text
   $("message").className = isFault ? "fault" : ""
+}
+
+// A note stands where a picture is not there yet, or could not be made.
+function write(note, text, isFault = false) {
+  return Object.assign(note, { textContent: text, className: isFault ? "note fault" : "note", hidden: !text })
 }
 
 async function ask(path, options) {
@@ -64,9 +70,16 @@ async function show(picture) {
   [current, image, prompt] = [picture, null, null]
   history.replaceState(null, "", `#${picture.id}`)
   $("title").textContent = picture.title
+  write($("note"), COMPUTING)
   draw()
   const own = unsent.get(picture), path = `pictures/${picture.id}`
-  const [photograph, found] = await Promise.all([bitmap(`${path}/image`), own ? createImageBitmap(own) : bitmap(`${path}/mask`)])
+  const parts = [bitmap(`${path}/image`), own ? createImageBitmap(own) : bitmap(`${path}/mask`)]
+  const [photograph, found] = await Promise.all(parts).catch(error => {
+    write($("note"), `This picture cannot be shown: ${error.message}`, true)
+    return []
+  })
+  if (!photograph) return say("Choose another picture, or this one to try again.")
+  write($("note"), "")
   image = photograph
   view.width = mask.width = image.width
   view.height = mask.height = image.height
@@ -163,19 +176,40 @@ function choose(name) {
   say(HINTS[tool])
 }
 
+// One after another: a browser has few connections to a server, and saving must not wait for one.
+async function fill(places) {
+  for (const { note, path, when } of places) {
+    if (!note.isConnected) return  // gwm has learned again
+    const shown = Object.assign(new Image(), { alt: when })
+    try {
+      shown.src = URL.createObjectURL(await (await ask(path)).blob())
+      await shown.decode()
+      note.replaceWith(shown)
+    } catch (error) {
+      write(note, `This picture cannot be shown: ${error.message}`, true)
+    }
+  }
+}
+
 async function learn() {
   say("Learning …")
   await sending
   const { expectation, compared, command } = await (await ask("learn", { method: "POST" })).json()
   $("expectation").textContent = expectation
   $("command").textContent = command
+  for (const old of $("compared").querySelectorAll("img")) URL.revokeObjectURL(old.src)
+  const places = []
   $("compared").replaceChildren(...compared.map(({ id, title }) => {
     const figure = document.createElement("figure"), caption = document.createElement("figcaption")
     caption.textContent = title
-    const pair = ["before", "after"].map(when => Object.assign(new Image(), { src: `pictures/${id}/${when}?${Date.now()}`, alt: when }))
-    figure.append(...pair, caption)
+    for (const when of ["before", "after"]) {
+      const note = figure.appendChild(write(document.createElement("p"), COMPUTING))
+      places.push({ note, path: `pictures/${id}/${when}`, when })
+    }
+    figure.append(caption)
     return figure
   }))
+  filling = fill(places)
   $("result").hidden = false
   $("result").scrollIntoView()
   await show(current)
@@ -217,7 +251,7 @@ onkeydown = event => {
 onbeforeunload = event => { if (unsent.size) event.preventDefault() }
 
 inTurn(async () => {
-  const state = await (await ask("pictures")).json()
+  const state = await (await ask("pictures").finally(() => write($("note"), ""))).json()
   withoutSam = state.without_sam
   pictures = state.pictures.map(picture => {
     const item = document.createElement("li"), button = item.appendChild(document.createElement("button"))
