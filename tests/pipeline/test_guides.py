@@ -1,8 +1,8 @@
 """Pages do what they say: their blocks are run, in order, in a folder with what the tour left.
 
 Blocks of `bash`, `python` and `sql` run; those of python share their names. A block that needs what a test does not
-have says so on the line above it, in a comment that readers do not see: `<!-- needs Docker -->`. What is only to be read
-is a block of no language, or of another.
+have says so on the line above it, in a comment that readers do not see: `<!-- needs Docker -->`. What is only to be
+read is a block of no language, or of another.
 """
 
 import os

@@ -1,6 +1,7 @@
 """The help pages above the options: example commands, and the options that most people need.
 
-All options are in conf/README.md. A page has at most 80 columns, and 30 lines for gwm or 45 for a command.
+`gwm schema` lists all options, and conf/README.md explains the common ones. A page has at most 80 columns, and 30 lines
+for gwm or 45 for a command. test_help_pages.py follows each piece of advice.
 """
 
 from pathlib import Path
@@ -33,11 +34,11 @@ Commands:
   status    the progress of a command
   submit    a command as a job on a Ray cluster
   verify    check the files that a command has written
-  schema    the JSON Schema of a command's config
+  schema    all options of a command, as JSON Schema
 """
 
 MORE = f"""
-gwm COMMAND --help has examples. All options, exit codes and variables are in
+gwm COMMAND --help has examples. More options, exit codes and variables are in
 {values_page()}
 """
 
@@ -59,7 +60,9 @@ Open OUT/report.html to see them. The same command again does what is missing.
 Common options:
   model=MODEL             a trained model: the output of gwm train or gwm adapt,
                           or masks/model. Without one, gwm first learns
-                          from IN, which takes minutes, and keeps OUT/model
+                          from IN, which takes minutes, and keeps OUT/model.
+                          model=builtin takes the general model, and learns
+                          nothing
   examples=FOLDER         masks of a few images, if gwm picks the wrong thing
   device=cpu              use CPUs even if there is a GPU
   cutouts=true            also the objects without their background
@@ -78,7 +81,7 @@ Photographs or videos -> a model that has learned from them, without labels.
 MODEL a folder for the model; default: IN-model
 
 Common options:
-  model=START             a model to start from
+  model=START             a model to start from; builtin is the general one
   examples=FOLDER         masks of a few images, to which it is then fitted
   device=cpu              use CPUs even if there is a GPU
 """
@@ -97,6 +100,8 @@ This is the longest step: seconds a frame on a CPU, many frames a second on a
 GPU. The same command again resumes where it stopped.
 
 Common options:
+  max_frames=160000       about so many frames in all, spread over the videos;
+                          by default, gwm train reads no more than these
   device=cpu              use CPUs even if there is a GPU
   retry_quarantined=true  retry the inputs that failed
 """
@@ -113,9 +118,11 @@ MODEL  a folder or bucket for the model; default: FLOW-model
 The same command again resumes where it stopped.
 
 Common options:
-  num_steps=2000          train longer
+  num_steps=5000          so many steps; default: one for each frame, but at
+                          least 800 and at most 20,000
   device=cpu              use CPUs even if there is a GPU
-  initial_model=MODEL     start from this model
+  initial_model=MODEL     start from this model, or from builtin; its network
+                          must be the one that the options describe
 """
 
 EVALUATE = """
@@ -124,13 +131,15 @@ Masks and ground truth -> scores.
   gwm evaluate masks/ DAVIS2016/
   gwm evaluate model/ ECSSD/
 
-MASKS  the output of gwm segment, a folder or zip of PNGs, or a model
+MASKS  the output of gwm segment, a folder or zip of PNGs, or a model;
+       builtin is the general one
 TRUTH  photographs in TRUTH/images and their masks in TRUTH/masks, or videos as
        DAVIS 2016, SegTrack v2 or FBMS-59 have them
 
 Common options:
   output=SCORES           a folder for the scores; default: MASKS-scores
-  protocol=official       score as DAVIS 2016 does
+  protocol=paper          for a model: the ground truth picks the object, as in
+                          the paper's code
   device=cpu              use CPUs even if there is a GPU
 """
 
@@ -141,7 +150,8 @@ Masks, optical flow or a model -> files for other tools.
   gwm export masks/ masks.json    for COCO's tools
   gwm export model/ model.onnx
 
-IN   the output of gwm segment, prepare or train
+IN   the output of gwm segment, prepare, train or adapt, or builtin for the
+     general model
 OUT  a file or a folder; default: beside IN
 
 Common options:
@@ -158,8 +168,8 @@ Common options:
 SERVE = """
 A model -> a server that finds the objects in images, and a page to try it.
 
-  gwm serve                       the built-in general model
-  gwm serve masks/model port=8001
+  gwm serve                       the general model, as with model=builtin
+  gwm serve masks/model port=8080
 
 http://127.0.0.1:8000 is a page on which you drop photographs. Programs POST an
 image to /cutout or /mask there for a PNG, or to /object for JSON:
@@ -170,7 +180,7 @@ Common options:
   host=0.0.0.0            answers other machines too; there is no password
   device=cpu              use CPUs even if there is a GPU
   max_bytes=100000000     the largest upload
-  max_requests=32         the most concurrent uploads
+  max_requests=64         the most concurrent uploads
 """
 
 REVIEW = """
@@ -195,7 +205,8 @@ The whole pipeline in small: trains on a few videos, segments and scores them.
   gwm demo
   gwm demo --videos holiday.mp4 --output holiday
 
-It takes some minutes and needs no network and no GPU.
+It takes some minutes and needs no GPU. It uses the default model where its
+weights can be had, and says so where they cannot.
 """
 
 VERIFY = """
@@ -206,7 +217,7 @@ Reads all files of a dataset and compares them with its ledger.
 """
 
 SCHEMA = """
-The JSON Schema of a command's config, with which editors check a YAML file.
+All options of a command, as JSON Schema; editors check YAML files with it.
 
   gwm schema train > train.schema.json
   gwm schema segment
