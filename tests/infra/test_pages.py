@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from gwm.cli.schema import CONFIGS
+from gwm.cli.schema import CONFIGS, SERVERS, config_class
+from gwm.common.errors import GwmError
 from gwm.common.load_config import config_yaml
 from gwm.runtime.progress import COUNTERS, GAUGES, LABELS
 
@@ -49,6 +50,14 @@ def test_every_page_and_picture_is_shown_by_another_page() -> None:
     assert not [str(path.relative_to(PROJECT)) for path in (*pages, *pictures) if path not in shown]
 
 
+def takes(command: str, *words: str) -> bool:
+    try:
+        config_yaml(config_class(command), None, words)
+    except GwmError:
+        return False
+    return True
+
+
 def test_commands_take_the_values_that_the_page_on_values_shows() -> None:
     page = (PROJECT / "conf" / "README.md").read_text()
     tables = re.findall(r"^\| `gwm (\w+)` \| \|\n\|---\|---\|\n((?:\|.*\n)+)", page, re.MULTILINE)
@@ -56,7 +65,21 @@ def test_commands_take_the_values_that_the_page_on_values_shows() -> None:
     for command, rows in tables:
         for row in rows.splitlines():
             for word in re.findall(r"`(\S+=\S+)`", row.split("|")[1]):
-                config_yaml(CONFIGS[command], None, [word])
+                for each in (command, *re.findall(r"`gwm (\w+)`", row.partition("also for")[2])):
+                    assert takes(each, word, *["model=m"] * ("with a model" in row and each == "segment")), (
+                        row
+                    )
+
+
+def test_shared_options_are_taken_by_the_commands_that_the_page_names_and_no_others() -> None:
+    page = (PROJECT / "conf" / "README.md").read_text()
+    rows = re.findall(r"^\| `(\S+=\S+)` \| (segment, [\w, ]+) \|", page, re.MULTILINE)
+    stages = re.findall(r"`(\w+)`", page.partition("\nSTAGE is")[2].partition("\n")[0])
+    assert len(rows) >= 4
+    for option, named in rows:
+        words = {option.replace("STAGE", stage) for stage in stages}
+        taking = {command for command in (*CONFIGS, *SERVERS) if any(takes(command, word) for word in words)}
+        assert taking == set(named.split(", ")), option
 
 
 def test_the_dashboard_and_the_guide_know_all_metrics_and_no_others() -> None:
