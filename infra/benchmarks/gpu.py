@@ -109,7 +109,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
     """One GPU worker of `gwm segment`; processes of joblib's read in the place of Ray's workers."""
     from joblib import Parallel, delayed
 
-    from gwm.commands.segment import open_job, stages_of
+    from gwm.commands.segment import check, stages_of
     from gwm.config import SegmentConfig
     from gwm.datasets.ledger import Ledger
     from gwm.datasets.to_do import JobInputs
@@ -130,7 +130,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
         save_segmenter(default_segmenter(), model)
         config = SegmentConfig(images=str(folder), model=str(model), output=str(output), chunk_images=batch)
         inputs = JobInputs(config)
-        job = open_job(config, inputs).begin(inputs.root)
+        job = check(config, inputs).job.begin(inputs.root)
         plan, load, segment, *_ = stages_of(job)
         segment.load(device, num_threads)
         chunks = [

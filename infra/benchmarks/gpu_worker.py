@@ -22,7 +22,7 @@ from commands import photographs, seconds
 from common import davis_frames, report, rounded
 from torch.overrides import TorchFunctionMode
 
-from gwm.commands.segment import open_job, stages_of
+from gwm.commands.segment import check, stages_of
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
 from gwm.datasets.ledger import Ledger
@@ -60,7 +60,7 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
         images=str(images), model=model, output=str(output), batch_size=64, precision="float32"
     )
     inputs = JobInputs(config)
-    job = open_job(config, inputs).begin(inputs.root)
+    job = check(config, inputs).job.begin(inputs.root)
     on_gpu = replace(job.config, placement=SegmentPlacement(segment_images=StagePlacement(num_gpus=1)))
     plan, load, network, refine, _ = stages_of(replace(job, config=on_gpu))
     network.load("cpu", 1)

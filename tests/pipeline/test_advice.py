@@ -22,6 +22,7 @@ from gwm.config import SegmentConfig, TrainConfig
 from gwm.datasets.verify import verify
 from gwm.media.scenes import render_scene, write_video
 from gwm.runtime.failures import failure_sentence
+from gwm.runtime.job_run import resolve
 from gwm.stages.write_mask_shard import WriteMaskShard
 
 Say = Callable[..., str]
@@ -104,9 +105,7 @@ def test_after_out_of_memory_training_and_flow_go_on_with_fewer_workers(
     train_config: TrainConfig, stages: Any, make_video: Any, without_ray: None
 ) -> None:
     assert "num_actors in placement, or num_workers of gwm train" in OUT_OF_MEMORY
-    with pytest.raises(Exception, match="ray"):  # two workers need it
-        train(replace(train_config, num_steps=2, num_workers=2))
-    assert Path(train_config.output, "dataset.json").exists()
+    resolve("train", replace(train_config, num_steps=2, num_workers=2)).begin()
     assert train(replace(train_config, num_steps=2))["units"]["done"] == 1
 
     make_video(num_frames=4)

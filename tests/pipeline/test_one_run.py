@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -191,7 +192,7 @@ def test_learning_and_segmenting_are_one_run_in_mlflow_which_a_rerun_finds(
         assert main(["segment", "in", "masks", *tracking, "report.num_samples=0"]) == DONE
     client = MlflowClient(mlflow_server)
     (run,) = client.search_runs([client.get_experiment_by_name("one").experiment_id])
-    assert (run.info.status, run.data.metrics["rows"] >= 0) == ("FINISHED", True)
+    assert (run.info.status, run.data.tags["gwm.command"]) == ("FINISHED", "segment")
     assert (
         run.data.tags["gwm.fingerprint"] == json.loads(Path("masks/summary.json").read_text())["fingerprint"]
     )
@@ -243,7 +244,7 @@ def test_python_callers_keep_their_settings_of_ray_data(
     with DataContext.current(DataContext()):
         own = DataContext.get_current()
         own.target_max_block_size, own.max_errored_blocks = 12345, 9
-        placement = {"segment_images": {"num_actors": 1, "num_cpus": 0.5}}
+        placement = {"segment_images": {"num_cpus": 0.5}}
         options = {"model": tiny_model, "report": {"num_samples": 0}, "write_files": False}
         assert gwm.segment("in", "masks", placement=placement, **options)["images"] == 6
         assert DataContext.get_current() is own
@@ -256,8 +257,8 @@ def test_python_callers_keep_their_settings_of_ray_data(
     [({}, str(SPIN_COUNT)), ({"GOMP_SPINCOUNT": "5"}, "5"), ({"OMP_WAIT_POLICY": "ACTIVE"}, None)],
 )
 def test_threads_spin_shortly_unless_the_user_says_how_they_wait(
-    own: dict[str, str], spin_count: str | None, monkeypatch: pytest.MonkeyPatch
+    own: dict[str, str], spin_count: str | None
 ) -> None:
-    monkeypatch.setattr(os, "environ", {**own})
-    shorten_spin_waits()
-    assert os.environ.get("GOMP_SPINCOUNT") == spin_count
+    with mock.patch.dict(os.environ, own, clear=True):
+        shorten_spin_waits()
+        assert os.environ.get("GOMP_SPINCOUNT") == spin_count

@@ -60,37 +60,41 @@ class Checked:
     images: JobInputs
     kept_types: list[tuple[str, str]]
     """As in `Dataset`."""
-    plan: "LearningPlan | None"
+    plan: "LearningPlan | None" = None
 
 
 def check(config: SegmentConfig, images: JobInputs) -> Checked:
     """Refuses whatever cannot work, with a GwmError, before anything is learned or written."""
     check_finder(config)
-    kept_types, has_served = images.kept_types(), Dataset.found(config.output) is not None
+    kept_types = images.kept_types()
     check_examples(config)
-    plan = learning_plan(config, images) if learns(config) else None
-    model = None
-    if plan is None:
-        url = (
-            own_model(config)
-            if learns(config)
-            else model_folder(str(config.model), config.tracking, config.output)
-        )
-        model = Model.open(url, config.input_scales, has_served=has_served)
+    if learns(config) and not storage.exists(storage.join(own_model(config), CONFIG_FILE)):
+        job = masks_job(config, images, None)
+        job.check_output(images.root, unknown=decided_by_learning(job))
+        return Checked(job=job, images=images, kept_types=kept_types, plan=learning_plan(config, images))
+    if learns(config):
+        check_learned(config, images)
+    url = (
+        own_model(config)
+        if learns(config)
+        else model_folder(str(config.model), config.tracking, config.output)
+    )
+    model = Model.open(url, config.input_scales, has_served=Dataset.found(config.output) is not None)
     job = masks_job(config, images, model)
-    job.check_output(images.root, unknown=() if model else decided_by_learning(job))
-    return Checked(job=job, images=images, kept_types=kept_types, plan=plan)
+    job.check_output(images.root)
+    return Checked(job=job, images=images, kept_types=kept_types)
 
 
 def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[SegmentConfig], dict[str, str]]:
     """The job with its model, and the summary's `registration_error` if a model of its own was not registered."""
-    job = checked.job
-    if job.model is not None:
+    if checked.plan is None:
         is_asked = learns(config) and config.tracking.registered_model
-        return job, run.store_model(job.model, 0, is_new=False) if is_asked else {}
+        return checked.job, run.store_model(
+            cast("Model", checked.job.model), 0, is_new=False
+        ) if is_asked else {}
     from gwm.learning import steps  # with all that trains; a model at hand needs none of it
 
-    learned, summary = steps.learn(run, cast("LearningPlan", checked.plan))
+    learned, summary = steps.learn(run, checked.plan)
     if learned.logits:
         write_cached_logits(own_model(config), learned.logits)
     job = masks_job(
@@ -180,30 +184,31 @@ def own_model(config: SegmentConfig) -> str:
     return storage.join(storage.absolute(config.output), "model")
 
 
-def learning_plan(config: SegmentConfig, images: JobInputs) -> "LearningPlan | None":
-    """How the command learns its model; None if an earlier run has, and GwmError if that was from other images."""
-    folder = own_model(config)
-    if storage.exists(storage.join(folder, CONFIG_FILE)):
-        learned_from = Dataset.read(folder, kind="model").description()["config"].get("images")
-        if learned_from != storage.absolute(config.images):
-            raise GwmError(
-                f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
-                f"{config.images}, or choose another output."
-            )
-        if config.model is None:
-            return None
+def check_learned(config: SegmentConfig, images: JobInputs) -> None:
+    """GwmError if the output's own model has learned from other images, or has started from another model."""
+    learned_from = Dataset.read(own_model(config), kind="model").description()["config"].get("images")
+    if learned_from != storage.absolute(config.images):
+        raise GwmError(
+            f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
+            f"{config.images}, or choose another output."
+        )
+    if config.model is not None:
+        learning_plan(config, images)
+
+
+def learning_plan(config: SegmentConfig, images: JobInputs) -> "LearningPlan":
+    """How the command learns its model; GwmError if it cannot."""
     from gwm.learning.plan import plan_learning
 
     learning = AdaptConfig(
         images=config.images,
-        output=folder,
+        output=own_model(config),
         model=config.model,
         examples=config.examples,
         precision=config.precision,
         report=ReportConfig(num_samples=0),  # that of the masks shows the same
     )
-    plan = plan_learning(SharedOptions.of(config).applied_to(learning), images)
-    return None if plan.is_finished else plan
+    return plan_learning(SharedOptions.of(config).applied_to(learning), images)
 
 
 def decided_by_learning(job: Job[SegmentConfig]) -> list[str]:

@@ -192,6 +192,11 @@ class Dataset:
             raise GwmError(f"{self._description_url} is damaged.") from error
         raise GwmError(f"{self._description_url} is damaged.")
 
+    def root_for(self, images: str) -> str | None:
+        """The folder from which the names of masks count; None if `images` lie elsewhere than when they were read."""
+        made_of = self.description()["config"].get("images")
+        return (self.root or None) if made_of in (images, without_secrets(storage.absolute(images))) else None
+
     def shard_url(self, unit: str) -> str:
         """Where a unit's shard is, or will be."""
         return storage.join(self.url, "shards", f"{unit}.parquet")

@@ -147,6 +147,8 @@ class Chunk(Unit):
     """Stands for the video's content, by name and size."""
     window_start: int = 0
     """Number of the window's first frame."""
+    chunk_images: int | None = None
+    """The size at which the window is cut into chunks; None is the config's."""
     height_px: int = 0
     """Size of the video."""
     width_px: int = 0

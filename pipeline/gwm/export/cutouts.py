@@ -48,7 +48,7 @@ class _Cutouts:
     def __init__(self, config: ExportConfig) -> None:
         dataset = mask_dataset(config)
         self._config, self._naming = config, dataset.naming
-        self._inputs = Inputs(str(config.images), config.decode, dataset.root or None)
+        self._inputs = Inputs(str(config.images), config.decode, dataset.root_for(str(config.images)))
         self._behind = (
             None if config.background is None else read_background(config.background, config.decode)
         )

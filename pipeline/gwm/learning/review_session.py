@@ -78,7 +78,7 @@ class ReviewSession:
         labelled = {
             _name(picture): (picture, mask) for picture, mask in search.pictures(self._images).items()
         }
-        inputs = Inputs(self._images, self._limits, self._masks.root or None)
+        inputs = Inputs(self._images, self._limits, self._masks.root_for(self._images))
         rows = rows_to_label(self._masks, self._model.url, NUM_SHOWN)
         suggested = [_picture(row, inputs) for row in rows]
         self.pictures = {

@@ -139,6 +139,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     frame_index=range(start, stop),
                     video=video,
                     window_start=window,
+                    chunk_images=config.chunk_images,
                     height_px=index.height_px,
                     width_px=index.width_px,
                     inputs=[source],

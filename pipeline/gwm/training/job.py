@@ -11,7 +11,7 @@ from gwm.job import Job
 from gwm.run import Run, SharedOptions, uses_ray
 from gwm.runtime.engine import Workload
 from gwm.runtime.job_run import resolve
-from gwm.runtime.registered_model import model_folder
+from gwm.runtime.registered_model import is_builtin, model_folder
 from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
@@ -60,6 +60,11 @@ def begin_training(config: TrainConfig) -> Training:
 
 def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
     """The job with the model that it starts from, if any."""
+    if is_builtin(config.initial_model) and config.segmenter.architecture in ("auto", "residual"):
+        # A fresh residual head is the built-in model, and what motion can teach of it.
+        config = replace(
+            config, initial_model=None, segmenter=replace(config.segmenter, architecture="residual")
+        )
     config = storage.with_absolute_paths(config)
     if config.initial_model is None:
         return resolve("train", config, has_network=has_network)

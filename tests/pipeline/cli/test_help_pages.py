@@ -180,6 +180,8 @@ def test_the_advice_on_segment_and_export(folder: Path) -> None:
     assert (cutout[..., 3] == 0).any()
     assert (white[cutout[..., 3] == 0] == 255).all()
     Path("photos").rename("PHOTOS")
+    run("export masks/ moved/ images=PHOTOS")
+    assert Path("moved/a.png").read_bytes() == Path("cutouts/a.png").read_bytes()
     run("export masks/ yolo/ format=yolo images=PHOTOS")
     assert len([*Path("yolo/images").rglob("*.jpg")]) == 2
 
