@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
 from tempfile import TemporaryFile
+from threading import Lock
 
 import numpy as np
 import numpy.typing as npt
@@ -54,7 +55,7 @@ class SampleCache:
     """Samples by frame id in a file, for the first frames that fit into `max_bytes` and onto the disk.
 
     Frame i lies at i times a frame's size, with a mark behind it that is written last. The file is written and read,
-    not mapped into memory, where a full disk would end the process.
+    not mapped into memory, where a full disk would end the process. Several threads may use the cache at once.
     """
 
     def __init__(self, file: FileIO, max_bytes: int):
@@ -63,21 +64,25 @@ class SampleCache:
         self.like: list[npt.NDArray[np.generic]] = []
         """The arrays of a sample: all have the same shapes."""
         self.sample_bytes = 0
+        self._lock = Lock()
+        """Threads share the file's position, and Windows has no `pread`."""
 
     def get(self, frame_id: int, make: Callable[[int], Sample]) -> Sample:
         """The kept sample, or the one that `make` computes, which is then kept if there is room."""
         if self.holds(frame_id):
             arrays = [np.empty_like(array) for array in self.like]
-            self.file.seek(self._start(frame_id))
-            for array in arrays:
-                self.file.readinto(array.data)
+            with self._lock:
+                self.file.seek(self._start(frame_id))
+                for array in arrays:
+                    self.file.readinto(array.data)
             return Sample.of(arrays)
         sample = make(frame_id)
-        if not self.like:
-            self.like = sample.arrays()
-            self.sample_bytes = sum(array.nbytes for array in self.like)
-        if self.has_place(frame_id) and self._has_room():
-            self._keep(frame_id, sample)
+        with self._lock:
+            if not self.like:
+                self.like = sample.arrays()
+                self.sample_bytes = sum(array.nbytes for array in self.like)
+            if self.has_place(frame_id) and self._has_room():
+                self._keep(frame_id, sample)
         return sample
 
     def has_place(self, frame_id: int) -> bool:
@@ -86,10 +91,11 @@ class SampleCache:
 
     def holds(self, frame_id: int) -> bool:
         """Whether the sample is kept; never before this process has made a first one."""
-        if not self.like or not self.has_place(frame_id):  # file systems refuse to seek very far
-            return False
-        self.file.seek(self._start(frame_id) + self.sample_bytes)
-        return self.file.read(1) == b"\1"
+        with self._lock:
+            if not self.like or not self.has_place(frame_id):  # file systems refuse to seek very far
+                return False
+            self.file.seek(self._start(frame_id) + self.sample_bytes)
+            return self.file.read(1) == b"\1"
 
     def _start(self, frame_id: int) -> int:
         return frame_id * (self.sample_bytes + 1)

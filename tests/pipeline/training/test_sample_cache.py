@@ -4,7 +4,9 @@ import multiprocessing
 import os
 import shutil
 import signal
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from io import FileIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -63,6 +65,25 @@ def test_a_disk_without_room_keeps_no_more_frames(tmp_path: Path, monkeypatch: p
     assert made_by([cache], [1, 1]) == [1]
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=512))
     assert made_by([cache], [2, 2, 1]) == [2, 2]
+
+
+class SlowToSeek(FileIO):
+    """A file that lets other threads run between a seek and what follows it."""
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        """Seeks, and waits."""
+        position = super().seek(offset, whence)
+        time.sleep(0.001)
+        return position
+
+
+def test_two_threads_get_and_keep_the_right_frames(tmp_path: Path) -> None:
+    """As on a GPU, where one makes the next batch while the other validates."""
+    cache = SampleCache(SlowToSeek(tmp_path / "cache", "w+"), 10**6)
+    wanted = [[*range(20)], [*range(20, 40)]]
+    with ThreadPoolExecutor(2) as threads:
+        assert [*threads.map(lambda own: made_by([cache], own * 2), wanted)] == wanted
+    assert made_by([cache], [*range(40)]) == []
 
 
 def train_as_rank(number: int, folder: Path) -> None:
