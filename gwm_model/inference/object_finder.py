@@ -220,11 +220,19 @@ class ObjectFinder:
         images, masks = _downscaled(frames), []
         size_px = frames.shape[2], frames.shape[3]
         resized = [self.inputs.resize(_pixels(frame)) for frame in frames]
-        for shot, decision in self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames):
+        shots = [(slice(None), VideoDecision.second_region(self.device))]
+        if self.needs_anchors:
+            shots = [*self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames)]
+        for shot, decision in shots:
             outputs = self.predict(images[shot], resized[shot], decision=decision)
             for output, image in zip(outputs, images[shot], strict=True):
                 masks.append(postprocess(output, size_px, image, self.refine, device=str(self.device)).mask)
         return torch.from_numpy(np.stack(masks))
+
+    @property
+    def needs_anchors(self) -> bool:
+        """Whether some frames of each shot must decide which regions are the object; else it is the second one."""
+        return not self.segmenter.finds_objects(still=False)
 
     def decide_shots(
         self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
@@ -235,7 +243,7 @@ class ObjectFinder:
 
     def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:
         """Decides for a shot, from some of its frames at their input size."""
-        if self.segmenter.finds_objects(still=False):
+        if not self.needs_anchors:
             return VideoDecision.second_region(self.device)
         frames = anchors.cpu().numpy()
         pictures = self.content_of(frames[len(frames) // 2]).crop_maps(frames)
@@ -387,7 +395,7 @@ class ObjectFinder:
 
     def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
         """Decides for a shot, from the regions of some of its frames."""
-        if self.segmenter.finds_objects(still=False):
+        if not self.needs_anchors:
             return VideoDecision.second_region(masks.device)
         video_ids = torch.zeros(len(masks), dtype=torch.int64, device=masks.device)
         labels, object_is = self.sides(masks, features, video_ids)

@@ -53,6 +53,7 @@ class Model:
     scale: float = 1.0
     """The largest input scale."""
     _inputs: InputSize | None = field(default=None, compare=False, repr=False)
+    _needs_anchors: bool | None = field(default=None, compare=False, repr=False)
     _opened: "Segmenter | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
@@ -79,17 +80,24 @@ class Model:
             self._inputs = self.segmenter().inputs(self.scale)
         return self._inputs
 
+    @property
+    def needs_anchors(self) -> bool:
+        """Whether some frames of each shot must decide which regions are the object."""
+        if self._needs_anchors is None:
+            self._needs_anchors = not self.segmenter().finds_objects(still=False)
+        return self._needs_anchors
+
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """The segmenter itself, on a device. Whoever trains it on takes a copy."""
         self._opened = (self._opened or _load(self.url)[0]).to(device)
         return self._opened
 
-    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize]]:
-        return _unopened, (self.url, self.sha256, self.scale, self.inputs)
+    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool]]:
+        return _unopened, (self.url, self.sha256, self.scale, self.inputs, self.needs_anchors)
 
 
-def _unopened(url: str, sha256: str, scale: float, inputs: InputSize) -> Model:
-    return Model(url=url, sha256=sha256, scale=scale, _inputs=inputs)
+def _unopened(url: str, sha256: str, scale: float, inputs: InputSize, needs_anchors: bool) -> Model:
+    return Model(url=url, sha256=sha256, scale=scale, _inputs=inputs, _needs_anchors=needs_anchors)
 
 
 def _load(url: str) -> "tuple[Segmenter, str]":

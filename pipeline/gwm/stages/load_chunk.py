@@ -58,10 +58,10 @@ def is_followed(chunk: Chunk, config: SegmentConfig) -> bool:
 
 
 class ChunkLoader:
-    """Loads chunks; of a video it holds the window to which the last one belongs.
+    """Loads chunks; for a model that needs anchors, it holds the window of the video to which the last one belongs.
 
-    A chunk needs frames that lie in later ones, to know what the object is, and to read these apart would mean to
-    decode the video twice, where keyframes are rare.
+    A chunk's anchors may lie in later ones, and to read these apart would mean to decode the video twice, where
+    keyframes are rare.
     """
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
@@ -80,10 +80,14 @@ class ChunkLoader:
             if chunk.ahead:
                 self._fetching = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
             return load_stills(chunk.files, self._config.decode, self.num_threads, self._fetching)
-        if self._held != (chunk.video, chunk.window_start):
-            self._held = chunk.video, chunk.window_start
-            self._chunks = self._load_window(chunk)
-        loaded = self._chunks[chunk.frame_index[0] - chunk.window_start]
+        start = chunk.frame_index[0] - chunk.window_start
+        if self._model.needs_anchors:
+            if self._held != (chunk.video, chunk.window_start):
+                self._held = chunk.video, chunk.window_start
+                self._chunks = self._load_window(chunk)
+            loaded = self._chunks[start]
+        else:
+            loaded = self._load_frames(chunk, range(start, start + len(chunk.frame_index)))
         if not chunk.is_continued:
             self._held, self._chunks = ("", 0), {}
             if chunk.files.kind == "video":
@@ -123,29 +127,27 @@ class ChunkLoader:
         chunks: dict[int, LoadedImages | UnitError] = {}
         images: dict[int, Image] = {}
         for start, stop in clip_spans(len(chunk.files), self._config.chunk_images):
-            try:
-                loaded = self._load_frames(chunk, range(start, stop))
-            except UnitError as error:
-                chunks[start] = error
-                continue
-            chunks[start] = loaded
-            if loaded.images is not None:
+            chunks[start] = loaded = self._load_frames(chunk, range(start, stop))
+            if isinstance(loaded, LoadedImages) and loaded.images is not None:
                 images |= zip(loaded.readable(range(start, stop)), loaded.images, strict=True)
         if images:
             _add_shots(chunks, images, self._config.anchor_frames)
         return chunks
 
-    def _load_frames(self, chunk: Chunk, positions: range) -> LoadedImages:
-        """Some frames of a window; its video stays open for the next ones."""
-        return load_frames(
-            chunk.files.pick(positions),
-            (chunk.height_px, chunk.width_px),
-            self._model.inputs,
-            self._config.decode,
-            with_pictures=self._config.loads_pictures,
-            keep_open=True,
-            num_threads=self.num_threads,
-        )
+    def _load_frames(self, chunk: Chunk, positions: range) -> LoadedImages | UnitError:
+        """Some frames of a window, or why they cannot be decoded; its video stays open for the next ones."""
+        try:
+            return load_frames(
+                chunk.files.pick(positions),
+                (chunk.height_px, chunk.width_px),
+                self._model.inputs,
+                self._config.decode,
+                with_pictures=self._config.loads_pictures,
+                keep_open=True,
+                num_threads=self.num_threads,
+            )
+        except UnitError as error:
+            return error
 
 
 def load_stills(

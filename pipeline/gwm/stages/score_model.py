@@ -98,10 +98,11 @@ class ScoreModel(ScoreSequence):
         return read_video_flow(str(self._config.flow), unit.sequence, positions) if uses_flow else None
 
     def _batches(self, unit: FramesToScore) -> Iterator[tuple[slice, VideoDecision | None]]:
-        """The frames that are scored, in batches of one shot, with what its object is; single images decide that."""
+        """The frames that are scored, in batches with one decision on the object; single images have none."""
         positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
-        if not unit.is_video:
-            yield from ((part, None) for part in _slices(0, len(positions), size))
+        if not (unit.is_video and self._finder.needs_anchors):
+            of_all = VideoDecision.second_region(self._finder.device) if unit.is_video else None
+            yield from ((part, of_all) for part in _slices(0, len(positions), size))
             return
         truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
         input_px = self._finder.inputs.for_image(*truth.shape)

@@ -106,16 +106,25 @@ class SegmentImages(Stage[Chunk, Chunk]):
         if loaded.images is None:
             return self._finder.predict(images, loaded.resized, features=features)
         outputs = list[NetworkOutput]()
-        for shot, frames in groupby(loaded.shots):
-            own = slice(len(outputs), len(outputs) + len([*frames]))
+        for own, decision in self._decisions(chunk, loaded):
             outputs += self._finder.predict(
                 images[own],
                 loaded.frames[own],
-                decision=self._decision(chunk, loaded, shot),
+                decision=decision,
                 flow=loaded.flow and loaded.flow.pick(own),
                 features=features,
             )
         return outputs
+
+    def _decisions(self, chunk: Chunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
+        """A chunk's frames in order, in groups in which the same regions are the object."""
+        if loaded.frames and not self._finder.needs_anchors:
+            yield slice(None), VideoDecision.second_region(self._finder.device)
+            return
+        stop = 0
+        for shot, frames in groupby(loaded.shots):
+            start, stop = stop, stop + len([*frames])
+            yield slice(start, stop), self._decision(chunk, loaded, shot)
 
     def _decision(self, chunk: Chunk, loaded: LoadedImages, shot: int) -> VideoDecision:
         """Decides by a shot's anchors which regions are its object."""
