@@ -1,4 +1,4 @@
-# gwm demo, second command: a mask decoder on a frozen DINOv2 ViT-S/14.
+# gwm demo, second command, where GWM_BACKBONE_WEIGHTS names other weights than the published ones: a mask decoder.
 segmenter:
   architecture: maskformer
   num_masks: 2

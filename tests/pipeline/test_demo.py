@@ -1,11 +1,13 @@
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 import yaml
+from safetensors.torch import load_file, save_file
 
 from gwm.commands import demo as page
 from gwm.commands.demo import VALUES, demo, prepare_config, train_config
@@ -13,6 +15,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.media.scenes import render_scene, write_video
+from gwm_model.config import SegmenterConfig
 from tests import few_workers
 
 FLOW, MODEL = ["videos=a", "output=b"], ["flow=a", "output=b"]
@@ -20,17 +23,27 @@ FLOW, MODEL = ["videos=a", "output=b"], ["flow=a", "output=b"]
 
 @pytest.fixture
 def no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No variable names weights, and nothing is cached; the folder where torch would cache them."""
+    """No variable names weights, and none are cached or can be downloaded; the folder of torch's cache."""
     for name in ("GWM_RAFT_WEIGHTS", "GWM_BACKBONE_WEIGHTS"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(torch.hub, "get_dir", tmp_path.joinpath("hub").as_posix)
     monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_, **__: None)
+    monkeypatch.setattr(
+        "huggingface_hub.get_hf_file_metadata", Mock(side_effect=ConnectionError("no network"))
+    )
     return tmp_path / "hub" / "checkpoints"
 
 
-def test_without_weights_everything_is_learned_from_scratch(no_weights: Path) -> None:
+def test_without_weights_everything_is_learned_from_scratch(
+    no_weights: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert prepare_config(FLOW).estimate_flow.estimator == "dis"
     assert train_config(MODEL).segmenter.architecture == "unet"
+    said = " ".join(capsys.readouterr().err.split())
+    assert (
+        "The default segmenter needs DINOv2, which cannot be downloaded (no network), so a small U-Net"
+        in said
+    )
     load_config(SegmentConfig, f"{VALUES}/segment.yaml", ["images=a", "model=b", "output=c"])
     load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", ["data=a", "masks=b", "output=c"])
 
@@ -38,18 +51,41 @@ def test_without_weights_everything_is_learned_from_scratch(no_weights: Path) ->
 @pytest.mark.parametrize(
     ("file", "name"), [("raft-small.pth", "raft_small"), ("raft-sintel-fp16.pth", "raft_large")]
 )
-def test_weights_that_are_there_are_used(
+def test_weights_of_raft_that_are_there_are_used(
     no_weights: Path, test_data: Path, monkeypatch: pytest.MonkeyPatch, file: str, name: str
 ) -> None:
     weights = test_data / "weights" / file
     monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(weights))
-    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(weights))  # read when training begins
     assert prepare_config(FLOW).estimate_flow.estimator == name
-    assert train_config(MODEL).segmenter.architecture == "maskformer"
     monkeypatch.delenv("GWM_RAFT_WEIGHTS")
     no_weights.mkdir(parents=True)
     (no_weights / Path(page.get_model_weights(name)["DEFAULT"].url).name).symlink_to(weights)
     assert prepare_config(FLOW).estimate_flow.estimator == name
+
+
+def test_the_default_segmenter_is_trained_where_dinov2_can_be_downloaded(
+    no_weights: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", Mock())
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", download := Mock())
+    assert train_config(MODEL).segmenter == replace(SegmenterConfig(), architecture="residual")
+    assert download.call_args.args[0] == "facebook/dinov2-small"
+
+
+def test_a_copy_of_dinov2_gives_the_default_segmenter_and_other_weights_a_decoder(
+    dinov2_weights: str,
+    no_weights: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
+    assert train_config(MODEL).segmenter.architecture == "residual"
+    other = tmp_path / "other.safetensors"
+    save_file({name: (2 * each).half() for name, each in load_file(dinov2_weights).items()}, other)
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(other))
+    assert train_config(MODEL).segmenter.architecture == "maskformer"
+    assert "The default segmenter needs the published DINOv2" in capsys.readouterr().err
 
 
 def test_what_cannot_be_used_is_one_sentence(no_weights: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,6 +110,10 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         "segmenter: {architecture: unet, hidden_channels: 8, height_px: 32, width_px: 48}\n"
         "num_steps: 12\nbatch_size: 4\nlog_every_steps: 4\n"
     )
+    (values / "train_default.yaml").write_text(
+        "segmenter: {architecture: residual, height_px: 56, width_px: 98}\n"
+        "num_steps: 12\nbatch_size: 4\nlog_every_steps: 4\n"
+    )
     for name, placement in (("prepare", few_workers.PREPARE), ("segment", few_workers.SEGMENT)):
         with (values / f"{name}.yaml").open("a") as file:
             yaml.safe_dump({"placement": asdict(placement)}, file)
@@ -85,7 +125,9 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     return tmp_path
 
 
-def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(small_demo: Path) -> None:
+def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(
+    small_demo: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     output = small_demo / "demo"
     summary = demo(str(output))
     assert 0 <= summary["j_mean"] <= 1
@@ -98,10 +140,26 @@ def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(small_demo: Path) 
     assert json.loads((output / "summary.json").read_text()) == summary
 
     videos = {path: path.stat().st_mtime_ns for path in (output / "videos").iterdir()}
+    monkeypatch.setattr(page, "published_dinov2", Mock())  # the network is back: it goes on with its U-Net
     again = demo(str(output))
     assert {path: path.stat().st_mtime_ns for path in videos} == videos
     assert again["j_mean"] == summary["j_mean"]
     assert again["units"]["skipped"] == 2 + 1 + 2
+
+
+@pytest.mark.slow
+def test_demo_with_the_default_segmenter(
+    dinov2_weights: str, small_demo: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
+    output = small_demo / "demo"
+    assert demo(str(output))["units"]["quarantined"] == 0
+    assert (
+        json.loads((output / "model/segmenter.json").read_text())["segmenter"]["architecture"] == "residual"
+    )
+    report = (output / "report.html").read_text()
+    assert report.count("<figure") == 20
+    assert "the default one, a residual head" in report
 
 
 @pytest.mark.slow

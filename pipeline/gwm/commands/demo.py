@@ -1,7 +1,7 @@
 """gwm demo: the four commands on rendered scenes, or on the user's videos, and a report to look at.
 
-It needs no network and no weights: where those of RAFT and DINOv2 are not there, flow comes from DIS, and a small U-Net
-learns from scratch.
+It trains the default segmenter, for which DINOv2 is downloaded. It also works without a network: a small U-Net then
+learns from scratch. Flow comes from DIS, unless RAFT's weights are at hand.
 """
 
 import os
@@ -34,6 +34,7 @@ from gwm.config import (
 )
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import Inputs
+from gwm.datasets.model import fresh_segmenter
 from gwm.datasets.names import sequence_name
 from gwm.datasets.samples import Sample
 from gwm.media.scenes import render_scene, write_davis_layout, write_video
@@ -44,14 +45,21 @@ from gwm.report.page import NAME, Report, write_report
 from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
 from gwm.report.scores import frame_scores, read_score_table, score_tables
 from gwm.runtime.resources import flow_network
-from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE, BackboneConfig
+from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE, BackboneConfig, SegmenterConfig
+from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import RaftName
-from gwm_model.networks.hub import cached_dinov2
+from gwm_model.networks.hub import published_dinov2
 
 VALUES = "conf/demo"
 """The folder with the commands' values."""
 NUM_SCENES = 8
 NUM_SAMPLES = 24
+SEGMENTERS = {
+    "residual": ("train_default.yaml", "the default one, a residual head on DINOv2 ViT-S/14"),
+    "maskformer": ("train_backbone.yaml", "a decoder on DINOv2 ViT-S/14"),
+    "unet": ("train.yaml", "a U-Net from scratch"),
+}
+"""By architecture: the file with the values of its training, and its description."""
 
 Summaries = Mapping[str, Mapping[str, Any]]
 """The summary of each command that ran."""
@@ -73,12 +81,11 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
     training = train_config([f"flow={below('flow')}", f"output={below('model')}"])
     networks = {
         "optical flow": preparing.estimate_flow.estimator,
-        "segmenter": "a U-Net from scratch"
-        if training.segmenter.architecture == "unet"
-        else "a decoder on DINOv2 ViT-S/14",
+        "segmenter": SEGMENTERS[training.segmenter.architecture][1],
     }
     say(f"Optical flow by {networks['optical flow']}; the segmenter is {networks['segmenter']}.")
-    say(f"{RAFT_VARIABLE} and {BACKBONE_VARIABLE} may name weights of RAFT and of DINOv2 ViT-S/14.")
+    if networks["optical flow"] == "dis":
+        say(f"{RAFT_VARIABLE} may name weights of RAFT, whose flow is better.")
     if videos is None:
         write_scenes(source, below("truth"))
     say("1. gwm prepare: videos -> frames with optical flow")
@@ -113,12 +120,43 @@ def is_cached(network: RaftName) -> bool:
 
 
 def train_config(words: list[str]) -> TrainConfig:
-    """A decoder on DINOv2 where a variable names its weights or Hugging Face's cache has them; else a small U-Net."""
-    weights = os.environ.get(BACKBONE_VARIABLE)
-    if weights and "://" not in weights and not Path(weights).is_file():
-        raise GwmError(f"{BACKBONE_VARIABLE} names no file: {weights}")
-    is_here = weights or cached_dinov2(BackboneConfig().name)
-    return load_config(TrainConfig, f"{VALUES}/{'train_backbone' if is_here else 'train'}.yaml", words)
+    """The training of the segmenter with which the output was begun, or else of the best one that can be had."""
+    output = load_config(TrainConfig, None, words).output
+    architecture = begun_architecture(output) or available_architecture()
+    return load_config(TrainConfig, f"{VALUES}/{SEGMENTERS[architecture][0]}", words)
+
+
+def begun_architecture(output: str) -> str | None:
+    """That of an earlier demo's model: a rerun continues it, whichever weights can be had by now."""
+    begun = Dataset.found(output)
+    architecture = begun.description()["config"].get("segmenter.architecture") if begun else None
+    if architecture not in SEGMENTERS:
+        return None
+    if architecture != "residual":
+        say(f"{output} was begun with another segmenter than the default one: a new output may have that.")
+    return str(architecture)
+
+
+def available_architecture() -> str:
+    """The default one, for which DINOv2 is downloaded; else another one, and it says why."""
+    if weights := os.environ.get(BACKBONE_VARIABLE):
+        if "://" not in weights and not Path(weights).is_file():
+            raise GwmError(f"{BACKBONE_VARIABLE} names no file: {weights}")
+        architecture = fresh_segmenter(SegmenterConfig()).config.architecture
+        if architecture != "residual":
+            say(
+                f"The default segmenter needs the published DINOv2, and {BACKBONE_VARIABLE} names other weights."
+            )
+        return architecture
+    try:
+        published_dinov2(BackboneConfig().name)
+    except OSError as error:
+        say(
+            f"The default segmenter needs DINOv2, which cannot be downloaded ({first_line(error.__cause__ or error)}), "
+            f"so a small U-Net takes its place; {BACKBONE_VARIABLE} may name a copy of the weights."
+        )
+        return "unet"
+    return "residual"
 
 
 def write_scenes(videos: str, truth: str) -> None:
