@@ -126,7 +126,7 @@ class ChunkLoader:
     def _load_window(self, chunk: Chunk) -> dict[int, LoadedImages | UnitError]:
         chunks: dict[int, LoadedImages | UnitError] = {}
         images: dict[int, Image] = {}
-        for start, stop in clip_spans(len(chunk.files), self._config.chunk_images):
+        for start, stop in clip_spans(len(chunk.files), chunk.chunk_images or self._config.chunk_images):
             chunks[start] = loaded = self._load_frames(chunk, range(start, stop))
             if isinstance(loaded, LoadedImages) and loaded.images is not None:
                 images |= zip(loaded.readable(range(start, stop)), loaded.images, strict=True)
