@@ -77,19 +77,23 @@ class Model:
     def inputs(self) -> InputSize:
         """The sizes at which frames are loaded."""
         if self._inputs is None:
-            self._inputs = self.segmenter().inputs(self.scale)
+            self._inputs = self._loaded().inputs(self.scale)
         return self._inputs
 
     @property
     def needs_anchors(self) -> bool:
         """Whether some frames of each shot must decide which regions are the object."""
         if self._needs_anchors is None:
-            self._needs_anchors = not self.segmenter().finds_objects(still=False)
+            self._needs_anchors = not self._loaded().finds_objects(still=False)
         return self._needs_anchors
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """The segmenter itself, on a device. Whoever trains it on takes a copy."""
-        self._opened = (self._opened or _load(self.url)[0]).to(device)
+        return self._loaded().to(device)
+
+    def _loaded(self) -> "Segmenter":
+        """The segmenter, on whichever device it is: a stage may be using it there."""
+        self._opened = self._opened or _load(self.url)[0]
         return self._opened
 
     def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool]]:

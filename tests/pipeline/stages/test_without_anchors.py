@@ -10,12 +10,14 @@ import numpy as np
 import pytest
 import torch
 
+from gwm.common import torch_setup
 from gwm.config import EvaluateConfig
 from gwm.datasets.masks import decode_mask
 from gwm.datasets.model import Model
 from gwm.media.frames import FrameList
 from gwm.media.scenes import render_scene, write_davis_layout, write_video
 from gwm.stages.load_chunk import LoadChunk
+from gwm.stages.segment_images import SegmentImages
 from gwm_model import ObjectFinder, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.flow import shots
@@ -23,6 +25,7 @@ from gwm_model.inference.object_finder import VideoDecision
 from gwm_model.networks.segmenter import Segmenter
 from tests.pipeline.conftest import StagesOfSegment
 from tests.pipeline.stages.test_score_sequence import score
+from tests.pretended_gpu import pretended_gpu
 from tests.untrained import with_edges
 
 SCENES = [render_scene(seed, num_frames=5, height_px=64, width_px=96) for seed in (1, 2)]
@@ -66,7 +69,7 @@ def test_a_worker_knows_without_the_weights_whether_anchors_are_needed(
     model: str, tiny_model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = pickle.dumps([Model.open(url, has_served=True) for url in (model, tiny_model)])
-    monkeypatch.delattr(Model, "segmenter")
+    monkeypatch.delattr("gwm.datasets.model._load")
     assert [each.needs_anchors for each in pickle.loads(sent)] == [False, True]
 
 
@@ -97,6 +100,23 @@ def test_masks_are_those_with_anchors(stages: StagesOfSegment, write_objects: bo
             results.append(stages.masks(own))
     assert results[0] == results[1]
     assert [0 < row.area_fraction < 1 for row in results[1].values()] == [True] * len(FRAMES)
+
+
+def test_objects_are_tracked_on_the_gpu_as_on_the_cpu(
+    stages: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stage loads the frames itself, and asks the model how only when its network is on the GPU."""
+    config = stages.config(write_objects=True, precision="float32", batch_size=16)
+    (expected,) = stages.pass_on(config, SegmentImages)
+    job, (video,) = stages.job(config), stages.plan(config)
+    monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    with pretended_gpu() as waits:
+        (stage := SegmentImages(job)).load("cuda", 1)
+        (found,) = stage(video)
+    assert any(line.startswith("transfer.py") for line in waits)  # the results came from the GPU
+    assert [(row.mask_rle, row.objects_rle) for row in found.masks] == [
+        (row.mask_rle, row.objects_rle) for row in expected.masks
+    ]
 
 
 def test_a_chunk_of_broken_frames_has_errors_and_the_others_have_the_masks_of_python(
