@@ -7,7 +7,8 @@ cannot be seen here is a kernel that lacks a type, or too little memory.
 
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -160,15 +161,32 @@ def on_cpu(values: Any) -> Any:
 
 @contextmanager
 def pretended_gpu() -> Iterator[Counter[str]]:
-    """Inside, torch has a GPU. Gives the number of waits for it by line."""
+    """Inside, torch has a GPU, also for the tasks of thread pools. Gives the number of waits for it by line."""
     waits: Counter[str] = Counter()
-    operations = Operations(waits)
+    submit = ThreadPoolExecutor.submit
+
+    def submit_with_gpu(
+        pool: ThreadPoolExecutor, task: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Future[Any]:
+        return submit(pool, _in_this_thread(waits)(task), *args, **kwargs)
+
     with ExitStack() as stack:
         answers = {"is_available": True, "device_count": 1, "is_bf16_supported": True}
         answers |= {"synchronize": None, "empty_cache": None, "is_current_stream_capturing": False}
         for name, answer in answers.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, return_value=answer))
         stack.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
-        stack.enter_context(Calls(operations))
-        stack.enter_context(operations)
+        stack.enter_context(
+            mock.patch.object(torch.cuda, "CUDAGraph", side_effect=RuntimeError("it has no kernels"))
+        )
+        stack.enter_context(mock.patch.object(ThreadPoolExecutor, "submit", submit_with_gpu))
+        stack.enter_context(_in_this_thread(waits))
         yield waits
+
+
+@contextmanager
+def _in_this_thread(waits: Counter[str]) -> Iterator[None]:
+    """Torch's modes hold for one thread only."""
+    operations = Operations(waits)
+    with Calls(operations), operations:
+        yield

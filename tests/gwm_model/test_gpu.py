@@ -13,6 +13,7 @@ from torch.nn import functional as F
 from gwm_model import load_flow_estimator, load_object_finder, save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.inference.export import export_program
+from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.training import (
     GraphedBackpropagation,
@@ -24,6 +25,7 @@ from gwm_model.learning.training import (
 )
 from gwm_model.networks.appearance import appearance_cut
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
+from tests.untrained import with_edges
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 
@@ -38,7 +40,15 @@ MASKFORMER = SegmenterConfig(
     decoder_layers=2,
 )
 UNET = SegmenterConfig(architecture="unet", height_px=64, width_px=96, hidden_channels=8)
+DEFAULT = SegmenterConfig(architecture="residual", height_px=56, width_px=84)
 GAPS = (1, -1)
+
+
+@pytest.fixture(params=[DEFAULT, MASKFORMER, UNET], ids=["default", "maskformer", "unet"])
+def config(request: pytest.FixtureRequest) -> SegmenterConfig:
+    if request.param is DEFAULT:
+        request.getfixturevalue("dinov2_weights")
+    return request.param
 
 
 def smooth(*shape: int) -> torch.Tensor:
@@ -71,13 +81,14 @@ def test_the_loss_and_its_gradient(kind: str, residual: str) -> None:
     torch.testing.assert_close(values["cuda"], values["cpu"], rtol=1e-4, atol=1e-6)
 
 
-def batch(device: str) -> TrainBatch:
-    """Two frames whose left halves move otherwise than their right halves."""
+def batch(config: SegmenterConfig, device: str) -> TrainBatch:
+    """Two frames whose left halves move otherwise than their right halves; the first is of a fixed camera."""
     generator = torch.Generator().manual_seed(0)
     flow = torch.zeros(2, 1, 2, 16, 24)
     flow[..., :12] = 4
-    images = torch.rand(2, 3, 64, 96, generator=generator)
-    return TrainBatch(images, [], flow).to(device)
+    images = torch.rand(2, 3, config.height_px, config.width_px, generator=generator)
+    labels = torch.stack([flow[0, 0, 0] > 0, torch.full((16, 24), NO_LABEL)])
+    return TrainBatch(images, [], flow, pseudo_labels=labels).to(device)
 
 
 def trained(config: SegmenterConfig, device: str, precision: str = "float32", steps: int = 6) -> list[float]:
@@ -87,7 +98,12 @@ def trained(config: SegmenterConfig, device: str, precision: str = "float32", st
     optimizer = make_optimizer(module, OptimizerConfig())
     taken = [
         train_step(
-            module, optimizer, batch(device), learning_rate=1e-3, max_gradient_norm=1.0, precision=precision
+            module,
+            optimizer,
+            batch(config, device),
+            learning_rate=1e-3,
+            max_gradient_norm=1.0,
+            precision=precision,
         )
         for _ in range(steps)
     ]
@@ -95,14 +111,12 @@ def trained(config: SegmenterConfig, device: str, precision: str = "float32", st
 
 
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
-@pytest.mark.parametrize("config", [MASKFORMER, UNET])
 def test_training_steps(config: SegmenterConfig, precision: str) -> None:
     expected = trained(config, "cpu")
     assert expected[-1] < expected[0]
     np.testing.assert_allclose(trained(config, "cuda", precision), expected, rtol=0.05)
 
 
-@pytest.mark.parametrize("config", [MASKFORMER, UNET])
 def test_steps_as_cuda_graphs(config: SegmenterConfig, caplog: pytest.LogCaptureFixture) -> None:
     """With dropout, into self-training, and while another thread uses the GPU."""
     losses = []
@@ -114,7 +128,7 @@ def test_steps_as_cuda_graphs(config: SegmenterConfig, caplog: pytest.LogCapture
             for step in range(8):
                 busy = others.submit(lambda: [torch.ones(999, side).cuda().cpu() for side in range(1, 999)])
                 torch.manual_seed(step)
-                given, rates = replace(batch("cuda"), progress=step / 8), {"learning_rate": 1e-3}
+                given, rates = replace(batch(config, "cuda"), progress=step / 8), {"learning_rate": 1e-3}
                 values = train_step(
                     module, optimizer, given, **rates, max_gradient_norm=1.0, backward=backward
                 )
@@ -125,14 +139,10 @@ def test_steps_as_cuda_graphs(config: SegmenterConfig, caplog: pytest.LogCapture
     assert not caplog.records
 
 
-@pytest.mark.parametrize("config", [MASKFORMER, UNET])
 def test_masks_of_images_and_videos(config: SegmenterConfig, tmp_path: Path) -> None:
     segmenter = build_segmenter(config).eval()
-    for name, weights in segmenter.state_dict().items():
-        if name.endswith(("pixel_decoder.output.weight", "head.output.weight")):
-            weights.mul_(100)  # masks of an untrained network have no edges
-    save_segmenter(segmenter.cuda(), tmp_path)
     frames, masks = moving_texture(6), {}
+    save_segmenter(with_edges(segmenter.cuda(), frames.cuda()), tmp_path)
     for device in ("cpu", "cuda"):
         finder = replace(load_object_finder(tmp_path, device), precision="float32")
         masks[device] = torch.cat([finder.find_in_video(frames), finder.find(frames[0])[None]]).cpu()

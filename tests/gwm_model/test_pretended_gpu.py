@@ -1,20 +1,31 @@
-"""What runs on GPUs keeps its tensors there, checked without one."""
+"""What runs on GPUs keeps its tensors there and gives the values of a CPU, checked without one."""
 
-import math
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from dataclasses import replace
+from typing import TypeVar
 
+import numpy as np
 import pytest
 import torch
 from torch.nn import functional as F
 from torchvision.models.optical_flow import raft_small
 
-from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig, Supervision
 from gwm_model.flow.raft import Raft
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.learning.examples import Example, ExampleLearner
+from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.linear_probe import agreement, initial_pseudo_labels, learn_linear_probe
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
-from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.networks.segmenter import Segmenter, build_segmenter
+from gwm_model.postprocessing.components import iou
 from tests.pretended_gpu import pretended_gpu
+from tests.spotted import spotted
+from tests.untrained import with_edges
+
+T = TypeVar("T")
 
 MASKFORMER = SegmenterConfig(
     height_px=64,
@@ -25,6 +36,7 @@ MASKFORMER = SegmenterConfig(
     num_masks=3,
 )
 CONFIGS = {
+    "default": SegmenterConfig(height_px=56, width_px=84),
     "maskformer": MASKFORMER,
     "unet": replace(MASKFORMER, architecture="unet"),
     "photo layer": replace(MASKFORMER, photo_layer=True),
@@ -50,42 +62,111 @@ def test_two_devices_do_not_mix_and_waits_are_counted() -> None:
             there + torch.ones(3)
         with pytest.raises(TypeError, match="can't convert cuda:0"):
             there.numpy()
+        with ThreadPoolExecutor(1) as pool, pytest.raises(RuntimeError, match="found at least two devices"):
+            pool.submit(lambda: there + torch.ones(3)).result()
         waits.clear()
         assert float(there.sum()) == 3
         assert sum(waits.values()) == 1
 
 
+def segmenter_of(name: str, request: pytest.FixtureRequest, images: torch.Tensor) -> Segmenter:
+    """One whose masks of these images have edges."""
+    if name == "default":
+        request.getfixturevalue("dinov2_weights")
+    return with_edges(build_segmenter(CONFIGS[name]).eval(), images)
+
+
+def on_both(compute: Callable[[str], T]) -> tuple[T, T]:
+    """The results on the pretended GPU and on the CPU, from the same random numbers."""
+    torch.manual_seed(0)
+    expected = compute("cpu")
+    torch.manual_seed(0)
+    with pretended_gpu():
+        return compute("cuda"), expected
+
+
 @pytest.mark.parametrize("name", CONFIGS)
-def test_objects_are_found_in_images_and_videos(name: str) -> None:
-    segmenter = build_segmenter(CONFIGS[name]).eval()
-    with pretended_gpu():
-        finder = ObjectFinder(segmenter=segmenter.to("cuda"))
-        assert finder.find(frames(1)[0]).shape == (64, 96)
-        assert finder.find_in_video(frames(3)).shape == (3, 64, 96)
+def test_objects_are_found_in_images_and_videos(name: str, request: pytest.FixtureRequest) -> None:
+    torch.manual_seed(3)  # with some others, an untrained network finds nothing
+    video = frames(2)
+    segmenter = segmenter_of(name, request, video)
+
+    def found(device: str) -> tuple[torch.Tensor, torch.Tensor]:
+        finder = ObjectFinder(segmenter=segmenter.to(device), precision="float32")
+        masks = torch.cat([finder.find(video[0])[None], finder.find_in_video(video)])
+        return finder.regions(video)[0].cpu(), masks
+
+    (regions, masks), (expected_regions, expected) = on_both(found)
+    torch.testing.assert_close(regions, expected_regions, rtol=0, atol=1e-3)
+    assert (masks != expected).float().mean() < 1e-3
+    assert 0.01 < expected.float().mean() < 0.99
 
 
-@pytest.mark.parametrize("name", ["maskformer", "unet"])
-def test_training_steps(name: str) -> None:
-    module = SegmenterLoss(build_segmenter(CONFIGS[name]), ObjectiveConfig()).train()
-    with pretended_gpu():
-        optimizer = make_optimizer(module.to("cuda"), OptimizerConfig())
-        for progress in (0.0, 0.6):
-            batch = TrainBatch(torch.rand(2, 3, 64, 96), [], 5 * smooth(2, 2, 2, 16, 24), progress).to("cuda")
-            values = train_step(module, optimizer, batch, learning_rate=1e-3, max_gradient_norm=1.0)
-            assert all(math.isfinite(value) for value in values.values())
+def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:
+    """Two frames, of which the first has the pseudo-label of a fixed camera."""
+    images = segmenter.resize(frames(2))
+    grid = segmenter(images[:1]).shape[2:]
+    labels = torch.stack([smooth(*grid) > 0.5, torch.full(grid, NO_LABEL)])
+    return TrainBatch(images, segmenter.features(images), 5 * smooth(2, 2, 2, *grid), progress, labels)
+
+
+@pytest.mark.parametrize("name", ["default", "maskformer", "unet"])
+def test_training_steps(name: str, request: pytest.FixtureRequest) -> None:
+    """Without dropout, whose random numbers differ between devices."""
+    segmenter = segmenter_of(name, request, frames(2))
+    batches = [batch_for(segmenter, progress) for progress in (0.0, 0.6)]
+
+    def steps(device: str) -> list[dict[str, float]]:
+        module = SegmenterLoss(deepcopy(segmenter), ObjectiveConfig()).to(device).train(name != "maskformer")
+        optimizer = make_optimizer(module, OptimizerConfig())
+        options = {"learning_rate": 1e-3, "max_gradient_norm": 1.0, "precision": "float32"}
+        return [train_step(module, optimizer, batch.to(device), **options) for batch in batches]
+
+    found, expected = on_both(steps)
+    assert found == [pytest.approx(values, rel=1e-3) for values in expected]
+
+
+@pytest.mark.slow
+def test_learning_from_examples(dinov2_weights: str) -> None:
+    start = build_segmenter(CONFIGS["default"]).eval()
+    examples, other = [Example(*spotted(seed)) for seed in range(3)], spotted(9)[0]
+
+    def learned(device: str) -> tuple[Supervision, np.ndarray]:
+        fitted = ExampleLearner(start.to(device), [each.image for each in examples], "float32").learn(
+            examples
+        )
+        finder = ObjectFinder(segmenter=fitted, precision="float32")
+        assert finder.device.type == device
+        return fitted.supervision, finder.segment([other], [other.shape[:2]])[0].mask
+
+    (supervision, mask), (expected, wanted) = on_both(learned)
+    assert supervision.is_fitted
+    assert supervision.j_expected == pytest.approx(expected.j_expected, abs=0.01)
+    assert iou(mask, wanted) > 0.98
+    assert wanted.any()
 
 
 def test_learning_from_photographs() -> None:
     """The layer lies where the features do."""
-    with pretended_gpu():
-        maps = [smooth(12, 8, 10).to("cuda") for _ in range(6)]
+    features = [smooth(12, 8, 10) for _ in range(6)]
+
+    def learned(device: str) -> tuple[list[torch.Tensor], float]:
+        maps = [each.to(device) for each in features]
         guesses = list(initial_pseudo_labels(torch.stack(maps)))
         layer = learn_linear_probe(maps, maps, guesses)
-        assert {parameter.device.type for parameter in layer.parameters()} == {"cuda"}
-        assert 0 <= agreement(maps, guesses) <= 1
+        assert {parameter.device.type for parameter in layer.parameters()} == {device}
+        return [parameter.detach().cpu() for parameter in layer.parameters()], agreement(maps, guesses)
+
+    torch.testing.assert_close(*on_both(learned), rtol=1e-3, atol=1e-4)
 
 
 def test_optical_flow() -> None:
-    with pretended_gpu():
-        flow = [*Raft(raft_small(), iterations=2, device="cuda")(frames(3), [(0, 1), (1, 2)])]
-        assert [(each.shape, each.device.type) for each in flow] == [((2, 64, 96), "cuda")] * 2
+    network, video = raft_small(), frames(3)
+
+    def estimated(device: str) -> list[torch.Tensor]:
+        raft = Raft(deepcopy(network), iterations=2, device=device, precision="float32")
+        flow = [*raft(video, [(0, 1), (1, 2)])]
+        assert [(each.shape, each.device.type) for each in flow] == [((2, 64, 96), device)] * 2
+        return [each.cpu() for each in flow]
+
+    torch.testing.assert_close(*on_both(estimated), rtol=0, atol=1e-3)

@@ -11,12 +11,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, Precision, SegmenterConfig
+from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.training import GraphedBackpropagation, SegmenterLoss, TrainBatch, backpropagate
-from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.networks.segmenter import Segmenter, build_segmenter
 
 VIT = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
 SIZE = {"height_px": 64, "width_px": 96, "hidden_channels": 8}
 MASKFORMER = SegmenterConfig(**SIZE, backbone=VIT, decoder_layers=1)
+RESIDUAL = SegmenterConfig(**SIZE, backbone=VIT, architecture="residual")
 UNET = SegmenterConfig(**SIZE, architecture="unet")
 WAITS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 AND_WAIT = (torch.ops.aten._linalg_check_errors.default, torch.ops.aten.lift_fresh.default)
@@ -65,12 +67,15 @@ def tapes(monkeypatch: pytest.MonkeyPatch) -> list[Tape]:
 def batch(seed: int, progress: float = 0.0, count: int = 2) -> TrainBatch:
     generator = torch.Generator().manual_seed(seed)
     flow = 5 * torch.randn(count, 2, 2, 16, 24, generator=generator)
-    return TrainBatch(torch.rand(count, 3, 64, 96, generator=generator), [], flow, progress)
+    labels = (flow[:, 0, 0] > 3).float()
+    labels[seed % 2 :: 2] = NO_LABEL
+    return TrainBatch(torch.rand(count, 3, 64, 96, generator=generator), [], flow, progress, labels)
 
 
 @pytest.mark.parametrize(
     ("config", "kind", "precision"),
     [
+        (RESIDUAL, "expected", "bfloat16"),
         (MASKFORMER, "expected", "bfloat16"),
         (replace(MASKFORMER, backbone=replace(VIT, frozen=False)), "composite", "float32"),
         (UNET, "composite", "float32"),
@@ -80,7 +85,7 @@ def test_recorded_steps_are_those_of_the_usual_way(
     config: SegmenterConfig, kind: Any, precision: Precision, tapes: list[Tape]
 ) -> None:
     """Bit for bit, dropout too, while weights change; one recording without self-training, and one with it."""
-    module = SegmenterLoss(build_segmenter(config), ObjectiveConfig(kind=kind)).train()
+    module = SegmenterLoss(Segmenter(config), ObjectiveConfig(kind=kind)).train()
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     graphed = GraphedBackpropagation()
     steps = [batch(0), batch(1), batch(2, count=1), batch(3, 0.4), batch(4, 0.5), batch(5, 0.9)]

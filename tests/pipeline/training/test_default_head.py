@@ -1,0 +1,99 @@
+"""The default head learns the same wherever it is trained: on a CPU, on the pretended GPU, and by two workers."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from gwm.commands.train import train
+from gwm.common import torch_setup
+from gwm.common.placement import TrainPlacement, WorkerPlacement
+from gwm.config import CacheConfig, TrainConfig
+from gwm.media.scenes import render_scene, write_video
+from gwm.training.backgrounds import Backgrounds
+from gwm_model import load_segmenter
+from gwm_model.config import OptimizerConfig, SegmenterConfig
+from tests.pipeline.conftest import OneProcess, StagesOfPrepare
+from tests.pretended_gpu import pretended_gpu
+
+SCENE = render_scene(0, height_px=64, width_px=96)
+
+
+@pytest.fixture(scope="module")
+def on_cpu(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> TrainConfig:
+    """A finished training in this process, on a video by a moving camera and one by a fixed camera."""
+    stages = StagesOfPrepare(tmp_path_factory.mktemp("default"))
+    (stages.folder / "videos").mkdir()
+    scenery = render_scene(1, num_frames=1, height_px=64, width_px=96, num_objects=0).frames
+    videos = {"fixed": np.where(SCENE.masks[..., None], SCENE.frames, scenery), "moving": SCENE.frames}
+    for name, frames in videos.items():
+        write_video(stages.folder / f"videos/{name}.mp4", frames[::3])  # fast enough to count as motion
+    stages.run(prepared := stages.config())
+    config = TrainConfig(
+        flow=prepared.output,
+        output=str(stages.folder / "model"),
+        segmenter=SegmenterConfig(height_px=56, width_px=84),
+        optimizer=OptimizerConfig(warmup_steps=2),
+        cache=CacheConfig(directory=str(stages.folder)),
+        precision="float32",
+        num_steps=4,
+        batch_size=4,
+        log_every_steps=1,
+        placement=TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5)),
+    )
+    OneProcess().train(config)
+    return config
+
+
+def written(config: TrainConfig, name: str) -> Any:
+    return json.loads(Path(config.output, name).read_text())
+
+
+@torch.no_grad()
+def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
+    """Each step's values, the validation, the gate, and what the head adds to the general model's logits.
+
+    Single weights differ more: most have a first gradient of zero, whose rounding errors Adam turns into whole steps.
+    """
+    for step, wanted in zip(written(config, "metrics.json"), written(expected, "metrics.json"), strict=True):
+        assert step["loss"] == pytest.approx(wanted["loss"], rel=5e-3)
+        assert step["gradient_norm"] == pytest.approx(wanted["gradient_norm"], rel=0.03)
+    agreement, wanted = (written(each, "validation.json")["motion_agreement"] for each in (config, expected))
+    assert agreement == pytest.approx(wanted, abs=0.02)
+
+    model, reference = load_segmenter(config.output), load_segmenter(expected.output)
+    assert reference.residual_head.gate.prototypes.any()
+    gates = (each.residual_head.gate.state_dict() for each in (model, reference))
+    torch.testing.assert_close(*gates, rtol=0, atol=1e-3)
+    images = reference.resize(torch.from_numpy(SCENE.frames[:1]).permute(0, 3, 1, 2))
+    logits, prior = reference(images)[:, 1:], reference.residual_head.prior_logits(reference.features(images))
+    assert (model(images)[:, 1:] - logits).norm() < 0.05 * (logits - prior).norm()
+
+
+def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1))
+    config = replace(on_cpu, output=str(tmp_path / "model"), placement=place)
+    pseudo_label, labels = Backgrounds.pseudo_label, []
+
+    def noted(*args: Any) -> Any:
+        labels.append(label := pseudo_label(*args))
+        return label
+
+    monkeypatch.setattr(Backgrounds, "pseudo_label", noted)
+    monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    with pretended_gpu() as waits:
+        OneProcess().train(config)
+    assert any(line.startswith("motion_agreement.py") for line in waits)  # the validation ran there
+    assert any(label is not None and (label == 1).any() for label in labels)
+    assert_learned_alike(config, on_cpu)
+
+
+@pytest.mark.slow
+def test_by_two_workers(on_cpu: TrainConfig, tmp_path: Path, ray_local: None) -> None:
+    config = replace(on_cpu, output=str(tmp_path / "model"), num_workers=2)
+    train(config)
+    assert_learned_alike(config, on_cpu)
