@@ -160,6 +160,7 @@ def test_demo_with_the_default_segmenter(
     report = (output / "report.html").read_text()
     assert report.count("<figure") == 20
     assert "the default one, a residual head" in report
+    assert "Training began with the built-in model" in report
 
 
 @pytest.mark.slow

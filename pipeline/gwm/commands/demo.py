@@ -182,11 +182,13 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
     if table is not None:
         j, truth = frame_scores(table), storage.join(below("truth"), "Annotations", "480p")
         samples = [with_truth(sample, j, truth) for sample in samples]
+    is_default = facts.get("segmenter") == SEGMENTERS["residual"][1]
+    start = " Training began with the built-in model, which finds many objects by their looks already."
     return Report(
         title="Guess What Moves: objects learned from motion",
         lead="A segmenter was trained on videos without any label: it guesses from a single frame which regions "
         "will move together, and learns from the optical flow how well they do. The flow is used for training "
-        "only; every mask below is made from its frame alone.",
+        "only; every mask below is made from its frame alone." + (start if is_default else ""),
         facts=facts,
         headline=(f"{100 * scored['j_mean']:.1f}", "mean J, per cent") if scored else None,
         samples=draw_samples(samples, DecodeLimits(), below("flow")),
