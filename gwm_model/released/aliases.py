@@ -178,6 +178,9 @@ NAMES = {
         "quality_of": "gwm_model.postprocessing.postprocess:quality_of",
         "decoded": "gwm_model.released.wrappers:decoded",
     },
+    "gwm.stages.load_chunk": {"is_followed": "is_tracked"},
+    "gwm.training.loop": {"Ranks.hear_first": "Ranks.broadcast"},
+    "gwm.training.on_ray": {"RayRanks.hear_first": "RayRanks.broadcast"},
     "gwm.training.log": {"ClusterMailbox": "gwm.training.on_ray:ClusterMailbox"},
     "gwm.learning.photographs": {"Known": "CachedLogits"},
 }

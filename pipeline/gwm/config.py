@@ -329,7 +329,8 @@ class SegmentConfig:
     chunk_images: int = 64
     """Images of one chunk, the unit of work. A rerun may change it, as batch_size; begun videos keep theirs."""
     anchor_frames: int = 16
-    """Frames that decide which regions are the object, for every 512 frames of a video; at least 4 for a shot."""
+    """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
+    at least 4 for a shot."""
     decode: DecodeLimits = DecodeLimits()
     report: ReportConfig = ReportConfig()
     keep_columns: tuple[str, ...] = ()

@@ -205,8 +205,8 @@ The whole pipeline in small: trains on a few videos, segments and scores them.
   gwm demo
   gwm demo --videos holiday.mp4 --output holiday
 
-It takes some minutes and needs no GPU. It uses the default model where its
-weights can be had, and says so where they cannot.
+It takes some minutes and needs no GPU. It downloads DINOv2 for the default
+model; without a network, it says so and trains a small U-Net.
 """
 
 VERIFY = """

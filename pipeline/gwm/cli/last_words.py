@@ -121,9 +121,9 @@ def _problems(summary: Summary, output: str) -> list[str]:
 
 def _failures(summary: Summary, output: str) -> str:
     """The number of failures with the place of their reasons, or of inputs that are gone; empty if there are none."""
-    units, films = summary.get("units", {}), [summary.get(name, {}) for name in ("overlays", "cutouts")]
+    units, overlays = summary.get("units", {}), [summary.get(name, {}) for name in ("overlays", "cutouts")]
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
-    failed += sum(each.get("failed", 0) for each in films)
+    failed += sum(each.get("failed", 0) for each in overlays)
     if summary["command"] == "export" and (failed or summary.get("low_quality")):
         left_out = {"without a mask": failed, "below min_quality": summary.get("low_quality", 0)}
         said = [f"{_counted(number, 'image')} {why}" for why, number in left_out.items() if number]

@@ -17,8 +17,8 @@ from gwm.common.console import say
 # Numbers from malloc.h
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 INT32_MAX = 2**31 - 1
-SPIN_COUNT = 10_000
-"""How often a thread of OpenMP looks for work before it sleeps. libgomp's default is 300,000."""
+SPIN_COUNT = 1000
+"""How often a thread of OpenMP looks for work before it sleeps; by default 300,000. With 10,000, little is gained."""
 
 
 def shorten_spin_waits() -> None:

@@ -188,7 +188,7 @@ class LoadedImages:
     resized: Sequence[npt.NDArray[np.uint8]] | None = None
     """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
     shots: Sequence[int] = ()
-    """The number of each frame's shot."""
+    """The number of each frame's shot; empty if the model needs no anchors."""
     anchors: Frames | None = None
     """The frames that decide what the object is in these shots."""
     anchor_shots: Sequence[int] = ()

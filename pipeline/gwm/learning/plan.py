@@ -140,8 +140,7 @@ def flow_estimator(config: AdaptConfig) -> EstimateFlowConfig:
 
 def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
     """What it learns from, and about how long that takes, by the seconds of each part; short videos take less."""
-    place = config.placement.see_photographs
-    on_gpu = torch_device(place) == "cuda"
+    on_gpu = torch_device(config.placement.see_photographs) == "cuda"
     photograph_s, frame_s, step_s = SECONDS_ON_GPU if on_gpu else SECONDS_ON_CPU
     if num_videos and flow_estimator(config).estimator == "raft_large" and not on_gpu:
         frame_s *= 3

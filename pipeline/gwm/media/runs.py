@@ -17,7 +17,8 @@ from gwm.media.video import VideoIndex
 
 RUN_FRAMES = 512
 """A run is at least so long, unless its video is shorter. Its chunks form windows of at most so many frames, which are
-decoded at once: some frames of a shot decide for all of them what the object is."""
+decoded at once for a model that needs anchors: some frames of a shot decide for all of them what the object
+is."""
 WINDOW_CHUNKS = 16
 """Most chunks of a window."""
 MOST_UNITS = 48

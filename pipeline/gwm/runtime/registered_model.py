@@ -20,7 +20,6 @@ from gwm.config import (
     ExportConfig,
     TrackingConfig,
 )
-from gwm.datasets.model import builtin_segmenter, write_segmenter
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.errors import first_line
 
@@ -92,6 +91,8 @@ def copy_segmenter(url: str, to: str) -> str:
 
 
 def _builtin_copy(url: str) -> str:
+    from gwm.datasets.model import builtin_segmenter, write_segmenter  # it loads the codecs
+
     if not storage.exists(storage.join(url, CONFIG_FILE)):
         write_segmenter(builtin_segmenter(), url)
     return url

@@ -25,6 +25,7 @@ from gwm.stages.plan_chunks import window_spans
 from gwm.stages.plan_clips import clip_spans
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import InputSize, decode_image, downscaled_size
+from gwm_model.released import add_former_names
 
 OBJECTS_AHEAD = 8
 """Photographs that are requested while others are decoded; a client of S3 has ten connections."""
@@ -45,14 +46,14 @@ class LoadChunk(Stage[Chunk, Chunk]):
 
     def work(self, unit: Chunk) -> Iterator[Chunk]:
         """The chunk with `loaded`."""
-        if not is_followed(unit, self._config):
+        if not is_tracked(unit, self._config):
             unit.loaded = self._loader.load(unit)
             if self._config.placement.segment_images.num_gpus:
                 unit.loaded = self._loader.for_gpu(unit.loaded)
         yield unit
 
 
-def is_followed(chunk: Chunk, config: SegmentConfig) -> bool:
+def is_tracked(chunk: Chunk, config: SegmentConfig) -> bool:
     """Whether the chunk's objects are numbered through a video."""
     return config.write_objects and chunk.is_video
 
@@ -248,3 +249,6 @@ def _add_shots(
         chunk.anchor_shots = [number for number in present for _ in shots[number].anchors]
         anchors = (images[positions[each]] for number in present for each in shots[number].anchors)
         chunk.anchors = np.stack([*anchors])
+
+
+add_former_names(__name__)

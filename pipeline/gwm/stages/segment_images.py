@@ -25,7 +25,7 @@ from gwm.job import Job
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.stage import Stage
-from gwm.stages.load_chunk import ChunkLoader, is_followed
+from gwm.stages.load_chunk import ChunkLoader, is_tracked
 from gwm_model.cores import on_all_cores
 from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.images import Downscaled, as_pixels
@@ -66,7 +66,7 @@ class SegmentImages(Stage[Chunk, Chunk]):
     def work(self, unit: Chunk) -> Iterator[Chunk]:
         """The chunk with `masks` instead of its images; or with `regions`, for `RefineMasks`."""
         try:
-            if is_followed(unit, self._config):
+            if is_tracked(unit, self._config):
                 unit.masks = self._tracked_masks(unit)
             else:
                 self._add_regions(unit)

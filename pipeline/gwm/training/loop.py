@@ -42,6 +42,7 @@ from gwm_model.learning.training import (
 )
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.released import add_former_names
 
 NUM_PICTURES = 6
 HEIGHT_PX = 120
@@ -105,8 +106,8 @@ class Ranks:
         """The module to be trained."""
         return module
 
-    def hear_first(self, name: str | None) -> str | None:
-        """What the first rank says here."""
+    def broadcast(self, name: str | None) -> str | None:
+        """The first rank's value."""
         return name
 
     def cache_file(self, own: FileIO) -> FileIO:
@@ -171,7 +172,7 @@ class Rank:
         Rank 0 chooses: a run that was killed a moment ago may still be writing.
         """
         checkpoint, damaged = self.checkpoints.newest() if self.share.rank == 0 else (None, [])
-        name = self.ranks.hear_first(checkpoint.name if checkpoint else None)
+        name = self.ranks.broadcast(checkpoint.name if checkpoint else None)
         checkpoint = checkpoint or (self.checkpoints.read(name) if name else None)
         if name and checkpoint is None:
             raise GwmError(f"The checkpoint {name} reads differently on two machines.")
@@ -358,3 +359,6 @@ def published_state(output: str) -> TrainingState:
 def step_seed(seed: int, step: int, rank: int) -> int:
     """The seed of one step's dropout, so that a resumed run draws what an uninterrupted one would."""
     return int(np.random.SeedSequence([seed, step, rank]).generate_state(1)[0])
+
+
+add_former_names(__name__)

@@ -1,4 +1,4 @@
-"""gwm train: flow shards -> segmenter, with DistributedDataParallel on Ray Train."""
+"""Training on several workers or on a cluster: DistributedDataParallel on Ray Train."""
 
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
@@ -23,6 +23,7 @@ from gwm.training.batches import Share
 from gwm.training.log import Event
 from gwm.training.loop import CHECKPOINTS, Ranks, TrainJob, train_worker
 from gwm.training.sample_cache import shared_by_machine
+from gwm_model.released import add_former_names
 
 SECONDS_BETWEEN_LOOKS = 0.5
 
@@ -57,8 +58,8 @@ class RayRanks(Ranks):
         """The module, which from now on learns from the gradients of all ranks."""
         return prepare_model(module) if self.share.world_size > 1 else module
 
-    def hear_first(self, name: str | None) -> str | None:
-        """What the first rank says here; every rank must ask."""
+    def broadcast(self, name: str | None) -> str | None:
+        """The first rank's value; every rank must call this."""
         return broadcast_from_rank_zero(name) if self.share.world_size > 1 else name
 
     def cache_file(self, own: FileIO) -> FileIO:
@@ -130,3 +131,6 @@ def news(events: ClusterMailbox, fit: Future[None]) -> Iterator[Event]:
         wait([fit], timeout=SECONDS_BETWEEN_LOOKS)
         yield from events.take()
     fit.result()
+
+
+add_former_names(__name__)

@@ -79,8 +79,8 @@ def verdict(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
     result = {"motion_agreement": round(mean(scores.values()), 3), "disagreeing_videos": failed}
     if len(failed) >= MOST_FAILED * len(scores):
         advice = (
-            "learn longer and from better flow (gwm adapt with num_steps=1000 estimator=raft_large), or crop the "
-            "videos if the objects are tiny"
+            "learn longer and from better flow (gwm adapt into a new output, with num_steps=1000 "
+            "estimator=raft_large), or crop the videos if the objects are tiny"
             if is_residual
             else "learn anew with the default segmenter, and without a model to start from"
         )
