@@ -118,7 +118,10 @@ def normalize_flow(flow: Float[Tensor, "B 2 H W"]) -> Float[Tensor, "B 2 H W"]:
 
     Without this, fast frames and those with much parallax would dominate the loss. The frame's size has no influence.
     """
+    return flow / (unexplained_energy(flow)[:, None, None, None] + NOISE_PX**2).sqrt()
+
+
+def unexplained_energy(flow: Float[Tensor, "B 2 H W"]) -> Float[Tensor, " B"]:
+    """The mean square of each frame's flow that one quadratic motion of the whole frame leaves unexplained."""
     whole_frame = flow.new_ones(len(flow), 1, *flow.shape[2:])
-    unexplained = flow - fit_motion(whole_frame, flow)[:, 0]
-    energy = unexplained.square().mean(dim=(1, 2, 3), keepdim=True)
-    return flow / (energy + NOISE_PX**2).sqrt()
+    return (flow - fit_motion(whole_frame, flow)[:, 0]).square().mean(dim=(1, 2, 3))

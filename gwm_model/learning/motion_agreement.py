@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.flow.motion import fit_motion, normalize_flow
-from gwm_model.learning.fixed_camera import NO_LABEL, UNSURE
 from gwm_model.learning.linear_probe import overlap
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 
 LEAST_ENERGY = 0.3
 """If one motion leaves a smaller mean square of the normalised flow than this, of at most 1, the rest may be noise."""
@@ -25,12 +25,23 @@ def motion_agreement(
 ) -> float | None:
     """The agreement, 0 to 1; None if nothing moves but the camera.
 
-    With a fixed camera, it is the intersection over union with the pseudo-label. Otherwise it tells whether the mask's
-    outline is a motion boundary: 0 if the flow changes no more there than on average, and 0.9 if ten times as much.
+    It is the lower of two measures, as far as the frame has them: the intersection over union with the pseudo-label,
+    and `outline_agreement`, which no label has taught.
     """
+    measures = [outline_agreement(mask, flow)]
     if label is not None and label[0, 0] != NO_LABEL:
-        moving = label > 0
-        return overlap(mask & (label != UNSURE), moving) if moving.float().mean() > LEAST_AREA else None
+        moving = label > SURE / 2
+        if moving.float().mean() <= LEAST_AREA:
+            return None
+        measures.append(overlap(mask, moving))
+    return min((each for each in measures if each is not None), default=None)
+
+
+def outline_agreement(mask: Bool[Tensor, "h w"], flow: Float[Tensor, "G 2 H W"]) -> float | None:
+    """Whether a mask's outline is a motion boundary; None if the flow has none.
+
+    It is 0 if the flow changes no more there than on average, and 0.9 if ten times as much.
+    """
     flow = normalize_flow(F.interpolate(flow, mask.shape, mode="area"))
     unexplained = flow - fit_motion(torch.ones_like(flow[:, :1]), flow)[:, 0]
     if unexplained.square().mean() < LEAST_ENERGY:

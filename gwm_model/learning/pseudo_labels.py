@@ -1,6 +1,6 @@
-"""The term that the residual head adds to the motion loss: cross-entropy with pseudo-labels.
+"""The term that the residual head adds to the motion loss: cross-entropy with the labeller's pseudo-labels.
 
-Frames of fixed cameras have their own (`fixed_camera.py`). For all others, the general model's mask is a weak one.
+Its values were chosen on footage/tune, the six fixed cameras and the training videos of DAVIS.
 """
 
 import torch
@@ -8,29 +8,29 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.learning.fixed_camera import NO_LABEL, UNSURE
+from gwm_model.flow.motion import NOISE_PX, unexplained_energy
 
-PRIOR_WEIGHT, SCENERY_WEIGHT = 0.1, 2.0
-"""Weight of the general model's mask, and the extra weight where it is sure of scenery, as of a wake or near ground.
-
-Flow is normalised, so a small object that clearly moves outweighs both. Chosen on the training videos of DAVIS."""
-SCENERY_LOGIT = -1.5
-"""The extra weight rises over one logit below this."""
-PRIOR_SHARPNESS = 3.0
+NO_LABEL, SURE = -1, 100
+"""A pseudo-label is the probability of motion in per cent; the first value fills that of a frame without flow."""
+WEIGHT, LEAST_WEIGHT = 1.5, 0.2
+"""Of the term where the flow is only noise, and where it is decisive."""
 DICE_WEIGHT, DICE_CELLS = 0.5, 8.0
 """Weight of the Dice loss, without which small objects are learned last; and its smoothing, for empty frames."""
 
 
 def pseudo_label_loss(
-    logits: Float[Tensor, "B h w"], prior: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"] | None
+    logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
 ) -> Float[Tensor, ""]:
-    """The mean over a batch, from the object's logits, the general model's, and the pseudo-labels of fixed cameras."""
-    weight = PRIOR_WEIGHT + SCENERY_WEIGHT * (SCENERY_LOGIT - prior).clamp(0.0, 1.0)
-    target = (PRIOR_SHARPNESS * prior).sigmoid()
-    if labels is None:
-        return F.binary_cross_entropy_with_logits(logits, target, weight)
-    is_fixed, is_sure = labels != NO_LABEL, (labels != UNSURE).float()
-    target, masks = torch.where(is_fixed, labels.clamp_min(0), target), logits.sigmoid() * is_sure
-    entropy = F.binary_cross_entropy_with_logits(logits, target, torch.where(is_fixed, is_sure, weight))
-    dice = 1 - (2 * (masks * target).sum((1, 2)) + DICE_CELLS) / ((masks + target).sum((1, 2)) + DICE_CELLS)
-    return entropy + DICE_WEIGHT * (dice * is_fixed[:, 0, 0]).mean()
+    """The mean over a batch. A cell counts as much as its label is sure, and a frame the less, the more its flow says.
+
+    So smoke or a swaying crowd that the labeller has marked cannot overrule what clearly moves.
+    """
+    target = labels.clamp_min(0) / SURE
+    is_sure = (2 * target - 1).abs() * (labels != NO_LABEL)
+    entropy = F.binary_cross_entropy_with_logits(logits, target, is_sure, reduction="none").mean((1, 2))
+    masks = logits.sigmoid() * is_sure
+    both, either = (masks * target).sum((1, 2)), (masks + target * is_sure).sum((1, 2))
+    dice = 1 - (2 * both + DICE_CELLS) / (either + DICE_CELLS)
+    energy = unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
+    weight = LEAST_WEIGHT + (WEIGHT - LEAST_WEIGHT) * NOISE_PX**2 / (energy + NOISE_PX**2)
+    return torch.mean(weight * (entropy + DICE_WEIGHT * dice))

@@ -45,7 +45,7 @@ class TrainBatch:
     progress: float = 0.0
     """The fraction of the training's steps that is done."""
     pseudo_labels: Shaped[Tensor, "B i j"] | None = None
-    """What moves before a fixed camera, on the grid of the segmenter's output (`fixed_camera.py`)."""
+    """What moves, on the grid of the segmenter's output (`pseudo_labels.py`)."""
 
     def tensors(self) -> list[Tensor]:
         """All tensors of the batch."""
@@ -80,10 +80,9 @@ class SegmenterLoss(nn.Module):
         logits = self.segmenter.logits(features, batch.images)
         masks = logits.softmax(1)
         loss = torch.stack([training_loss(masks, flow, objective) for flow in batch.flow.unbind(1)]).mean()
-        if (head := self.segmenter.residual_head) is not None:
-            return loss + pseudo_label_loss(
-                logits[:, 1], head.prior_logits(features)[:, 0], batch.pseudo_labels
-            )
+        if self.segmenter.residual_head is not None:
+            labels = batch.pseudo_labels
+            return loss if labels is None else loss + pseudo_label_loss(logits[:, 1], labels, batch.flow)
         if features and objective.appearance_weight:
             loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
         if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:

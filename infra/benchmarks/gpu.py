@@ -19,7 +19,7 @@ from common import report, side_by_side
 
 from gwm_model import save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.learning.fixed_camera import NO_LABEL
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import (
     Backpropagation,
     GraphedBackpropagation,
@@ -53,7 +53,7 @@ def training_steps(device: str, tell: Callable[..., None], rounds: int) -> None:
         size = module.segmenter.logits(features, images).shape[2:]
     coarse = 5 * torch.randn(16, 2, 6, 10, device=device)
     flow = torch.nn.functional.interpolate(coarse, size, mode="bicubic").view(8, 2, 2, *size)
-    labels = (flow[:, 0, 0] > 5).float()
+    labels = SURE * (flow[:, 0, 0] > 5).float()
     labels[::2] = NO_LABEL
     batch = TrainBatch(images, features, flow, pseudo_labels=labels)
 

@@ -13,8 +13,8 @@ from torch.nn import functional as F
 from gwm_model import load_flow_estimator, load_object_finder, save_segmenter
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.inference.export import export_program
-from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.objective import training_loss
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -87,7 +87,7 @@ def batch(config: SegmenterConfig, device: str) -> TrainBatch:
     flow = torch.zeros(2, 1, 2, 16, 24)
     flow[..., :12] = 4
     images = torch.rand(2, 3, config.height_px, config.width_px, generator=generator)
-    labels = torch.stack([flow[0, 0, 0] > 0, torch.full((16, 24), NO_LABEL)])
+    labels = torch.stack([SURE * (flow[0, 0, 0] > 0), torch.full((16, 24), NO_LABEL)])
     return TrainBatch(images, [], flow, pseudo_labels=labels).to(device)
 
 

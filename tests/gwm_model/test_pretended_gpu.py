@@ -16,8 +16,8 @@ from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, S
 from gwm_model.flow.raft import Raft
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.examples import Example, ExampleLearner
-from gwm_model.learning.fixed_camera import NO_LABEL
 from gwm_model.learning.linear_probe import agreement, initial_pseudo_labels, learn_linear_probe
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import SegmenterLoss, TrainBatch, make_optimizer, train_step
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 from gwm_model.postprocessing.components import iou
@@ -106,7 +106,7 @@ def batch_for(segmenter: Segmenter, progress: float) -> TrainBatch:
     """Two frames, of which the first has the pseudo-label of a fixed camera."""
     images = segmenter.resize(frames(2))
     grid = segmenter(images[:1]).shape[2:]
-    labels = torch.stack([smooth(*grid) > 0.5, torch.full(grid, NO_LABEL)])
+    labels = torch.stack([SURE * (smooth(*grid) > 0.5), torch.full(grid, NO_LABEL)])
     return TrainBatch(images, segmenter.features(images), 5 * smooth(2, 2, 2, *grid), progress, labels)
 
 

@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gwm_model.config import BackboneConfig, ObjectiveConfig, Precision, SegmenterConfig
-from gwm_model.learning.fixed_camera import NO_LABEL
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.learning.training import GraphedBackpropagation, SegmenterLoss, TrainBatch, backpropagate
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 
@@ -67,7 +67,7 @@ def tapes(monkeypatch: pytest.MonkeyPatch) -> list[Tape]:
 def batch(seed: int, progress: float = 0.0, count: int = 2) -> TrainBatch:
     generator = torch.Generator().manual_seed(seed)
     flow = 5 * torch.randn(count, 2, 2, 16, 24, generator=generator)
-    labels = (flow[:, 0, 0] > 3).float()
+    labels = SURE * (flow[:, 0, 0] > 3).float()
     labels[seed % 2 :: 2] = NO_LABEL
     return TrainBatch(torch.rand(count, 3, 64, 96, generator=generator), [], flow, progress, labels)
 

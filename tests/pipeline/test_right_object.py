@@ -110,6 +110,7 @@ def test_a_video_in_which_nothing_moves_is_reported(run: Run, tiny_model: str) -
 
 def test_one_odd_video_among_many_is_named_without_a_warning() -> None:
     result = verdict({f"{number}.mp4": 0.7 for number in range(9)} | {"lake.mp4": 0.1}, is_residual=True)
+    assert result.pop("video_agreements")["lake.mp4"] == 0.1
     assert result == {"motion_agreement": 0.64, "disagreeing_videos": ["lake.mp4"]}
 
 

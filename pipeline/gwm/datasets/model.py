@@ -176,7 +176,7 @@ def read_validation(url: str) -> dict[str, Any]:
         found = dict(json.loads(storage.read_bytes(path))) if storage.exists(path) else {}
     except (ValueError, TypeError, RecursionError) as error:
         raise GwmError(f"{path} is damaged: the model works without it.") from error
-    keys = ("motion_agreement", "disagreeing_videos", "warning", "examples")
+    keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
     return {key: found[key] for key in keys if key in found}
 
 

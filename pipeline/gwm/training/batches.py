@@ -16,12 +16,13 @@ from torch.nn import functional as F
 
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
-from gwm.training.backgrounds import Backgrounds
+from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import ObjectiveConfig
 from gwm_model.images import Image, anchor_positions
-from gwm_model.learning.fixed_camera import NO_LABEL, Label, may_be_fixed
+from gwm_model.learning.labeller import without_overlays
+from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.precision import autocast
 from gwm_model.networks.segmenter import Segmenter
@@ -29,6 +30,7 @@ from gwm_model.networks.segmenter import Segmenter
 READERS = 16
 """Threads that read frames ahead: as many requests to a bucket are under way at once."""
 SHAPES_COMPARED = 15
+NO_OPINION = -1.0
 
 T = TypeVar("T")
 
@@ -70,7 +72,7 @@ class BatchLoader:
             segmenter.input_size() if segmenter.residual_head is None else self._usual_input_size()
         )
         self.mask_size = output_size(segmenter, self.input_size)
-        self.backgrounds = Backgrounds(self.reader, self.mask_size)
+        self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device)
         self.held_out: Set[int] = frozenset()
         """Frames for validation; a batch has the frame before instead."""
 
@@ -179,16 +181,20 @@ class BatchLoader:
             [each.half().cpu().contiguous().numpy() for each in maps],
             images.byte().cpu().numpy(),
         )
-        samples = []
+        samples, is_residual = [], self.segmenter.residual_head is not None
         for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
             stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
             flow = flow_for_loss(stored, self.mask_size, self.config.objective)
-            label = None
-            if frame_id is not None and may_be_fixed(flow.numpy()):
-                label = self._pseudo_label(
-                    frame_id, pictures[place], [each[place : place + 1] for each in maps]
+            label = np.full(self.mask_size, NO_LABEL, np.int8)
+            if frame_id is not None and frame.has_flow.any() and (is_residual or frame_id in self.held_out):
+                prior = self._prior([each[place : place + 1] for each in maps])
+                label, is_overlay = self.pseudo_labels.label(
+                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior
                 )
-            label = np.full(self.mask_size, NO_LABEL, np.int8) if label is None else label
+                if is_residual and flow.shape[2:] == is_overlay.shape:
+                    flow = torch.from_numpy(
+                        np.stack([without_overlays(each, is_overlay) for each in flow.numpy()])
+                    )
             own = [each[place] for each in features]
             samples.append(Sample(pixels[place], own, flow.half().numpy(), frame.has_flow, label))
         return samples
@@ -198,15 +204,11 @@ class BatchLoader:
         pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
         return self.segmenter.resize(pixels, self.input_size).mul(255.0).round().clamp(0, 255)
 
-    def _pseudo_label(self, frame_id: int, picture: Image, maps: list[Tensor]) -> Label | None:
-        """What moves before a fixed camera. The residual head learns from it; other heads are only checked by it."""
-        if (head := self.segmenter.residual_head) is not None:
-            prior = head.prior_logits([each.float() for each in maps])[0, 0].cpu().numpy()
-        elif frame_id in self.held_out:
-            prior = np.zeros(self.mask_size, np.float32)
-        else:
-            return None
-        return self.backgrounds.pseudo_label(frame_id, picture, prior)
+    def _prior(self, maps: list[Tensor]) -> np.ndarray:
+        """The general model's logits of a frame. Other heads, which pseudo-labels only check, have no opinion."""
+        if (head := self.segmenter.residual_head) is None:
+            return np.full(self.mask_size, NO_OPINION, np.float32)
+        return head.prior_logits([each.float() for each in maps])[0, 0].cpu().numpy()
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:

@@ -19,7 +19,7 @@ import numpy.typing as npt
 import torch.distributed
 
 from gwm.common.storage_errors import DISK_ERRORS, explained
-from gwm_model.learning.fixed_camera import NO_LABEL
+from gwm_model.learning.pseudo_labels import NO_LABEL
 
 BLOCK_BYTES = 512
 """In which the kernel counts what a file takes of its disk."""

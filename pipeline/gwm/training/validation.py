@@ -14,7 +14,7 @@ from gwm_model.learning.training import TrainBatch
 
 MOST_HELD_OUT, ONE_IN = 64, 8
 """At most so many frames are held out, and at most one in so many."""
-LEAST_AGREEMENT = 0.2
+LEAST_AGREEMENT = 0.4
 """Below this, a video's masks disagree with its motion."""
 MOST_FAILED = 0.25
 """From this fraction of such videos on, there is a warning. Among many, some disagree by parallax or water alone."""
@@ -33,7 +33,7 @@ class Validation:
         self._videos = defaultdict[str, list[TrainBatch]](list)
 
     def run(self) -> dict[str, Any]:
-        """The summary's `motion_agreement`, `disagreeing_videos` and `warning`, as far as there are any."""
+        """The summary's `motion_agreement`, `video_agreements`, `disagreeing_videos` and `warning`, if any."""
         loader, segmenter = self.loader, self.loader.segmenter
         if not self._videos:
             for frame_id in sorted(loader.held_out):
@@ -77,10 +77,11 @@ def verdict(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
         }
     failed = sorted((video for video in scores if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__)
     result = {"motion_agreement": round(mean(scores.values()), 3), "disagreeing_videos": failed}
+    result["video_agreements"] = {video: round(score, 3) for video, score in sorted(scores.items())}
     if len(failed) >= MOST_FAILED * len(scores):
         advice = (
-            "learn longer and from better flow (gwm adapt into a new output, with num_steps=1000 "
-            "estimator=raft_large), or crop the videos if the objects are tiny"
+            "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a "
+            "new output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
             if is_residual
             else "learn anew with the default segmenter, and without a model to start from"
         )

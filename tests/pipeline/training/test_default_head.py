@@ -14,7 +14,7 @@ from gwm.common import torch_setup
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import CacheConfig, TrainConfig
 from gwm.media.scenes import render_scene, write_video
-from gwm.training.backgrounds import Backgrounds
+from gwm.training.pseudo_labels import PseudoLabels
 from gwm_model import load_segmenter
 from gwm_model.config import OptimizerConfig, SegmenterConfig
 from tests.pipeline.conftest import OneProcess, StagesOfPrepare
@@ -77,18 +77,18 @@ def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
 def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1))
     config = replace(on_cpu, output=str(tmp_path / "model"), placement=place)
-    pseudo_label, labels = Backgrounds.pseudo_label, []
+    pseudo_label, labels = PseudoLabels.label, []
 
     def noted(*args: Any) -> Any:
         labels.append(label := pseudo_label(*args))
         return label
 
-    monkeypatch.setattr(Backgrounds, "pseudo_label", noted)
+    monkeypatch.setattr(PseudoLabels, "label", noted)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     with pretended_gpu() as waits:
         OneProcess().train(config)
     assert any(line.startswith("motion_agreement.py") for line in waits)  # the validation ran there
-    assert any(label is not None and (label == 1).any() for label in labels)
+    assert any((each.label > 90).any() for each in labels)
     assert_learned_alike(config, on_cpu)
 
 

@@ -1,0 +1,139 @@
+"""The labeller: a small network that says what moves in a frame. Its answers are the residual head's pseudo-labels.
+
+The motion loss alone fails before a still camera, for two reasons. A quadratic motion can vanish over still scenery, so
+scenery joins the object's region at no cost. And small or slow objects move less between two frames than the flow's
+error. Pixels tell both: scenery equals the background, and slow motion adds up over a video.
+
+The labeller has learned from composites alone how to weigh these cues: `infra/scripts/labeller` makes its file.
+"""
+
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Bool, Float, Int8
+from safetensors.torch import load_file
+
+from gwm_model.learning.background import Background, Map, Picture, brightening, largest
+from gwm_model.learning.pseudo_labels import SURE
+from gwm_model.networks.small_unet import SmallUNet
+
+Flow = Float[np.ndarray, "h w 2"]
+
+WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
+NUM_CUES = 16
+SCALE = 2
+"""The cues have so many pixels along each cell of the masks."""
+FLOW_NOISE_PX = 0.15
+BIAS, SHARPNESS, MOST_LOGIT = 0.8, 2.0, 7.0
+"""On real videos the labeller misses more than it adds, so its logits are raised."""
+PRIOR_WEIGHT, PRIOR_RANGE = 0.7, (-1.0, 2.0)
+"""The general model completes an object of which the labeller is unsure. It is too weak to choose one."""
+
+
+@cache
+def load_labeller(device: torch.device | str) -> SmallUNet:
+    """The network: cues -> logits of what moves, and of what is burnt into the picture."""
+    with torch.random.fork_rng([]):  # its first weights draw no numbers from a seeded training
+        network = SmallUNet(NUM_CUES, 2)
+    network.load_state_dict(load_file(WEIGHTS_FILE))
+    return network.eval().requires_grad_(False).to(device)
+
+
+def camera_flow(flow: Flow) -> Flow:
+    """The quadratic motion that most of a frame's flow follows, by reweighted least squares."""
+    y, x = np.meshgrid(
+        *(np.linspace(-1, 1, side, dtype=np.float32) for side in flow.shape[:2]), indexing="ij"
+    )
+    terms = np.stack([np.ones_like(x), x, y, x * x, x * y, y * y], -1)
+    some, wanted = terms[::4, ::4].reshape(-1, 6).astype(np.float64), flow[::4, ::4].reshape(-1, 2)
+    fitted = np.zeros((6, 2))
+    fitted[0] = np.median(wanted, 0)
+    for _ in range(6):
+        squares = np.square(some @ fitted - wanted).sum(1)
+        weighted = some.T / (1 + squares / (2 * np.median(squares) + 1e-4)) ** 2
+        fitted = np.linalg.solve(weighted @ some + 1e-6 * np.eye(6), weighted @ wanted)
+    return np.asarray(terms @ fitted.astype(np.float32))
+
+
+def cues(
+    frame: Picture, background: Background, restless: Map, flows: Float[np.ndarray, "G h w 2"], prior: Map
+) -> Float[np.ndarray, "C h w"]:
+    """The labeller's input; each cue is relative to the frame's noise or contrast.
+
+    Args:
+        frame: one frame of a video.
+        background: that of its view.
+        restless: the video's `restlessness`.
+        flows: the frame's flow to one or more neighbours, in its own pixels.
+        prior: the general model's logits.
+    """
+    known = background.is_known
+    pixels = (frame - brightening(frame, background.median, known)).clip(0, 255).astype(np.float32)
+    median = np.where(known[..., None], background.median, pixels)
+    grey, usual = (cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in (pixels, median))
+    change, spread = largest(abs(pixels - median)), background.spread * known[..., None]
+    some = np.maximum(change, spread[..., 0])[::3, ::3][known[::3, ::3]]
+    noise, contrast = 1 + (np.median(some) if len(some) else 0), usual.std() + 10
+    tint = largest(abs(pixels / (grey[..., None] + 8) - median / (usual[..., None] + 8)))
+
+    cameras = np.stack([*map(camera_flow, flows)])
+    own = flows - cameras
+    speed, camera_speed, whole = (
+        np.hypot(each[..., 0], each[..., 1]).mean(0) for each in (own, cameras, flows)
+    )
+    fastest = np.quantile(speed[::2, ::2], 0.995) + FLOW_NOISE_PX
+    maps = [
+        *((each - usual.mean()) / contrast for each in (grey, usual)),
+        change / contrast,
+        *(np.log1p(each / noise) for each in (change, spread[..., 0], spread[..., 1], restless)),
+        np.log1p(20 * tint),
+        known,
+        prior / 3,
+        *(np.log1p(each / FLOW_NOISE_PX) / 2 for each in (speed, camera_speed, whole)),
+        *((each / fastest).clip(-2, 2) for each in (speed, own[0, ..., 0], own[0, ..., 1])),
+    ]
+    return np.stack(maps, dtype=np.float32)
+
+
+class Labelled(NamedTuple):
+    """What the labeller says of a frame, on the grid of the masks."""
+
+    label: Int8[np.ndarray, "i j"]
+    """How likely each cell moves, from 0 to SURE."""
+    is_overlay: Bool[np.ndarray, "i j"]
+    """At or near a logo, a caption or a clock."""
+
+
+@torch.no_grad()
+def label_frame(
+    frame: Picture,
+    background: Background,
+    restless: Map,
+    flows: Float[np.ndarray, "G 2 H W"],
+    prior: Float[np.ndarray, "i j"],
+    device: torch.device | str = "cpu",
+) -> Labelled:
+    """A frame's pseudo-label. The arguments are those of `cues`, but `flows` and `prior` have sizes of their own."""
+    size = frame.shape[1::-1]
+    factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
+    resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
+    given = cues(frame, background, restless, np.stack(resized) * factors, cv2.resize(prior, size))
+    moving, overlay = load_labeller(device)(torch.from_numpy(given)[None].to(device))[0].cpu().numpy()
+    completed = moving.clip(-MOST_LOGIT, MOST_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE)
+    is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
+    return Labelled(
+        np.rint(SURE / (1 + np.exp(-SHARPNESS * completed))).astype(np.int8), is_overlay & (completed < 0)
+    )
+
+
+def without_overlays(
+    flow: Float[np.ndarray, "2 h w"], is_overlay: Bool[np.ndarray, "h w"]
+) -> Float[np.ndarray, "2 h w"]:
+    """The flow with the camera's own under overlays: they move against the scenery, and would be learned as objects."""
+    if not is_overlay.any():
+        return flow
+    return np.where(is_overlay, camera_flow(flow.transpose(1, 2, 0)).transpose(2, 0, 1), flow)

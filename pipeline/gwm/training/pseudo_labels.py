@@ -1,0 +1,58 @@
+"""Reads the other frames that the labeller needs to label one; the method is `gwm_model/learning/labeller.py`."""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
+
+import numpy as np
+import torch
+
+from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
+from gwm_model.bars import find_content
+from gwm_model.images import Image, anchor_positions, resize_image
+from gwm_model.learning.background import Background, Map, alignment, restlessness
+from gwm_model.learning.labeller import SCALE, Labelled, label_frame
+
+VIDEO_FRAMES, CLIP_FRAMES = 16, 8
+"""Frames of one background, from all of the video; and spare ones from the clip, for a camera that has moved on."""
+KNOWN_VIDEOS = 128
+
+
+class PseudoLabels:
+    """Labels the frames of a flow dataset. Each clip has a background, which is computed when a frame needs it."""
+
+    def __init__(self, reader: FrameReader, mask_size: tuple[int, int], device: torch.device):
+        self.reader, self.device = reader, device
+        self.size = SCALE * mask_size[0], SCALE * mask_size[1]
+        self.of_video = lru_cache(maxsize=KNOWN_VIDEOS)(self._of_video)
+        self.of_clip = lru_cache(maxsize=KNOWN_SHARDS)(self._of_clip)
+
+    def label(self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map) -> Labelled:
+        """What moves in a frame without its bars; `flows` [G, 2, H, W] are those that it has, as they are stored."""
+        frame = resize_image(picture, *self.size)
+        view, background, restless = self.of_clip(self.reader.shard_of(frame_id))
+        return label_frame(
+            frame, background.moved(alignment(view, frame)), restless, flows, prior, self.device
+        )
+
+    def _of_clip(self, shard: int) -> tuple[Image, Background, Map]:
+        """The clip's middle frame, the background in that view, and the video's `restlessness`."""
+        frames, restless = self.of_video(int(self.reader.flow.index.videos[shard]))
+        own = self._pictures(np.array([shard]), CLIP_FRAMES)
+        view = own[len(own) // 2]
+        return view, Background.around(view, frames, own), restless
+
+    def _of_video(self, video: int) -> tuple[list[Image], Map]:
+        shards = np.flatnonzero(self.reader.flow.index.videos == video)
+        frames = self._pictures(shards[anchor_positions(len(shards), VIDEO_FRAMES)], VIDEO_FRAMES)
+        return frames, restlessness(np.stack(frames))
+
+    def _pictures(self, shards: np.ndarray, count: int) -> list[Image]:
+        """So many frames, spread over these shards."""
+        first_ids, num_rows = self.reader.first_ids, self.reader.flow.index.num_rows
+        ids = np.concatenate([first_ids[shard] + np.arange(num_rows[shard]) for shard in shards])
+        with ThreadPoolExecutor(count) as threads:
+            return [*threads.map(self._picture, ids[anchor_positions(len(ids), count)])]
+
+    def _picture(self, frame_id: int) -> Image:
+        image = self.reader.read(frame_id).image
+        return resize_image(find_content(image).crop(image), *self.size)
