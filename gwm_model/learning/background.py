@@ -110,7 +110,9 @@ def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
     """The image under a homography, in its own size."""
     if (homography == np.eye(3)).all():
         return image
-    return cv2.warpPerspective(image, homography, image.shape[1::-1], borderMode=cv2.BORDER_REPLICATE)
+    return np.asarray(
+        cv2.warpPerspective(image, homography, image.shape[1::-1], borderMode=cv2.BORDER_REPLICATE)
+    )
 
 
 def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:

@@ -96,7 +96,7 @@ class Scene:
 
     def photograph(self) -> Photograph:
         """Any of them."""
-        return self.photographs[self.random.integers(len(self.photographs))]
+        return self.photographs[int(self.random.integers(len(self.photographs)))]
 
     def scenery(self) -> tuple[np.ndarray, np.ndarray]:
         """A crop of a photograph, whose own object stands still; and the general model's logits of it."""
@@ -323,7 +323,7 @@ class Scene:
                 ]
             )
         )
-        return [self.sample(*drawn[t], background, restless) for t in labelled]
+        return [self.sample(drawn[t][0], drawn[t][1], background, restless) for t in labelled]
 
     def sample(
         self, frame: np.ndarray, maps: dict[str, np.ndarray], background: Background, restless: np.ndarray

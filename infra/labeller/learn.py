@@ -56,7 +56,7 @@ def fit(samples: Sequence[np.ndarray], steps: int) -> SmallUNet:
         dice = 1 - (2 * (masks * targets).sum((2, 3)) + 4) / ((masks + targets).sum((2, 3)) + 4)
         loss = 2 * F.binary_cross_entropy_with_logits(logits, targets) + 0.3 * dice[:, 0].mean()
         optimizer.zero_grad()
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         optimizer.step()
         schedule.step()
         if step % 500 == 0:
