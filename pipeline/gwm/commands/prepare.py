@@ -7,6 +7,7 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
+from gwm.datasets.to_do import JobInputs
 from gwm.learning.flow import compute_flow, flow_job
 from gwm.run import SharedOptions, open_run
 from gwm.runtime.engine import Workload
@@ -19,9 +20,10 @@ SHORT_CLIP_FRAMES = 8
 def prepare(config: PrepareConfig) -> dict[str, Any]:
     """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing."""
     # Whatever cannot work is refused here, before anything is written.
-    job, videos = flow_job(with_short_clips(config))
-    open_flow_source(config, "cpu")  # the network has its weights
-    job = job.begin(videos.root)
+    config = with_short_clips(config)
+    videos = JobInputs(config)
+    open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
+    job = flow_job(config, videos).begin(videos.root)
     if not config.skip_motionless:
         storage.delete_folder(storage.join(job.output.url, SKIPPED))
 

@@ -1,6 +1,5 @@
 """The job that turns videos into flow shards, with Ray Data: all of `gwm prepare`, and the start of learning motion."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,16 +16,10 @@ from gwm.stages.plan_clips import PlanClips
 from gwm.stages.write_flow_shard import WriteFlowShard
 
 
-def flow_job(
-    config: PrepareConfig, urls: Sequence[str] | None = None
-) -> tuple[Job[PrepareConfig], JobInputs]:
-    """The job and its videos; nothing is written.
-
-    `urls` are the entries of the list `config.videos`, with the signatures that no file may hold.
-    """
-    videos = JobInputs(config, urls)
+def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
+    """The job; nothing is written."""
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
-    return resolve("prepare", config, sources=videos), videos
+    return resolve("prepare", config, sources=videos)
 
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import FlowDataset, open_flow_dataset
 from gwm.datasets.model import Model, read_validation, write_segmenter, write_validation
+from gwm.datasets.to_do import JobInputs
 from gwm.inputs.web import public_url
 from gwm.job import Job
 from gwm.learning.flow import compute_flow, flow_job
@@ -74,8 +75,8 @@ def flow_of_videos(run: Run, config: AdaptConfig, videos: Sequence[Source], work
     if is_useless(prepare):
         storage.delete_folder(work)
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
-    job, inputs = flow_job(prepare, [video.url for video in videos])
-    job = job.begin(inputs.root)
+    inputs = JobInputs(prepare, [video.url for video in videos])  # with the signatures that no file may hold
+    job = flow_job(prepare, inputs).begin(inputs.root)
     if not compute_flow(run, job, inputs, Workload.left_of(job, inputs))["dataset"]["num_shards"]:
         first = "".join(f" ({record['reason']})" for record in job.output.quarantined()[:1])
         raise GwmError(
