@@ -21,7 +21,7 @@ SAME_SCENE, FADE = 0.74, 0.25
 """The correction counts fully from the first similarity on, and not at all where that is lower by the second.
 
 With DINOv2, other frames of the training videos have 0.75 or more, and most unrelated photographs 0.3 to 0.5.
-Pseudo-labels drive the correction to about -20 on scenery, so even a weight of 0.1 erodes the objects of photographs."""
+Pseudo-labels drive the correction to about -20 on scenery, so even a weight of 0.1 erodes objects in photographs."""
 
 
 class SimilarityGate(nn.Module):

@@ -1,6 +1,6 @@
 """J of gwm's default commands on videos of many fields, video by video, and whether gwm warns of each.
 
-    python infra/benchmarks/footage.py WORK [test] [tune] [fixed] [training] [validation] [overlays] [--seed 0]
+    python infra/benchmarks/footage.py WORK [test] [tune] [fixed] [training] [validation] [unseen] [overlays]
 
 Choose values on tune, fixed and training; run the others only to report. The table has a column for each `--name` that
 has run in WORK, with the means over its seeds: so `--name maskformer --options segmenter.architecture=maskformer`, or
@@ -99,6 +99,21 @@ def together(name: str, videos: Path, truth: Path, runs: Path, options: Sequence
     return scores
 
 
+def unseen(runs: Path, _: Sequence[str]) -> Scores:
+    """After training and validation: the model of the training videos, on the validation videos and on ECSSD."""
+    model, scores = f"model={runs}/training-model", Scores()
+    for video in sorted((runs.parents[2] / "scored/validation-16").iterdir()):
+        truths = sorted((DATA / "DAVIS2016" / TRUTH / video.name).iterdir())
+        masks = segment(video, runs / "unseen" / video.name, model, "frames=true")
+        scores[video.name] = {
+            "j": j_of(masks, [truths[int(path.stem)] for path in sorted(video.iterdir())]),
+            "warned": False,
+        }
+    masks = segment(DATA / "ECSSD/images", runs / "ECSSD", model, "frames=false")
+    print(f"ECSSD's 60 have J {j_of(masks, sorted((DATA / 'ECSSD/masks').iterdir())):.1f}")
+    return scores
+
+
 def burnt_in(frames: np.ndarray) -> np.ndarray:
     """The frames with a logo, and with a clock that runs."""
     for number, frame in enumerate(frames := frames.copy()):
@@ -136,6 +151,7 @@ PARTS: dict[str, Callable[[Path, Sequence[str]], Scores]] = {
     "validation": lambda *given: together(
         "validation-16", DATA / "DAVIS2016" / FRAMES, DATA / "DAVIS2016" / TRUTH, *given
     ),
+    "unseen": unseen,
     "overlays": overlays,
 }
 
