@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 from gwm_model import load_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
-from gwm_model.learning.pseudo_labels import pseudo_label_loss
+from gwm_model.learning.pseudo_labels import SURE, pseudo_label_loss
 from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import LinearProbe
@@ -40,7 +40,7 @@ def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed
     for _ in range(120):
         logits = head([features], images)[:, 1]
         optimizer.zero_grad()
-        pseudo_label_loss(logits, head.prior_logits([features])[:, 0], labels).backward()
+        pseudo_label_loss(logits, SURE * labels, torch.zeros(len(labels), 1, 2, 8, 8)).backward()
         optimizer.step()
     assert ((logits > 0) != labels).sum() < 4
 
