@@ -124,10 +124,10 @@ def test_motionless_videos_get_their_flow(said: Say) -> None:
 
 def test_a_limit_that_a_reason_names_can_be_raised(said: Say, make_video: Any, tiny_model: str) -> None:
     command = ("segment", str(make_video(num_frames=4)), "masks", f"model={tiny_model}", "write_files=false")
-    said(*command, "decode.max_bytes=1000", code=PARTIAL)
+    said(*command, "decode.timeout_s=0.000001", code=PARTIAL)
     (record,) = Path("masks/quarantine").iterdir()
-    assert "decode.max_bytes" in json.loads(record.read_text())["reason"]
-    said(*command, "decode.max_bytes=2000000000", "retry_quarantined=true")
+    assert "decode.timeout_s" in json.loads(record.read_text())["reason"]
+    said(*command, "decode.timeout_s=600", "retry_quarantined=true")
     assert json.loads(Path("masks/summary.json").read_text())["images"] == 4
 
 

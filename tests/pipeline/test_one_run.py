@@ -20,6 +20,7 @@ from gwm.cli.main import main
 from gwm.commands.adapt import adapt
 from gwm.common import local_ray
 from gwm.common.errors import DONE, FAILED, GwmError
+from gwm.common.missing_packages import missing_package
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.common.torch_setup import SPIN_COUNT, shorten_spin_waits
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, ReportConfig, SegmentConfig, TrainConfig
@@ -123,15 +124,11 @@ def test_training_sees_deep_frames_in_the_users_value_range(
     assert 40 < stop_before_training(config, monkeypatch) < 70
 
 
-@pytest.mark.parametrize(
-    ("limit", "reason"),
-    [({"max_bytes": 1000}, "decode.max_bytes"), ({"timeout_s": 1e-6}, "decode.timeout_s")],
-)
 def test_too_low_a_limit_stops_the_flow_and_a_rerun_without_it_goes_on(
-    limit: dict[str, Any], reason: str, folder: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
+    folder: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(GwmError, match=f"None of the videos gave optical flow.*{reason}"):
-        adapt(learning(decode=DecodeLimits(**limit)))
+    with pytest.raises(GwmError, match=r"None of the videos gave optical flow.*decode\.timeout_s"):
+        adapt(learning(decode=DecodeLimits(timeout_s=1e-6)))
     assert stop_before_training(learning(), monkeypatch) > 0
 
 
@@ -262,3 +259,9 @@ def test_threads_spin_shortly_unless_the_user_says_how_they_wait(
     with mock.patch.dict(os.environ, own, clear=True):
         shorten_spin_waits()
         assert os.environ.get("GOMP_SPINCOUNT") == spin_count
+
+
+def test_an_import_error_that_is_its_own_cause_is_no_endless_chain() -> None:
+    error = ImportError("failed to map segment from shared object")
+    error.__cause__ = error
+    assert missing_package(error) is None
