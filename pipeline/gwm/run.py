@@ -68,9 +68,8 @@ class SharedOptions:
         stage, workers = network_stage(config)
         if isinstance(workers, StagePlacement):
             workers = self.workers
-        elif (
-            self.workers.num_gpus is not None
-        ):  # CPUs and shares of a GPU were meant for one worker of a pool
+        elif self.workers.num_gpus is not None:
+            # CPUs and shares of a GPU were meant for one worker of a pool.
             workers = WorkerPlacement(num_gpus=float(self.workers.num_gpus > 0))
         own: Any = config
         changed = {

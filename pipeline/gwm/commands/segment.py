@@ -42,9 +42,8 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
         with run.start(job, workload, unit="chunks") as running:
             summary = predict(running, images, registration, draws_all=config.write_files is True)
         if not running.entries and not summary["units"]["quarantined"] and config.part is None:
-            raise GwmError(
-                f"There is no image or video in {config.images}."
-            )  # only archives of something else
+            # It has only archives of something else.
+            raise GwmError(f"There is no image or video in {config.images}.")
         write_segment_report(job, summary, running.entries, images, on_ray=running.on_ray)
     if learns(config):
         storage.delete_folder(storage.join(own_model(config), "work"))
@@ -88,10 +87,9 @@ def check(config: SegmentConfig, images: JobInputs) -> Checked:
 def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[SegmentConfig], dict[str, str]]:
     """The job with its model, and the summary's `registration_error` if a model of its own was not registered."""
     if checked.plan is None:
-        is_asked = learns(config) and config.tracking.registered_model
-        return checked.job, run.store_model(
-            cast("Model", checked.job.model), 0, is_new=False
-        ) if is_asked else {}
+        if learns(config) and config.tracking.registered_model:
+            return checked.job, run.store_model(cast("Model", checked.job.model), 0, is_new=False)
+        return checked.job, {}
     from gwm.learning import steps  # with all that trains; a model at hand needs none of it
 
     learned, summary = steps.learn(run, checked.plan)
