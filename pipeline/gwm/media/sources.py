@@ -1,13 +1,11 @@
 """Finds the videos and images that `videos=` and `images=` name by file, folder, glob, prefix or list."""
 
 import posixpath
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import islice, pairwise
-from math import inf
+from itertools import islice
 from typing import Generic, TypeVar
 
 from gwm.common import storage
@@ -17,6 +15,8 @@ from gwm.config import DecodeLimits
 from gwm.inputs.columns import KEY
 from gwm.inputs.files import READ_AT_ONCE as READ_AT_ONCE
 from gwm.inputs.files import present, read_contents, with_kinds
+from gwm.inputs.frame_names import FEWEST_FRAMES as FEWEST_FRAMES
+from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
     FRAME_SUFFIXES,
@@ -49,8 +49,6 @@ FORMATS_NAMED = 5
 """Of files that are left out, as many kinds are named."""
 FRAMES_READ = 6
 """Number of images whose size and camera decide whether a folder holds the frames of a video."""
-FEWEST_FRAMES = 3
-"""Two images are photographs, because any two numbers have a constant step."""
 MAX_FRAMES = 200_000
 """More numbered images than this are photographs: two hours of video have fewer frames."""
 LISTING_LIMITS = DecodeLimits(timeout_s=60.0)
@@ -87,10 +85,9 @@ def find_videos(
 ) -> Iterator[Source]:
     """The videos of `videos=`: video files, and folders that hold the frames of one (one source of kind `frames` each).
 
-    A folder is a video if the names of its pictures differ only by a number that increases steadily, and if they have
-    one size and name no camera (`_are_frames`); otherwise they are photographs. With `frames=True`, every folder of
-    pictures whose names differ only by a number is a video; with False, none is. Two sequences in one folder are never
-    videos, because a video of frames is identified by its folder.
+    A folder is a video if the names of its pictures differ only by numbers of which one increases steadily, and if they
+    have one size and name no camera (`_are_frames`); otherwise they are photographs. With `frames=True`, every folder
+    of pictures is a video (`frames_among`), unless both their names and their sizes are unlike; with False, none is.
 
     With `archives`, each tar, zip and Parquet file with bytes is a source too, and is not opened. The lists of a folder
     count only where it has nothing else: beside images or archives, they describe these.
@@ -126,7 +123,11 @@ def _find(spec: str, root: str | None, search: "_Search") -> Iterator[Source]:
     left_out = search.left_out_in_words()
     if source is None:
         what = "image or video" if images else "video"
-        hint = "" if images else " (frames=true takes folders of numbered pictures for videos)"
+        hint = (
+            ""
+            if images or search.frames is True
+            else " (frames=true takes folders of numbered pictures for videos)"
+        )
         raise GwmError(f"There is no {what} in {without_secrets(spec)}{hint}{left_out and f': {left_out}'}.")
     if left_out:
         say_once(f"gwm: {left_out}.")
@@ -136,6 +137,8 @@ def _find(spec: str, root: str | None, search: "_Search") -> Iterator[Source]:
             f"gwm: the numbered pictures in {search.guessed[0]}{others} are taken for videos; frames=false makes them "
             "photographs."
         )
+    if search.unlike:
+        say_once(f"gwm: the pictures in {search.unlike} differ in names and sizes, so they stay photographs.")
 
 
 def _named_from(root: str, source: Source) -> Source:
@@ -194,11 +197,8 @@ def matched_by(spec: str) -> Callable[[str], bool]:
 
 
 def frame_urls(source: Source) -> list[str]:
-    """The frames of a source of kind `frames`, by number."""
-    numbered = [
-        (number, url) for url in storage.list_folder(source.url) if (number := _number(url)) is not None
-    ]
-    return [url for _, url in sorted(numbered)]
+    """The frames of a source of kind `frames`, in order."""
+    return frames_among(storage.list_folder(source.url))
 
 
 def with_size(source: Source) -> Source:
@@ -238,19 +238,20 @@ class _Folder:
     url: str
     images: list[tuple[str, int]] = field(default_factory=list)
     is_sequence: bool = True
-    """Whether the names of all its images that may be frames differ only by their numbers."""
-    label: str | None = None
-    """What these have in common."""
-    was_video: bool = False
+    """Whether its images may be frames."""
+    pattern: str | None = None
+    """What their names have in common."""
+    is_told: bool = False
+    """Whether it is a video whatever these are."""
 
-    def add(self, url: str, num_bytes: int, *, max_frames: float) -> bool:
+    def add(self, url: str, num_bytes: int) -> bool:
         """Adds the next image; returns whether all of them may still be frames."""
         self.images.append((url, num_bytes))
-        if not self.was_video:
+        if not self.is_told:
             if suffix_of(url) in FRAME_SUFFIXES:
-                self.label = _label(url) if self.label is None else self.label
-                self.is_sequence = _number(url) is not None and _label(url) == self.label
-            self.is_sequence &= len(self.images) <= max_frames
+                self.pattern = self.pattern or pattern_of(url)
+                self.is_sequence = pattern_of(url) == self.pattern
+            self.is_sequence &= len(self.images) <= MAX_FRAMES
         return self.is_sequence
 
 
@@ -271,6 +272,8 @@ class _Search:
     """Of the Parquet files that were opened, by folder."""
     guessed: list[str] = field(default_factory=list)
     """Folders of pictures that are videos though nobody has said so."""
+    unlike: str = ""
+    """The first folder that is no video though `frames` is True."""
     side_files: int = 0
     photographs: int = 0
     """Number of those that do not count."""
@@ -360,12 +363,12 @@ class _Search:
                 yield from self._close(open_folders.pop(), root)
             if kind == "image":
                 if not open_folders or open_folders[-1].url != folder:
-                    was_video = callable(self.frames) and self.frames(folder, ()) is True
+                    told = self.frames(folder, ()) if callable(self.frames) else self.frames
                     is_sequence = self.frames is not False
-                    open_folders.append(_Folder(url=folder, is_sequence=is_sequence, was_video=was_video))
+                    open_folders.append(_Folder(url=folder, is_sequence=is_sequence, is_told=told is True))
                 current = open_folders[-1]
                 if current.is_sequence:
-                    if not current.add(url, num_bytes, max_frames=inf if self.frames is True else MAX_FRAMES):
+                    if not current.add(url, num_bytes):
                         yield from self._close(current, root)
                     continue
             yield from self._one(url, url[start:], kind, num_bytes)
@@ -384,21 +387,23 @@ class _Search:
 
     def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
         """A folder's frames as one source, and its other images one by one."""
-        start, images = len(root.rstrip("/")) + 1, folder.images
-        frames = (
-            [each for each in images if suffix_of(each[0]) in FRAME_SUFFIXES] if folder.is_sequence else []
-        )
-        if frames and self._is_video(folder.url, [url for url, _ in frames]):
+        start, images = len(root.rstrip("/")) + 1, dict(folder.images)
+        frames = frames_among(images) if folder.is_sequence else []
+        if frames and self._is_video(folder.url, frames):
             name = posixpath.basename(root) if folder.url == root else folder.url[start:]
-            num_bytes = sum(size for _, size in frames)
-            yield Source(url=folder.url, name=name, kind="frames", size_bytes=num_bytes)
-            images = [each for each in images if suffix_of(each[0]) not in FRAME_SUFFIXES]
-        for url, num_bytes in images:
+            yield Source(url=folder.url, name=name, kind="frames", size_bytes=sum(map(images.pop, frames)))
+        for url, num_bytes in images.items():
             yield from self._one(url, url[start:], "image", num_bytes)
         folder.images.clear()
 
     def _is_video(self, folder: str, urls: list[str]) -> bool:
         """Whether a folder's pictures are frames: somebody has said it, an earlier run found it, or they look so."""
+        if self.frames is True and not are_one_sequence(urls):
+            if not urls[1:]:
+                return False
+            if len({size for size, _ in _sizes_and_cameras(urls)}) > 1:
+                self.unlike = self.unlike or folder
+                return False
         told = self.frames(folder, urls) if callable(self.frames) else self.frames
         if told is None and _are_frames(urls):
             self.guessed.append(folder)
@@ -426,22 +431,24 @@ def _are_frames(urls: list[str]) -> bool:
     look alike; a few files are read. Photographs of one afternoon name the camera, and those of data sets, which are
     numbered and often have one size, show something else each.
     """
-    numbered = sorted((_number(url) or 0, url) for url in urls)
-    numbers = [number for number, _ in numbered]
-    step = min((after - before for before, after in pairwise(numbers)), default=0)
-    if step == 0 or len(numbers) < FEWEST_FRAMES or numbers[-1] - numbers[0] >= 2 * step * len(numbers):
+    if suffix_of(urls[0]) not in FRAME_SUFFIXES or not are_counted(urls):
         return False
-    sizes_and_cameras = set()
-    for _, url in numbered[:: max(1, len(numbered) // FRAMES_READ)]:
-        with suppress(UnitError):  # a file that is no image is reported by a stage
-            sizes_and_cameras.add(sandboxed(LISTING_LIMITS, look_at_image, url))
-    if len(sizes_and_cameras) > 1 or any(by_camera for _, by_camera in sizes_and_cameras):
+    seen = _sizes_and_cameras(urls)
+    if len(seen) > 1 or any(by_camera for _, by_camera in seen):
         return False
-    middle = max(0, (len(numbered) - FRAMES_READ) // 2)
-    neighbours = [url for _, url in numbered[middle : middle + FRAMES_READ]]
+    middle = max(0, (len(urls) - FRAMES_READ) // 2)
     with suppress(UnitError):
-        return not sandboxed(LISTING_LIMITS, are_unlike, neighbours)
+        return not sandboxed(LISTING_LIMITS, are_unlike, urls[middle : middle + FRAMES_READ])
     return True
+
+
+def _sizes_and_cameras(urls: list[str]) -> set[tuple[tuple[int, int], bool]]:
+    """The sizes of a few of the pictures, each with whether it names a camera."""
+    seen = set()
+    for url in urls[:: max(1, len(urls) // FRAMES_READ)]:
+        with suppress(UnitError):  # a file that is no image is reported by a stage
+            seen.add(sandboxed(LISTING_LIMITS, look_at_image, url))
+    return seen
 
 
 def _is_matched(url: str, root: str, pattern: str) -> bool:
@@ -471,18 +478,6 @@ def _split_glob(spec: str) -> tuple[str, str]:
 
 def _has_glob(text: str) -> bool:
     return any(character in text for character in "*?[")
-
-
-def _number(url: str) -> int | None:
-    """The number at the end of an image's name (`00012.jpg`, `frame_12.png`), or None."""
-    stem, suffix = posixpath.splitext(posixpath.basename(url))
-    match = re.search(r"\d+$", stem)
-    return int(match[0]) if match and suffix.lower() in FRAME_SUFFIXES and stem[0] != "." else None
-
-
-def _label(url: str) -> str:
-    """An image's name without its number: `frame_` of `frame_12.png`."""
-    return posixpath.splitext(posixpath.basename(url))[0].rstrip("0123456789")
 
 
 add_former_names(__name__)

@@ -195,7 +195,9 @@ def test_a_name_in_another_encoding_is_found(tmp_path: Path) -> None:
     assert read_image(source.url).shape == (4, 6, 3)
 
 
-@pytest.mark.parametrize("name", ["{:05d}.png", "frame_{:04d}.png", "walk-2.{}.jpg"])
+@pytest.mark.parametrize(
+    "name", ["{:05d}.png", "frame_{:04d}.png", "walk-2.{}.jpg", "{:05d}-capture.jpg", "cam2 ({}).png"]
+)
 def test_numbered_images_of_one_size_are_a_video(tmp_path: Path, name: str) -> None:
     pictures(tmp_path, ["cat.png", "dog.jpg"])
     pictures(tmp_path / "swan", [name.format(number) for number in range(0, 50, 5)])
@@ -210,20 +212,19 @@ def test_numbered_images_of_one_size_are_a_video(tmp_path: Path, name: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("names", "are_frames_if_told"),
+    "names",
     [
-        (["0007.jpg", "0014.jpg"], True),
-        (["000139.png", "000285.png", "000632.png", "000633.png", "581929.png"], True),
-        (["1.png"], True),
-        (["IMG_1000.png", "IMG_1001.png", "IMG_1002.png", "of another size"], True),
-        (["IMG_1000.jpg", "IMG_1001.jpg", "IMG_1002.jpg", "by a camera"], True),
-        (["run_0.png", "run_1.png", "run_2.png", "walk_0.png", "walk_1.png", "walk_2.png"], False),
-        (["1.png", "2.png", "3.png", "cover.png"], False),
+        ["0007.jpg", "0014.jpg"],
+        ["000139.png", "000285.png", "000632.png", "000633.png", "581929.png"],
+        ["1.png"],
+        ["IMG_1000.png", "IMG_1001.png", "IMG_1002.png", "of another size"],
+        ["IMG_1000.jpg", "IMG_1001.jpg", "IMG_1002.jpg", "by a camera"],
+        ["run_0.png", "run_1.png", "run_2.png", "walk_0.png", "walk_1.png", "walk_2.png"],
+        ["tile_0_0.png", "tile_0_1.png", "tile_1_0.png", "tile_1_1.png"],
+        ["1.png", "2.png", "3.png", "cover.png"],
     ],
 )
-def test_photo_collections_are_not_taken_for_videos(
-    tmp_path: Path, names: list[str], are_frames_if_told: bool
-) -> None:
+def test_photo_collections_are_not_taken_for_videos(tmp_path: Path, names: list[str]) -> None:
     if names[-1] == "of another size":
         names = names[:-1]
         pictures(tmp_path, ["IMG_1003.png", "IMG_1004.png"], width_px=9)
@@ -237,7 +238,49 @@ def test_photo_collections_are_not_taken_for_videos(
     assert len(found) == len(list(tmp_path.iterdir()))
     with pytest.raises(GwmError, match="There is no video in "):
         list(find_videos(str(tmp_path)))
-    assert ({"frames"} == set(kinds(find_images(str(tmp_path), frames=True)).values())) == are_frames_if_told
+    told = kinds(find_images(str(tmp_path), frames=True))
+    assert told == {tmp_path.name: "frames"} | ({"cover.png": "image"} if "cover.png" in names else {})
+
+
+@pytest.mark.parametrize(
+    ("frames", "others"),
+    [
+        (["9-capture.jpg", "10-capture.jpg", "11-capture.jpg"], ["snapshot.jpg", "snapshot-48x64.jpg"]),
+        (["1-capture.jpg", "2-capture.jpg", "3-capture.jpg", "2-analyse.jpg"], ["alarm.jpg"]),
+        (["01-20240131235959-08.jpg", "01-20240131235959-09.jpg", "01-20240201000000-00.jpg"], []),
+        (["1700000000.25.png", "1700000000.5.png", "1700000001.0.png"], []),
+        (["f_9_jpg.rf.f3a9.jpg", "f_10_jpg.rf.07bc.jpg", "f_11_jpg.rf.c1d2e.jpg"], []),
+        (["cam1_9.png", "cam1_10.png", "cam2_9.png", "cam2_10.png"], []),
+        (["1_I.png", "2_B.png", "3_P.png", "4_B.png"], []),
+        (["1.jpg", "1.png", "2.jpg", "2.png"], ["3.gif"]),
+        (["xaa.png", "xab.png", "xac.png"], []),
+        (["9.jp2", "10.jp2"], ["cover.jpg"]),
+    ],
+    ids=lambda names: "".join(names[:1]),
+)
+def test_frames_true_is_obeyed_under_any_naming(tmp_path: Path, frames: list[str], others: list[str]) -> None:
+    for name in frames + others:
+        PIL.Image.new("RGB", (6, 4) if name in frames else (3, 2)).save(tmp_path / name)
+    video, *photographs = find_images(str(tmp_path), frames=True)
+    assert frame_urls(video) == [str(tmp_path / name) for name in frames]
+    assert video.size_bytes == sum((tmp_path / name).stat().st_size for name in frames)
+    assert kinds(photographs) == dict.fromkeys(others, "image")
+
+
+def test_pictures_with_nothing_in_common_stay_photographs(tmp_path: Path, capfd) -> None:
+    pictures(tmp_path, ["cat.png"])
+    pictures(tmp_path, ["dog.png"], width_px=9)
+    assert kinds(find_images(str(tmp_path), frames=True)) == {"cat.png": "image", "dog.png": "image"}
+    assert "differ in names and sizes" in capfd.readouterr().err
+    with pytest.raises(GwmError, match="There is no video") as refusal:
+        list(find_videos(str(tmp_path), frames=True))
+    assert "frames=true" not in str(refusal.value)
+
+
+def test_frames_that_an_earlier_run_took_for_photographs_stay_so(tmp_path: Path) -> None:
+    pictures(tmp_path, numbered("{}-capture.jpg"))
+    found = find_images(str(tmp_path), frames=lambda _, urls: False if urls else None)
+    assert kinds(found) == dict.fromkeys(numbered("{}-capture.jpg"), "image")
 
 
 def test_real_folders(test_data: Path) -> None:
