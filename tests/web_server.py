@@ -13,11 +13,15 @@ class WebServer(ThreadingHTTPServer):
 
     request_queue_size = 128
 
-    def __init__(self, content: bytes, delay_s: float) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.content, self.delay_s, self.url = content, delay_s, f"http://127.0.0.1:{self.server_port}"
+    def __init__(self, content: bytes, delay_s: float, host: str) -> None:
+        super().__init__((host, 0), _Handler)
+        self.content, self.delay_s, self.url = content, delay_s, f"http://{host}:{self.server_port}"
         self.files: dict[str, bytes] = {}
+        self.answers: dict[str, list[tuple[int, dict[str, str]]]] = {}
+        """By path, the status and the headers of its answers; the last one repeats."""
         self.asked: list[str] = []
+        self.requests: list[tuple[float, Any]] = []
+        """When each was asked, and its headers."""
         self.running: list[None] = []
         self.most_at_once = 0
         self.is_over = Event()
@@ -29,6 +33,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         server = self.server
         server.asked.append(self.path)
+        server.requests.append((time.monotonic(), self.headers))
         server.running.append(None)
         server.most_at_once = max(server.most_at_once, len(server.running))
         time.sleep(server.delay_s)
@@ -44,12 +49,16 @@ class _Handler(BaseHTTPRequestHandler):
             with suppress(OSError):
                 self._send(server.files.get(self.path.partition("?")[0], server.content))
 
-    do_HEAD = do_GET  # noqa: N815
+    do_HEAD = do_CONNECT = do_GET  # noqa: N815
 
     def _send(self, content: bytes) -> None:
         first, _, last = self.headers.get("Range", "bytes=-").removeprefix("bytes=").partition("-")
         part = content[int(first or 0) : int(last) + 1 if last else None]
-        self.send_response(206 if first else 200)
+        answers = self.server.answers.get(self.path.partition("?")[0], [(200, {})])
+        status, headers = answers.pop(0) if answers[1:] else answers[0]
+        self.send_response(206 if first and status == 200 else status)
+        for name, value in headers.items():
+            self.send_header(name, value)
         self.send_header("Content-Length", str(len(part)))
         self.end_headers()
         while "drips" in self.path and not self.server.is_over.wait(0.05):
@@ -61,8 +70,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def web_server(content: bytes, delay_s: float = 0.0) -> Iterator[WebServer]:
-    with WebServer(content, delay_s) as server:
+def web_server(content: bytes, delay_s: float = 0.0, host: str = "127.0.0.1") -> Iterator[WebServer]:
+    with WebServer(content, delay_s, host) as server:
         Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield server

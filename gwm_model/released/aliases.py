@@ -29,6 +29,8 @@ MODULES = {
     "gwm_model.stray_parts": "gwm_model.inference.stray_parts",
     "gwm_model.tensor_files": "gwm_model.networks.weights",
     "gwm_model.training": "gwm_model.learning.training",
+    "gwm.common.missing_packages": "gwm.common.errors",
+    "pipeline.common.missing_packages": "gwm.common.errors",
     "gwm.media.mp4": "gwm.inputs.mp4",
     "pipeline.media.mp4": "gwm.inputs.mp4",
     "pipeline.adapt": "gwm.commands.adapt",

@@ -38,7 +38,7 @@ class ReportConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecodeLimits:
-    """Limits on decoding: a file that wants more is broken or hostile, or these are too low for it."""
+    """How inputs are read. A file that exceeds the limits is broken or hostile, or they are too low for it."""
 
     timeout_s: float = 600.0
     """Longest time that one clip, run of frames or image may take to decode."""
@@ -49,6 +49,15 @@ class DecodeLimits:
     value_range: tuple[float, ...] = ()
     """Black and white of images with more than 8 bits, as [0,4095]; without them, some images tell which values all
     use."""
+    trust_lists: bool | None = None
+    """Whether lists and Parquet files may name any file, bucket or private address, and public addresses redirect to
+    private ones. false confines them to their folder and to public addresses; none does so with those that are read
+    over the web or from the Hugging Face hub."""
+    skip_noai: bool | None = None
+    """Skip web images whose X-Robots-Tag says noai, noimageai, noindex or noimageindex. None does so in new outputs."""
+    tar_field: str | None = None
+    """Which image or video of each sample in a tar is read, as jpg or left.png; or all. None takes the video or the
+    photograph, and no mask or depth map."""
 
     def __post_init__(self) -> None:
         require(self.timeout_s > 0, f"timeout_s must be positive, not {self.timeout_s}")

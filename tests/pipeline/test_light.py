@@ -15,7 +15,7 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.common.missing_packages import LEFT_OUT
+from gwm.common.errors import LEFT_OUT
 from gwm.media.scenes import render_scene, write_video
 
 PROJECT = Path(__file__).parents[2]

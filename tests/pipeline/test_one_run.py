@@ -19,8 +19,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.adapt import adapt
 from gwm.common import local_ray
-from gwm.common.errors import DONE, FAILED, GwmError
-from gwm.common.missing_packages import missing_package
+from gwm.common.errors import DONE, FAILED, GwmError, missing_package
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.common.torch_setup import SPIN_COUNT, shorten_spin_waits
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, ReportConfig, SegmentConfig, TrainConfig

@@ -12,7 +12,7 @@ from typing import Any
 from gwm.cli.places import FORMATS, RESULTS, beside, first_value, input_of, with_keys
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common import storage
-from gwm.common.console import printable, say
+from gwm.common.console import REFUSED, printable, say
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.datasets.dataset import kind_of
@@ -81,7 +81,7 @@ def _refuse_mistakes(command: str, config: Any) -> None:
     if storage.exists(other) and _is_input(command, other) and not _is_input(command, source):
         raise GwmError(f"The input comes first, and that is {other}: gwm {command} {other} {source}.")
     if command in MEDIA_COMMANDS:
-        _refuse_input(source)
+        _refuse_input(source, config.decode.trust_lists)
     if command in RESULTS:
         better = beside(source, _ending(command, {}))
         _refuse_output(source, config.output, better)
@@ -95,18 +95,20 @@ def _is_input(command: str, place: str) -> bool:
     if command not in MEDIA_COMMANDS:
         return kind == "flow" if command == "train" else kind is not None
     try:
-        return kind is None and next(find_images(place, archives=True), None) is not None
+        return kind is None and next(find_images(place, archives=True, trust_lists=False), None) is not None
     except GwmError:
         return False
 
 
-def _refuse_input(source: str) -> None:
+def _refuse_input(source: str, trust_lists: bool | None) -> None:
     """GwmError for results of gwm, and for a text file that is no list."""
-    if storage.is_folder(source) and kind_of(source) is not None:
+    if not is_web(source) and storage.is_folder(source) and kind_of(source) is not None:
         raise GwmError(f"{source} was made by gwm: give the photographs or videos themselves.")
-    if source.lower().endswith(tuple(LIST_SUFFIXES)) and storage.exists(source):
-        listed = list(islice(find_images(source, archives=True), LINES_TRIED))
-        if not any(is_web(entry.url) or _is_there(entry.url) for entry in listed):
+    if source.lower().endswith(tuple(LIST_SUFFIXES)) and (is_web(source) or storage.exists(source)):
+        listed = list(islice(find_images(source, archives=True, trust_lists=trust_lists), LINES_TRIED))
+        if not any(
+            is_web(entry.url) or entry.url.startswith(REFUSED) or _is_there(entry.url) for entry in listed
+        ):
             name = printable(listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
             raise GwmError(

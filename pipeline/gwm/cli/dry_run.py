@@ -56,7 +56,9 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
     some = Spread[Source](VIDEOS_OPENED)
 
     def noted() -> Iterator[Source]:
-        for source in find_videos(config.videos, frames=config.frames, archives=True):
+        for source in find_videos(
+            config.videos, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
+        ):
             some.add(source)
             yield source
 
@@ -92,7 +94,11 @@ def _num_frames(source: Source, decode: DecodeConfig) -> float:
 def _segment(config: SegmentConfig) -> dict[str, Any]:
     model = "learned first" if config.model is None else _model(config.model, config.tracking)
     found = _shards(
-        config.output, find_images(config.images, frames=config.frames, archives=True), config.chunk_images
+        config.output,
+        find_images(
+            config.images, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
+        ),
+        config.chunk_images,
     )
     return {"command": "segment", "model": model, **found}
 
@@ -100,7 +106,10 @@ def _segment(config: SegmentConfig) -> dict[str, Any]:
 def _adapt(config: AdaptConfig) -> dict[str, Any]:
     model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
     sources = Counter(
-        source.kind for source in find_images(config.images, frames=config.frames, archives=True)
+        source.kind
+        for source in find_images(
+            config.images, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
+        )
     )
     return {"command": "adapt", **model, "sources": {**sources}, "output": storage.absolute(config.output)}
 

@@ -131,7 +131,12 @@ def _failures(summary: Summary, output: str) -> str:
     if failed:
         report = storage.join(output, NAME)
         reasons = report if storage.exists(report) else storage.join(output, "quarantine")
-        return f"{_counted(failed, 'failure')}: {reasons} says why."
+        noai = (
+            f", {summary['noai']:,} of them skipped as their servers ask (decode.skip_noai)"
+            if "noai" in summary
+            else ""
+        )
+        return f"{_counted(failed, 'failure')}{noai}: {reasons} says why."
     if summary.get("gone"):
         return f"{_counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
     return ""

@@ -15,7 +15,7 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
 from types import TracebackType
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, TextIO, cast
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -40,6 +40,24 @@ def without_secrets(text: str) -> str:
     A question mark that is no query, as in a glob, stays.
     """
     return _QUERY.sub(r"\1", _USER.sub("", text))
+
+
+PUBLIC_ONLY, ANYWHERE, REFUSED = "!public@", "!anywhere@", "refused://"
+"""Marks that say how far a list's entry may lead (`inputs/reach.py`). The first two stand in a web address where a user
+would, so `without_secrets` hides them; the last stands before a URL that is not to be opened."""
+_MARKED = re.compile(rf"(?:{REFUSED})*((?i:https?)://)?(?(1)({PUBLIC_ONLY}|{ANYWHERE})*)(.*)", re.DOTALL)
+
+
+def split_mark(url: str) -> tuple[str, str]:
+    """A URL's mark, which may be empty, and the URL without it."""
+    scheme, mark, rest = cast("re.Match[str]", _MARKED.fullmatch(url)).groups("")
+    return REFUSED if url.startswith(REFUSED) else mark, scheme + rest
+
+
+def with_mark(mark: str, url: str) -> str:
+    """The URL with this mark, and no other."""
+    url = split_mark(url)[1]
+    return mark + url if mark == REFUSED else url.replace("://", f"://{mark}", 1)
 
 
 SECONDS_BETWEEN_LINES = 5.0

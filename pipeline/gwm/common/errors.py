@@ -1,6 +1,13 @@
 """Errors that a user can act on: one clear sentence, no traceback."""
 
+import re
+from importlib.metadata import PackageNotFoundError, requires
+
+from gwm.common.console import DISTRIBUTION
+
 DONE, FAILED, PARTIAL, INTERRUPTED = 0, 1, 2, 130
+LEFT_OUT = ("aiohttp", "mlflow", "psutil", "ray", "requests", "s3fs")
+"""Packages that a light installation (infra/light.txt) lacks: photographs and videos of this machine need none."""
 
 
 class GwmError(Exception):
@@ -8,7 +15,11 @@ class GwmError(Exception):
 
 
 class BadUrlError(GwmError):
-    """A URL that no storage can open; in a list, it costs only its own row."""
+    """A URL that cannot or may not be opened; in a list, it costs only its own row."""
+
+
+class ProxyError(GwmError):
+    """This machine's proxy does not work, which is the fault of no address."""
 
 
 class UnitError(Exception):
@@ -22,3 +33,29 @@ class UnitError(Exception):
 
 class NothingToDoError(UnitError):
     """This unit is sound, and has nothing to compute: a clip without motion, an archive without images."""
+
+
+def as_reason(error: GwmError) -> str:
+    """The error's sentence as those of UnitError are written."""
+    sentence = str(error).rstrip(".")
+    return sentence[:1].lower() + sentence[1:]
+
+
+def missing_package(error: BaseException | None) -> str | None:
+    """The sentence for a failed import of one of LEFT_OUT, also where a library has its own words for it; else None."""
+    while isinstance(error, ImportError):
+        name = (error.name or "").partition(".")[0]
+        if name in LEFT_OUT:
+            return f'{name} is not installed; this line adds it: pip install "{_requirement(name)}"'
+        # `raise unwrap(e) from e` may raise e itself.
+        error = None if error.__cause__ is error else error.__cause__
+    return None
+
+
+def _requirement(name: str) -> str:
+    """What gwm requires of a package, as `s3fs>=2024.12`; the name alone where gwm itself was never installed."""
+    try:
+        required = requires(DISTRIBUTION) or []
+    except PackageNotFoundError:
+        return name
+    return next((found for found in required if re.match(rf"{name}\b", found)), name)

@@ -27,6 +27,8 @@ NOT_PART_OF_A_RESULT = (
     "decode.timeout_s",
     "decode.max_bytes",
     "decode.url_timeout_s",
+    "decode.trust_lists",
+    "decode.skip_noai",
     "skip_motionless",
     "cache",
     "num_workers",
@@ -41,6 +43,7 @@ WORK_SIZES = ("chunk_images", "batch_size")
 """Options of `gwm segment` that an output records, and that a rerun may change all the same."""
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
+    "decode.tar_field": None,
     "names": None,
     "keep_columns": "[]",
     "max_frames": None,

@@ -29,7 +29,7 @@ from fsspec.core import split_protocol
 from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import glob_translate
 
-from gwm.common.console import without_secrets
+from gwm.common.console import REFUSED, split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError
 from gwm.common.retries import retried
 from gwm.common.storage_errors import explained, server_status
@@ -49,7 +49,12 @@ PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos
 
 def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
     """The file system of a URL and the path inside it; fsspec keeps one for each process and thread."""
-    protocol, rest = split_protocol(url)
+    (protocol, rest), (mark, own) = split_protocol(url), split_mark(url)
+    if mark == REFUSED:
+        raise BadUrlError(
+            f"Access denied to {without_secrets(own)}: it lies outside its list's folder, which "
+            "decode.trust_lists=true allows."
+        )
     if protocol in S3 and "@" in rest.partition("/")[0]:
         raise BadUrlError(
             f"Credentials do not belong into {without_secrets(url)}: "
@@ -57,7 +62,7 @@ def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
         )
     with explained(url):
         try:
-            filesystem = _filesystem(protocol or "file")
+            filesystem = _filesystem(protocol or "file", mark)
         except (ValueError, TypeError) as error:  # the latter of those that want more than a URL
             raise BadUrlError(
                 f"Cannot open {without_secrets(url)}: unknown kind of URL '{protocol}://'."
@@ -65,16 +70,15 @@ def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
         return filesystem, str(filesystem._strip_protocol(url))
 
 
-def _filesystem(protocol: str) -> fsspec.AbstractFileSystem:
+def _filesystem(protocol: str, mark: str) -> fsspec.AbstractFileSystem:
     if protocol in S3:
         from gwm.common.s3 import OPTIONS, PatientS3  # s3fs takes a second to import
 
         return PatientS3(**OPTIONS)
-    if protocol in WEB:
-        from aiohttp import ClientTimeout
+    if protocol.lower() in WEB:
+        from gwm.common.web_client import WebFiles  # the light installation has no aiohttp
 
-        limits = {"timeout": ClientTimeout(total=300, sock_connect=WEB_PATIENCE_S, sock_read=WEB_PATIENCE_S)}
-        return fsspec.filesystem(protocol, use_listings_cache=False, client_kwargs=limits)
+        return WebFiles(mark, WEB_PATIENCE_S, use_listings_cache=False)
     return fsspec.filesystem(protocol, use_listings_cache=False)
 
 

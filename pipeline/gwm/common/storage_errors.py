@@ -7,8 +7,7 @@ from http import HTTPStatus
 from typing import Any
 
 from gwm.common.console import without_secrets
-from gwm.common.errors import GwmError
-from gwm.common.missing_packages import missing_package
+from gwm.common.errors import GwmError, missing_package
 from gwm_model.errors import first_line
 
 _BY_ERRNO = {

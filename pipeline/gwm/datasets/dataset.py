@@ -127,7 +127,7 @@ class Dataset:
         _check_writable(url)
         naming: Naming = "stem" if "names" in values else "full"
         dataset = Dataset(url=storage.absolute(url), root=root, naming=naming, kept_types=tuple(kept_types))
-        description = _described(kind, values, schema_version, root) | {"names": naming}
+        description = _described(kind, values, schema_version, root) | {"names": naming, "samples": True}
         if kind == "masks":
             description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True}
             description |= {"kept_types": [*kept_types]} if kept_types else {}

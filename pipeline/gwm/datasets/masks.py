@@ -13,6 +13,7 @@ import pyarrow as pa
 from pycocotools import mask as coco
 
 from gwm.common import storage
+from gwm.common.console import REFUSED, with_mark
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import MASK_METHOD, Dataset
@@ -178,7 +179,7 @@ class Inputs:
         """`sources` are those of `spec`, or the needed ones, where somebody has listed them."""
         self._spec, self._limits = spec, limits
         self._root = input_root(spec) if root is None else root
-        self._prefix, self._listed = _listed(spec, root, sources)
+        self._prefix, self._listed = _listed(spec, root, sources, limits)
 
     def file_names(self, rows: Sequence[MaskRow]) -> list[str]:
         """Paths of the rows' images below the input; all rows are of one source. Frames of a video get a number."""
@@ -251,7 +252,9 @@ class Inputs:
     def _place(self, name: str) -> str:
         """An input's URL; a folder of frames that is itself the input is named like it."""
         if self._prefix is not None:
-            return self._listed.get(name) or self._listed.get(name_today(name)) or f"{self._prefix}{name}"
+            listed = self._listed.get(name) or self._listed.get(name_today(name))
+            # A name that has left its list is no path of this machine.
+            return listed or (self._prefix + name if self._prefix else with_mark(REFUSED, name))
         url = storage.follow(self._root, name)
         if self._root.rsplit("/", 1)[-1] == name and not storage.exists(url):
             return self._root
@@ -259,13 +262,14 @@ class Inputs:
 
 
 def _listed(
-    spec: str, root: str | None, sources: Iterable[Source] | None
+    spec: str, root: str | None, sources: Iterable[Source] | None, limits: DecodeLimits
 ) -> tuple[str | None, dict[str, str]]:
     """What makes URLs of the names in lists, and the URLs that begin otherwise; None where inputs are not listed."""
     is_named = suffix_of(spec) in LIST_SUFFIXES
     if sources is None:
         may_be = is_named or storage.is_folder(spec)
-        sources = find_images(spec, root, frames=False, archives=True) if may_be else ()
+        trust = limits.trust_lists
+        sources = find_images(spec, root, frames=False, archives=True, trust_lists=trust) if may_be else ()
     prefix, others = None, {}
     with nullcontext() if is_named else suppress(GwmError):  # a folder may be empty by now
         for source in sources:

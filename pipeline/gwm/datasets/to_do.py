@@ -98,13 +98,16 @@ class JobInputs:
         if self._urls is not None:
             return ListedSources(usual="video").of(((url, {}) for url in self._urls), self.root, self.root)
         if isinstance(config, PrepareConfig):
-            return find_videos(self.spec, self.root, frames=frames, archives=True)
+            return find_videos(
+                self.spec, self.root, frames=frames, archives=True, trust_lists=config.decode.trust_lists
+            )
         return find_images(
             self.spec,
             self.root,
             frames=frames,
             archives=self._takes_archives,
             keep_columns=config.keep_columns,
+            trust_lists=config.decode.trust_lists,
         )
 
     def kept_types(self) -> list[tuple[str, str]]:

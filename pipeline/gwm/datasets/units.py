@@ -74,6 +74,8 @@ class Unit(Timed):
     """As in `ShardEntry`."""
     input_units: int = 0
     """The number of units of its input, in the first of these; 0 in the others."""
+    notes: Sequence[str] = ()
+    """Of a whole archive: as in `Outcome`."""
 
     def entry(self) -> ShardEntry:
         """Its line in the ledger while it has no shard."""
@@ -253,6 +255,10 @@ class Outcome(Timed):
     """Inputs of earlier runs that are there no more."""
     num_pairs: int = 0
     """Pairs of frames with flow."""
+    num_noai: int = 0
+    """Those images without a mask whose servers have opted out."""
+    notes: Sequence[str] = ()
+    """Sentences for the user, whom a worker's own messages do not reach."""
 
     @staticmethod
     def of(unit: Unit, status: Status, entry: ShardEntry, **values: Any) -> "Outcome":

@@ -4,11 +4,12 @@ import gzip
 import json
 import lzma
 import posixpath
+import re
 import tarfile
 import zipfile
 import zlib
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,6 +25,17 @@ BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lz
 GZIP_MARK = b"\x1f\x8b"
 SIDECAR_BYTES = 2**20
 """A larger file beside an image is not read for its columns."""
+ALL_FIELDS = "all"
+"""As decode.tar_field: every image and video, as in outputs of earlier versions."""
+ANNOTATION = re.compile(
+    r"mask|depth|disparity|normal|label|annot|semantic|instance|panoptic|segmentation|matte|trimap|alpha|flow|thumb"
+    r"|(?<![a-z])(seg|segm|gt|disp|edges?|canny|cls|ann)(?![a-z])"
+)
+"""In names of fields that are made of a photograph, and are none."""
+PHOTOGRAPH = re.compile(r"rgb|image|img|photo|colou?r|input|orig|video")
+FIELDS_NAMED = 4
+SAMPLES_COMPARED = 32
+"""So many more than are wanted show which fields a tar's samples have."""
 
 
 class Entry(NamedTuple):
@@ -46,6 +58,10 @@ class Index:
     """What is wrong with the part that could not be listed."""
     seek_cost: int = 1
     """The most entries that must be read to reach one."""
+    notes: list[str] = field(default_factory=list)
+    """Sentences that say which fields of its samples were taken."""
+    paths_elsewhere: Sequence[str] = ()
+    """The paths that rows may name instead of holding their bytes."""
 
 
 def clean_name(name: str) -> str:
@@ -54,31 +70,103 @@ def clean_name(name: str) -> str:
     return printable("/".join("__" if part == ".." else part for part in parts))
 
 
+def split_field(name: str) -> tuple[str, str]:
+    """A file's sample and its field: as in WebDataset, `7.jpg` and `7.depth.png` are fields of the sample `7`."""
+    folder, base = posixpath.split(name)
+    stem, _, ending = base.partition(".")
+    return posixpath.join(folder, stem), ending
+
+
+def one_of_each_sample(entries: Sequence[Entry], tar_field: str | None) -> tuple[list[Entry], list[str]]:
+    """The images and videos that stand for a tar's samples by decode.tar_field, and what to say of the choice."""
+    if tar_field == ALL_FIELDS:
+        return [*entries], []
+    named, samples = [(entry, *split_field(entry.name)) for entry in entries], defaultdict[str, set[str]](set)
+    for _, sample, ending in named:
+        samples[sample].add(ending)
+    if tar_field is not None:
+        lacking = [own for own in samples.values() if not any(_is_wanted(each, tar_field) for each in own)]
+        chosen = [entry for entry, _, ending in named if _is_wanted(ending, tar_field)]
+        others = _in_words(set().union(*lacking))
+        note = (
+            f"gwm: samples without the field {tar_field} are left out (decode.tar_field); they have {others}."
+        )
+        return chosen, [note] if lacking else []
+    apart = _only_alike(samples)
+    best = {sample: min(own, key=_rank) for sample, own in samples.items() if sample not in apart}
+    passed = {ending for sample in best for ending in samples[sample] - {best[sample]}}
+    taken = {best[sample] for sample in best if len(samples[sample]) > 1}
+    chosen = [
+        entry._replace(key=posixpath.splitext(entry.name)[0]) if sample in apart else entry
+        for entry, sample, ending in named
+        # What other samples have beside their photograph, as a mask, does not stand in for a missing one.
+        if sample in apart
+        or (ending == best[sample] and (ending in taken or _is_wanted(ending) or ending not in passed))
+    ]
+    note = (
+        f"gwm: of each sample in a tar, the field {_in_words(taken)} is read, and not {_in_words(passed)}: "
+        "decode.tar_field chooses another, or all."
+    )
+    return chosen, [note] if passed else []
+
+
+def _is_wanted(ending: str, tar_field: str | None = None) -> bool:
+    """Whether a field may stand for its sample, as far as its own name tells."""
+    if tar_field is None:
+        return not ANNOTATION.search(ending.lower())
+    return tar_field.lower().lstrip(".") in (ALL_FIELDS, ending.lower())
+
+
+def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
+    """The stems of photographs with a number or a space after a dot, as `cat.0.jpg` and `cat.1.jpg`.
+
+    Numbered views of samples look the same, but many samples share a few numbers.
+    """
+    numbered = {
+        sample: {each for each in own if re.search(r"[\d\s].*\.", each) and _is_wanted(each)}
+        for sample, own in samples.items()
+    }
+    several = {sample: own for sample, own in numbered.items() if len(own) > 1}
+    return {*several} if len(set().union(*several.values())) > len(several) else set()
+
+
+def _rank(ending: str) -> tuple[bool, bool, bool, bool, str]:
+    """Smallest for the field that is likeliest to be what its sample shows."""
+    label, _, suffix = ending.lower().rpartition(".")
+    is_plain = not label or PHOTOGRAPH.search(label) is not None
+    is_video, is_lossy = KINDS.get(f".{suffix}") == "video", suffix in ("jpg", "jpeg", "webp")
+    return not _is_wanted(ending), not is_video, not is_plain, not is_lossy, ending
+
+
+def _in_words(endings: Collection[str]) -> str:
+    return " or ".join(sorted(endings)[:FIELDS_NAMED]) + " or others" * (len(endings) > FIELDS_NAMED)
+
+
 class _Samples:
-    """Gathers the files of an archive. Those whose names agree up to the first dot are a sample, as in WebDataset."""
+    """Gathers the files of an archive, and the columns of its samples."""
 
     def __init__(self, keep: Sequence[str], *, keys_are_stems: bool) -> None:
         self._keep, self._keys_are_stems = keep, keys_are_stems
         self._fields = defaultdict[str, dict[str, object]](dict)
         self.found: list[tuple[Entry, str]] = []
 
-    def add(self, position: int, given: str, size_bytes: int, read: Callable[[], bytes]) -> None:
-        """Takes an image or a video; another file is read if it may have columns to keep."""
+    def add(self, position: int, given: str, size_bytes: int, read: Callable[[], bytes]) -> Entry | None:
+        """Takes an image or a video, and returns it; another file is read if it may have columns to keep."""
         name = clean_name(given)
-        folder, base = posixpath.split(name)
-        stem, _, ending = base.partition(".")
-        sample = posixpath.join(folder, stem)
+        sample, ending = split_field(name)
         if SIDE_FILES.search(name):
-            return
+            return None
         if kind := KINDS.get(suffix_of(name)):
             key = given[: len(given) - len(ending) - 1] if self._keys_are_stems else given
             self.found.append((Entry(position, name, kind, printable(key)), sample))
-        elif self._keep and size_bytes <= SIDECAR_BYTES and (ending == "json" or ending in self._keep):
+            return self.found[-1][0]
+        if self._keep and size_bytes <= SIDECAR_BYTES and (ending == "json" or ending in self._keep):
             with suppress(UnitError, ValueError, RecursionError, *BROKEN):
                 text = read().decode(errors="replace")
                 fields = json.loads(text) if ending == "json" else {}
                 fields = {**(fields if isinstance(fields, dict) else {}), ending: text}
                 self._fields[sample] |= {each: fields[each] for each in self._keep if each in fields}
+        return None
 
     def entries(self) -> list[Entry]:
         """The images and videos, each with the columns of its sample."""
@@ -95,19 +183,28 @@ class TarReader:
         self._is_gzipped = file.read(len(GZIP_MARK)) == GZIP_MARK
         file.seek(0)
         self._file = cast("BinaryIO", gzip.GzipFile(fileobj=file, mode="rb")) if self._is_gzipped else file
+        self._files: dict[str, list[tarfile.TarInfo]] = {}
+        """By name, the files that `_members` has passed: a hard link means the last one of its name before it."""
 
-    def index(self, keep: Sequence[str], at_most: int | None) -> Index:
-        """The entries; after a damaged header, the search goes on at the next intact one."""
-        samples, found = _Samples(keep, keys_are_stems=True), Index()
+    def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:
+        """One entry for each sample; after a damaged header, the search goes on at the next intact one."""
+        samples, found, begun = _Samples(keep, keys_are_stems=True), Index(), set[str]()
         try:
             for tar, member in self._members(found):
-                if not member.isdir():
-                    samples.add(member.offset, member.name, member.size, partial(_read_from_tar, tar, member))
-                if at_most is not None and len(samples.found) > at_most:
-                    break
+                if member.isdir():
+                    continue
+                file = self._linked(member)
+                entry = samples.add(member.offset, member.name, file.size, partial(_read_from_tar, tar, file))
+                if at_most is not None and entry and _is_wanted(split_field(entry.name)[1], tar_field):
+                    begun.add(split_field(entry.name)[0])
+                    if len(begun) > at_most + SAMPLES_COMPARED:
+                        break
         except (*BROKEN, ValueError, RecursionError):
             found.damage = "is cut off or damaged"
-        found.entries = samples.entries()[:at_most]
+        entries, found.notes = one_of_each_sample(samples.entries(), tar_field)
+        if samples.found and not entries:
+            found.damage = found.damage or f"has no sample with the field {tar_field} (decode.tar_field)"
+        found.entries = entries[:at_most]
         found.seek_cost = len(found.entries) if self._is_gzipped else 1
         return found
 
@@ -131,9 +228,11 @@ class TarReader:
                     raise tarfile.InvalidHeaderError from error  # type: ignore[attr-defined]
 
         self._file.seek(0)
+        self._files = {}
         tar = tarfile.TarFile(fileobj=self._file, tarinfo=Header, ignore_zeros=True)
         while (member := tar.next()) is not None:
             has_ended = False
+            self._files.setdefault(clean_name(member.name), []).append(member)
             yield tar, member
         if not has_ended:
             raise EOFError
@@ -145,7 +244,24 @@ class TarReader:
         member = tar.next()
         if member is None or not name.endswith(clean_name(member.name)):
             raise UnitError("its archive has changed")
+        if member.islnk() and not self._files:
+            with suppress(*BROKEN):  # what lies before the damage will do
+                deque(self._members(Index()), maxlen=0)
+        member = self._linked(member)
         return _open_in_tar(tar, member), member.size
+
+    def _linked(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
+        """The member that has a hard link's bytes; any other member itself."""
+        while member.islnk():
+            before = [
+                each
+                for each in self._files.get(clean_name(member.linkname), ())
+                if each.offset < member.offset
+            ]
+            if not before:
+                break
+            member = before[-1]
+        return member
 
 
 def _open_in_tar(tar: tarfile.TarFile, member: tarfile.TarInfo) -> IO[bytes]:
@@ -164,7 +280,7 @@ class ZipReader:
     def __init__(self, file: BinaryIO) -> None:
         self._zip = zipfile.ZipFile(file)
 
-    def index(self, keep: Sequence[str], at_most: int | None) -> Index:  # noqa: ARG002
+    def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
         """All entries: the directory is read as a whole."""
         samples = _Samples(keep, keys_are_stems=False)
         for number, member in enumerate(self._zip.infolist()):

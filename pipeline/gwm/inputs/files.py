@@ -1,19 +1,23 @@
 """Opens an input wherever it lies, so that what is wrong with it costs nothing but itself."""
 
+import json
+import os
 import posixpath
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from itertools import islice
 from typing import BinaryIO, NamedTuple, TypeVar, cast
 
 import pyarrow as pa
 
 from gwm.common import storage
-from gwm.common.console import without_secrets
-from gwm.common.errors import BadUrlError, GwmError, UnitError
+from gwm.common.console import split_mark, without_secrets
+from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.common.storage_errors import is_about_one_file, was_replaced
+from gwm.config import DecodeLimits
 from gwm.inputs.archives import BROKEN, TarReader, ZipReader
 from gwm.inputs.kinds import (
     A_SUFFIX,
@@ -30,6 +34,7 @@ from gwm.inputs.kinds import (
     suffix_of,
 )
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
+from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
 from gwm.inputs.web import fetch_all, too_large
 from gwm_model.errors import first_line
 
@@ -60,13 +65,15 @@ def present(url: str) -> Iterator[None]:
     except GwmError as error:
         cause = error.__cause__
         is_own = isinstance(error, BadUrlError) or is_about_one_file(cause) or was_replaced(cause)
-        if not (is_own or is_foreign) or (is_web(url) and isinstance(cause, ImportError)):
+        lacks_package = isinstance(cause, ImportError)
+        if lacks_package:  # one row may name a storage that the job has nothing else to do with
+            is_own = not is_web(url) and url.partition("://")[0] not in storage.S3
+        if not (is_own or (is_foreign and not lacks_package)) or isinstance(error, ProxyError):
             raise
-        sentence = str(error).rstrip(".")
-        of_unit = UnitError(sentence[:1].lower() + sentence[1:])
-        of_unit.is_passing = was_replaced(cause)
+        of_unit = UnitError(as_reason(error))
+        of_unit.is_passing = was_replaced(cause) or lacks_package
         raise of_unit from error
-    except (UnitError, MemoryError):
+    except (UnitError, MemoryError, ElsewhereError):
         raise
     except Exception as error:
         if not is_foreign:
@@ -98,11 +105,24 @@ def _look_into(url: str) -> Kind | None:
     return None
 
 
-def read_input(url: str, *, max_bytes: int, timeout_s: float) -> bytes:
+def with_size(source: Source) -> Source:
+    """The source with its size, which entries of a list lack; a missing file and an archive's member have none."""
+    if source.size_bytes is not None:
+        return source
+    with suppress(UnitError), present(source.url):
+        if source.kind == "frames":
+            sizes = [size for _, size in storage.list_file_sizes(source.url, is_deep=False)]
+            return replace(source, size_bytes=sum(sizes))
+        if member_at(source.url) is None:
+            return replace(source, size_bytes=storage.size_bytes(source.url))
+    return source
+
+
+def read_input(url: str, *, max_bytes: int, timeout_s: float, skip_noai: bool = False) -> bytes:
     """The bytes of an image; UnitError if there are none. The limits hold for archives and for the web."""
     member = member_at(url)
     if member is None and is_web(url):
-        (content,) = fetch_all([url], timeout_s=timeout_s, max_bytes=max_bytes)
+        (content,) = fetch_all([url], timeout_s=timeout_s, max_bytes=max_bytes, skip_noai=skip_noai)
         if isinstance(content, UnitError):
             raise content
         return content
@@ -114,7 +134,9 @@ def read_input(url: str, *, max_bytes: int, timeout_s: float) -> bytes:
             file, size_bytes = held_reader(member.archive).open(member.position, member.name)
             content = file.read(size_bytes) if size_bytes <= max_bytes else b""
     except ElsewhereError as error:
-        return read_input(_beside(member, str(error)), max_bytes=max_bytes, timeout_s=timeout_s)
+        return read_input(
+            _beside(member, str(error)), max_bytes=max_bytes, timeout_s=timeout_s, skip_noai=skip_noai
+        )
     if size_bytes > max_bytes:
         raise UnitError(too_large(shown(url), max_bytes))
     return content
@@ -145,7 +167,8 @@ def open_input(url: str) -> Iterator[BinaryIO]:
             with _errors_of(url):
                 file = cast("BinaryIO", _reader(member.archive, file).open(member.position, member.name)[0])
         except ElsewhereError as error:
-            file = opened.enter_context(storage.open_read(_beside(member, str(error))))
+            with present(elsewhere := _beside(member, str(error))):
+                file = opened.enter_context(storage.open_read(elsewhere))
         try:
             yield file
         except BROKEN as error:
@@ -154,7 +177,7 @@ def open_input(url: str) -> Iterator[BinaryIO]:
 
 def shown(url: str) -> str:
     """An input's URL for people: without secrets, and a member as a path below its archive."""
-    member = member_at(url)
+    member = member_at(url := split_mark(url)[1])
     return without_secrets(url) if member is None else f"{without_secrets(member.archive)}/{member.name}"
 
 
@@ -164,15 +187,25 @@ class Contents(NamedTuple):
     members: list[Source]
     damage: str
     seek_cost: int
+    notes: Sequence[str] = ()
+    """What the user is to be told, once however many archives say so."""
 
 
-def read_contents(archive: Source, keep_columns: Sequence[str] = (), at_most: int | None = None) -> Contents:
+def read_contents(
+    archive: Source,
+    keep_columns: Sequence[str] = (),
+    at_most: int | None = None,
+    limits: DecodeLimits = DecodeLimits(),  # noqa: B008  it is frozen
+) -> Contents:
     """What an archive holds, or at least its first `at_most` members; UnitError if it cannot be opened.
 
     A member is named by its path below the archive's name. A second one of that path gets a folder, by its position.
     """
     with _errors_of(archive.url), storage.open_read(archive.url) as file:
-        index = _reader(archive.url, file).index(keep_columns, at_most)
+        index = _reader(archive.url, file).index(keep_columns, at_most, limits.tar_field)
+    reach = Reach(_folder_of(archive.url), limits.trust_lists)
+    for path in index.paths_elsewhere:
+        reach.marked(*located(path, _folder_of(archive.url)))
     members: dict[str, Source] = {}
     for entry in index.entries:
         name = f"~{entry.position}/{entry.name}" if entry.name in members else entry.name
@@ -183,7 +216,10 @@ def read_contents(archive: Source, keep_columns: Sequence[str] = (), at_most: in
             key=entry.key,
             columns=entry.columns,
         )
-    return Contents([*members.values()], index.damage and f"{archive.name} {index.damage}", index.seek_cost)
+    notes = [*index.notes, *[LEADS_OUTSIDE] * reach.leads_outside]
+    return Contents(
+        [*members.values()], index.damage and f"{archive.name} {index.damage}", index.seek_cost, notes
+    )
 
 
 class _Held(NamedTuple):
@@ -227,9 +263,16 @@ def _reader(url: str, file: BinaryIO) -> Reader:
 
 
 def _beside(member: Member, path: str) -> str:
-    """The URL of a path that a row names."""
-    is_anchored = "://" in path or path.startswith("/")
-    return path if is_anchored else storage.follow(posixpath.dirname(member.archive), path)
+    """The URL of a path that a row names, marked as a list's entry is; it is followed once."""
+    folder = _folder_of(member.archive)
+    url, is_relative = located(path, folder)
+    if (other := member_at(url)) and suffix_of(other.archive) == PARQUET:
+        raise UnitError(f"{shown(member.url)} cannot be read: its path names a row, and no file")
+    return Reach(folder, json.loads(os.environ.get(TRUST_VARIABLE, "null"))).marked(url, is_relative)
+
+
+def _folder_of(archive: str) -> str:
+    return posixpath.dirname(archive.partition("?")[0] if is_web(archive) else archive)
 
 
 @contextmanager

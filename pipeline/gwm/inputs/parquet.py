@@ -68,6 +68,13 @@ class ParquetReader:
         named = (name for wanted in BYTES_COLUMNS for name in found if name.lower() == wanted)
         return next(chain(named, filter(self._kind_by_content, found)), None)
 
+    def why_no_files(self) -> str | None:
+        """The refusal of a column with several images or videos in each row, if there is one."""
+        for field in self._file.schema_arrow:
+            if not _holds_bytes(field.type) and _has_bytes_below(field.type):
+                return f"its column {field.name} has a list of images in each row: give each image a row of its own"
+        return None
+
     def _kind_by_content(self, column: str) -> Kind | None:
         rows = self.rows_from(0, [column], FILES_AT_ONCE)
         for value in [] if rows is None else rows[column].to_pylist():
@@ -80,11 +87,11 @@ class ParquetReader:
                 return kind
         return None
 
-    def index(self, keep: Sequence[str], at_most: int | None) -> Index:
+    def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
         """An entry for each row, named by its path, its key or its number; the files themselves are not read."""
         column = self.bytes_column
         if column is None:
-            raise UnitError("it has no column with the bytes of images or videos")
+            raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
         suffix = f".{column.lower()}"
         if suffix not in KINDS:
             suffix = ".mp4" if suffix == ".video" else ".jpg"
@@ -96,16 +103,29 @@ class ParquetReader:
         columns = [
             name for name in dict.fromkeys((key_column, *keep)) if name in self.names and name != column
         ]
-        entries = []
+        entries, paths = [], []
         rows = self._rows([*map(str, columns), *([f"{column}.path"] if has_paths else [])])
         for number, row in enumerate(islice(rows, at_most)):
-            path = plain((row.pop(column, None) or {}).get("path"))
+            path = plain(given := (row.pop(column, None) or {}).get("path"))
+            paths += [given] if isinstance(given, str) and given else []
             key = plain(row[key_column]) if key_column else path
             name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
             name += "" if suffix_of(name) in KINDS else suffix
             key = None if key is None else str(key)
             entries.append(Entry(number, name, KINDS[suffix_of(name)], key, kept(row, keep)))
-        return Index(entries=entries, seek_cost=max(self._sizes, default=1))
+        elsewhere = paths if paths and self._lacks_bytes(column) else []
+        return Index(entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere)
+
+    def _lacks_bytes(self, column: str) -> bool:
+        """Whether the footer leaves it possible that a row has only a path."""
+        footer = self._file.metadata
+        groups = map(footer.row_group, range(footer.num_row_groups))
+        parts = (group.column(number) for group in groups for number in range(group.num_columns))
+        return any(
+            part.statistics is None or part.statistics.null_count
+            for part in parts
+            if part.path_in_schema == f"{column}.bytes"
+        )
 
     def _rows(self, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
         if not columns:
@@ -120,7 +140,9 @@ class ParquetReader:
             raise UnitError("its archive has changed")
         content, path = _content_and_path(rows.column(0)[0].as_py())
         if content is None:
-            raise ElsewhereError(path) if path else UnitError("its row has no bytes")
+            raise (
+                ElsewhereError(path) if path and isinstance(path, str) else UnitError("its row has no bytes")
+            )
         return io.BytesIO(content), len(content)
 
 
@@ -130,6 +152,11 @@ def _holds_bytes(kind: pa.DataType) -> bool:
         if pa.types.is_null(kind):
             return True
     return bool(pa.types.is_binary(kind) or pa.types.is_large_binary(kind) or pa.types.is_binary_view(kind))
+
+
+def _has_bytes_below(kind: pa.DataType) -> bool:
+    below = (kind.field(number).type for number in range(kind.num_fields))
+    return any(_holds_bytes(each) or _has_bytes_below(each) for each in below)
 
 
 def _content_and_path(value: Any) -> tuple[bytes | None, str | None]:

@@ -7,18 +7,21 @@ A list names many servers, of which some are dead. So each address gets seconds,
 import asyncio
 import errno
 import hashlib
+import io
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from concurrent.futures import Future
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from http import HTTPStatus
+from itertools import islice
 from threading import Thread
-from typing import Any
+from typing import Any, cast
 
-from gwm.common.console import without_secrets
-from gwm.common.errors import GwmError, UnitError
-from gwm.common.missing_packages import missing_package
+from gwm.common.console import split_mark, without_secrets
+from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason, missing_package
 from gwm.common.retries import is_transient
 from gwm.common.storage_errors import server_status
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, member_at, suffix_of
@@ -27,6 +30,11 @@ Fetched = bytes | UnitError
 """The content of an address, or why there is none."""
 
 AT_ONCE, AT_ONCE_OF_A_HOST = 64, 16
+AHEAD_BYTES = 2**27
+"""What downloads may hold together, unpacked, before their turn has come."""
+NO_AI = frozenset(("noai", "noimageai", "noindex", "noimageindex"))
+"""As in img2dataset."""
+SKIPPED_FOR_NOAI = "and is skipped: decode.skip_noai=false reads it"
 RETRY_AFTER_S = (0.2, 1.0)
 """A busy server, or a broken connection, gets another try after each of these."""
 SLOWEST_BYTES_PER_S = 32_000
@@ -94,91 +102,212 @@ def _unsigned(base: str, parameters: list[str]) -> list[str]:
     return others if has_name or any(map(NAMES_A_FILE.match, others)) else parameters
 
 
-def fetch_all(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -> list[Fetched]:
-    """The results of `begin_fetching`."""
-    return [each.result() for each in begin_fetching(urls, timeout_s=timeout_s, max_bytes=max_bytes)]
+def fetch_all(
+    urls: Sequence[str], *, timeout_s: float, max_bytes: int | None, skip_noai: bool = False
+) -> list[Fetched]:
+    """All results of `Downloads`."""
+    downloads, results = Downloads(urls, timeout_s=timeout_s, max_bytes=max_bytes, skip_noai=skip_noai), {}
+    for url in dict.fromkeys(urls):
+        results[url] = cast("Fetched", downloads.result(url))
+        downloads.release(url)
+    return [results[url] for url in urls]
 
 
-def begin_fetching(urls: Sequence[str], *, timeout_s: float, max_bytes: int | None) -> list[Future[Fetched]]:
-    """Fetches web addresses in the background, in their order; without `max_bytes`, only how each begins.
+@dataclass(slots=True)
+class _Download:
+    url: str
+    result: Future[Fetched] = field(default_factory=Future)
+    held_bytes: int = 0
+    wanted_bytes: int = 0
+    has_room: asyncio.Event = field(default_factory=asyncio.Event)
+    is_first: asyncio.Event = field(default_factory=asyncio.Event)
+    """Whether all before it are released."""
 
-    Only a fault of this machine is raised, as a GwmError.
+
+class Downloads:
+    """Fetches different web addresses in the background; without `max_bytes`, only how each begins.
+
+    Their user takes and releases them in their order. The first that is not released may have `max_bytes`. All others
+    share AHEAD_BYTES, and pause when these are used up.
     """
-    if not urls:
-        return []
-    try:
-        import aiohttp  # noqa: F401  the light installation has none
-    except ImportError as error:
-        raise GwmError(
-            missing_package(error) or "Web addresses need aiohttp: pip install aiohttp."
-        ) from error
-    results = [Future[Fetched]() for _ in urls]
 
-    def run() -> None:
+    def __init__(
+        self, urls: Sequence[str], *, timeout_s: float, max_bytes: int | None, skip_noai: bool = False
+    ) -> None:
+        self._timeout_s, self._max_bytes, self._skips_noai = timeout_s, max_bytes, skip_noai
+        self._open = {url: _Download(url) for url in urls}
+        """Those that are not released."""
+        self._results = {url: each.result for url, each in self._open.items()}
+        self._paused: dict[str, _Download] = {}
+        self._held_bytes = 0
+        if not urls:
+            return
         try:
-            asyncio.run(_fetch_all(urls, results, timeout_s, max_bytes))
-        except BaseException as error:
-            for result in results:
-                if not result.done():
-                    result.set_exception(error)
+            import aiohttp  # noqa: F401  the light installation has none
+        except ImportError as error:
+            raise GwmError(
+                missing_package(error) or "Web addresses need aiohttp: pip install aiohttp."
+            ) from error
+        self._loop = asyncio.new_event_loop()
+        self._task = self._loop.create_task(self._fetch_all())
+        Thread(target=self._run, name="gwm-web", daemon=True).start()
 
-    Thread(target=run, name="gwm-web", daemon=True).start()
-    return results
+    def begins_with(self, urls: Sequence[str]) -> bool:
+        """Whether these are the next ones that are not released."""
+        return [*islice(self._results, len(urls))] == [*urls]
 
+    def result(self, url: str) -> Fetched | None:
+        """Waits for an address; None if it is none of these. Only a fault of this machine is raised, as a GwmError."""
+        coming = self._results.get(url)
+        return None if coming is None else coming.result()
 
-async def _fetch_all(
-    urls: Sequence[str], results: Sequence[Future[Fetched]], timeout_s: float, max_bytes: int | None
-) -> None:
-    import aiohttp
+    def release(self, url: str) -> None:
+        """Forgets the content of an address, which makes room for others."""
+        if self._results.pop(url, None):
+            with suppress(RuntimeError):  # all have arrived
+                self._loop.call_soon_threadsafe(self._make_room, url)
 
-    in_all = asyncio.Semaphore(AT_ONCE)
-    by_host = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(AT_ONCE_OF_A_HOST))
+    def close(self) -> None:
+        """Gives up those that are not released."""
+        if self._results:
+            self._results = {}
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._task.cancel)
 
-    async def fetch(url: str, result: Future[Fetched]) -> None:
-        async with by_host[url.split("/")[2]], in_all:  # its time begins with its turn
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop):
             try:
-                async with asyncio.timeout(timeout_s) as limit:
-                    content = await _with_retries(session, url, limit, max_bytes)
-            except Exception as error:
-                if isinstance(error, OSError) and error.errno in OWN_ERRNO:
-                    raise GwmError(
-                        f"This machine cannot open another connection: {error.strerror}."
-                    ) from error
-                result.set_result(UnitError(_reason(without_secrets(url), error, timeout_s)))
-            else:
-                result.set_result(content)
+                self._loop.run_until_complete(self._task)
+            except BaseException as error:
+                for each in self._open.values():
+                    if not each.result.done():
+                        each.result.set_exception(error)
+        self._open = {}
 
-    async with aiohttp.ClientSession(
-        timeout=aiohttp.ClientTimeout(), cookie_jar=aiohttp.DummyCookieJar(), raise_for_status=True
-    ) as session:
-        await asyncio.gather(*map(fetch, urls, results))
+    def _make_room(self, released: str | None = None) -> None:
+        if gone := self._open.pop(released or "", None):
+            self._held_bytes -= gone.held_bytes
+        if first := next(iter(self._open.values()), None):
+            first.is_first.set()
+        for each in [*self._paused.values()]:
+            self._grant(each)
 
+    def _grant(self, download: _Download) -> bool:
+        more = download.wanted_bytes - download.held_bytes
+        if more > 0 and self._held_bytes + more > AHEAD_BYTES and not download.is_first.is_set():
+            return False
+        self._held_bytes, download.held_bytes = self._held_bytes + more, download.wanted_bytes
+        self._paused.pop(download.url, None)
+        download.has_room.set()
+        return True
 
-async def _with_retries(session: Any, url: str, limit: asyncio.Timeout, max_bytes: int | None) -> bytes:
-    for delay_s in RETRY_AFTER_S:
+    async def _hold(self, download: _Download, num_bytes: int) -> None:
+        """Waits until a download may have so many bytes."""
+        from gwm.common.web_client import without_deadline
+
+        download.wanted_bytes = num_bytes
+        if not self._grant(download):
+            download.has_room.clear()
+            self._paused[download.url] = download
+            await without_deadline(download.has_room.wait())
+
+    async def _fetch_all(self) -> None:
+        import aiohttp
+
+        from gwm.common.web_client import open_session
+
+        in_all = asyncio.Semaphore(AT_ONCE)
+        by_host = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(AT_ONCE_OF_A_HOST))
+
+        async def fetch(url: str) -> None:
+            download, mark = self._open[url], split_mark(url)[0]
+            async with by_host[url.split("/")[2]], _slot(in_all, unless=download.is_first):
+                try:
+                    download.result.set_result(await self._fetched(sessions[mark], download))
+                except GwmError as error:
+                    download.result.set_exception(error)
+
+        self._make_room()
+        async with AsyncExitStack() as opened:
+            plain = {"timeout": aiohttp.ClientTimeout(), "cookie_jar": aiohttp.DummyCookieJar()}
+            sessions = {
+                mark: await opened.enter_async_context(open_session(mark, raise_for_status=True, **plain))
+                for mark in {split_mark(url)[0] for url in self._open}
+            }
+            await asyncio.gather(*map(fetch, [*self._open]))
+
+    async def _fetched(self, session: Any, download: _Download) -> Fetched:
+        from gwm.common.web_client import DEADLINE
+
         try:
-            return await _download(session, url, limit, max_bytes)
+            async with asyncio.timeout(self._timeout_s) as limit:  # its time begins with its turn
+                DEADLINE.set(limit)
+                for delay_s in RETRY_AFTER_S:
+                    try:
+                        return await self._content(session, download, limit)
+                    except Exception as error:
+                        if not is_transient(error) or type(error).__name__.startswith("ClientConnector"):
+                            raise
+                    await asyncio.sleep(delay_s)
+                return await self._content(session, download, limit)
+        except ProxyError:
+            raise
         except Exception as error:
-            if not is_transient(error) or type(error).__name__.startswith("ClientConnector"):
-                raise
-        await asyncio.sleep(delay_s)
-    return await _download(session, url, limit, max_bytes)
+            if isinstance(error, OSError) and error.errno in OWN_ERRNO:
+                raise GwmError(f"This machine cannot open another connection: {error.strerror}.") from error
+            download.wanted_bytes = 0
+            self._grant(download)
+            self._make_room()
+            return UnitError(_reason(without_secrets(download.url), error, self._timeout_s))
+
+    async def _content(self, session: Any, download: _Download, limit: asyncio.Timeout) -> bytes:
+        from gwm.common.web_client import whole_url
+
+        name = without_secrets(download.url)
+        async with session.get(whole_url(split_mark(download.url)[1])) as response:
+            if self._skips_noai and (word := opts_out(response.headers.getall("X-Robots-Tag", ()))):
+                raise UnitError(f"{name} says X-Robots-Tag: {word}, {SKIPPED_FOR_NOAI}")
+            with io.BytesIO() as content:  # it gives its bytes without a copy
+                async for piece in response.content.iter_any():
+                    if self._max_bytes is None:
+                        content.write(piece[: FIRST_BYTES - content.tell()])
+                        if content.tell() == FIRST_BYTES:
+                            break
+                        continue
+                    num_bytes = max(content.tell() + len(piece), response.content_length or 0)
+                    if num_bytes > self._max_bytes:
+                        raise UnitError(too_large(name, self._max_bytes))
+                    await self._hold(download, num_bytes)
+                    content.write(piece)
+                    limit.reschedule((limit.when() or 0.0) + len(piece) / SLOWEST_BYTES_PER_S)
+                return content.getvalue()
 
 
-async def _download(session: Any, url: str, limit: asyncio.Timeout, max_bytes: int | None) -> bytes:
-    from yarl import URL
+@asynccontextmanager
+async def _slot(slots: asyncio.Semaphore, *, unless: asyncio.Event) -> AsyncIterator[None]:
+    """Waits for a slot, or for the event: paused downloads may have all slots, and wait for the one that has none."""
+    taking, excused = asyncio.ensure_future(slots.acquire()), asyncio.ensure_future(unless.wait())
+    await asyncio.wait((taking, excused), return_when=asyncio.FIRST_COMPLETED)
+    excused.cancel()
+    has_one = not taking.cancel()
+    try:
+        yield
+    finally:
+        if has_one:
+            slots.release()
 
-    is_encoded = re.fullmatch(r"[!-~]+", url) is not None  # encoded once more, a signature would not fit
-    async with session.get(URL(url, encoded=is_encoded)) as response:
-        content = bytearray()
-        async for piece in response.content.iter_any():
-            content += piece
-            if max_bytes is None and len(content) >= FIRST_BYTES:
-                break
-            if max_bytes and max(len(content), response.content_length or 0) > max_bytes:
-                raise UnitError(too_large(without_secrets(url), max_bytes))
-            limit.reschedule((limit.when() or 0.0) + len(piece) / SLOWEST_BYTES_PER_S)
-        return bytes(content)
+
+def opts_out(tags: Iterable[str]) -> str | None:
+    """The word of X-Robots-Tag headers that keeps an image from gwm; those for another robot do not count."""
+    for tag in tags:
+        robot = "gwm"
+        for rule in tag.lower().split(","):
+            named, colon, words = (part.strip() for part in rule.partition(":"))
+            if colon and re.fullmatch(r"(?!max-|unavailable_after)[\w*-]+", named):
+                robot, rule = named, words
+            if robot in ("gwm", "*") and (found := NO_AI.intersection(rule.split())):
+                return min(found)
+    return None
 
 
 def too_large(name: str, max_bytes: int) -> str:
@@ -191,8 +320,12 @@ def _reason(url: str, error: Exception, timeout_s: float) -> str:
     status = server_status(error)
     if isinstance(error, UnitError):
         return str(error)
+    if isinstance(error, BadUrlError):
+        return as_reason(error)
     if isinstance(error, TimeoutError):
         return f"{url} took longer than decode.url_timeout_s ({timeout_s:g} s)"
+    if type(error.__cause__).__name__ == "HttpProcessingError":  # aiohttp calls that a status of 400
+        return f"the answer of the server of {url} cannot be understood"
     if status and status >= HTTPStatus.BAD_REQUEST:
         phrase = next((f" {each.phrase}" for each in HTTPStatus if each == status), "")
         return f"the server of {url} answers {status}{phrase}"

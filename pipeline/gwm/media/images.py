@@ -88,12 +88,14 @@ def read_downscaled(url: str) -> tuple[bytes, tuple[int, int]]:
     return decode_downscaled(url, _bytes_of(url))
 
 
-def downscale_fetched(image: tuple[str, bytes | UnitError | None]) -> tuple[bytes, tuple[int, int]]:
+def downscale_fetched(
+    image: tuple[str, bytes | UnitError | None], skip_noai: bool = False
+) -> tuple[bytes, tuple[int, int]]:
     """`read_downscaled` of a URL, with what fetching it has given, or None if it is yet to be read."""
     url, content = image
     if isinstance(content, UnitError):
         raise content
-    return read_downscaled(url) if content is None else decode_downscaled(url, content)
+    return decode_downscaled(url, _bytes_of(url, skip_noai) if content is None else content)
 
 
 def decode_downscaled(name: str, encoded: bytes, *, is_single: bool = False) -> tuple[bytes, tuple[int, int]]:
@@ -222,9 +224,9 @@ def _stated(start: bytes) -> tuple[tuple[int, int], bool]:
         return size, bool(exif.get(Base.Make) or exif.get(Base.Model))
 
 
-def _bytes_of(url: str) -> bytes:
+def _bytes_of(url: str, skip_noai: bool = False) -> bytes:
     timeout_s = float(os.environ.get(URL_TIMEOUT_VARIABLE, DecodeLimits().url_timeout_s))
-    return read_input(url, max_bytes=_most_pixels(), timeout_s=timeout_s)
+    return read_input(url, max_bytes=_most_pixels(), timeout_s=timeout_s, skip_noai=skip_noai)
 
 
 def _decoded(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:

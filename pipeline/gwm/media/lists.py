@@ -10,10 +10,12 @@ import numpy as np
 import numpy.typing as npt
 
 from gwm.common import storage
+from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.files import READ_AT_ONCE, is_nameless, with_kinds
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Kind, Source, is_web, kind_by_content, suffix_of
+from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
 from gwm.inputs.web import fetch_all, public_url
 
 ADDRESSES_TRIED = 8
@@ -23,7 +25,7 @@ Row = tuple[str, Mapping[str, object]]
 
 def listed_name(url: str) -> str:
     """The name of an input that a list gives by its URL or its absolute path."""
-    return re.sub(r"^[a-z0-9]+://", "", public_url(url)).strip("/")
+    return re.sub(r"^[a-z0-9]+://", "", public_url(split_mark(url)[1])).strip("/")
 
 
 def name_today(name: str) -> str:
@@ -41,10 +43,15 @@ class ListedSources:
         self._seen: list[npt.NDArray[np.int64]] = []
         """Hashes of the names so far, in sorted runs that get shorter: eight bytes for each."""
 
-    def of(self, rows: Iterable[Row], folder: str, root: str) -> Iterator[Source]:
-        """The sources of a list in `folder`, to which its paths are relative; names count from `root`."""
+    def of(self, rows: Iterable[Row], folder: str, root: str, reach: Reach | None = None) -> Iterator[Source]:
+        """The sources of a list in `folder`, to which its paths are relative; names count from `root`.
+
+        Without a `reach`, the entries are gwm's own URLs, which were judged before.
+        """
         rows, below = iter(rows), storage.path_from(folder, root)
-        while some := [_located(row, folder, below) for row in islice(rows, READ_AT_ONCE)]:
+        while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
+            if reach and reach.leads_outside:
+                say_once(LEADS_OUTSIDE)
             some = [some[place] for place in self._new([name for _, name, _ in some])]
             kinds = self._kinds([url for url, _, _ in some])
             for url, name, (entry, row) in some:
@@ -71,7 +78,7 @@ class ListedSources:
             suffix = suffix_of(url)
             kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
             kinds[url] = kind or self._usual
-            if kind is None:
+            if kind is None and not url.startswith(REFUSED):
                 unknown.append(url)
         for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
             may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
@@ -84,7 +91,7 @@ class ListedSources:
         return _looked_into(tuple(urls)) if self._is_mixed else {}
 
 
-def _located(row: Row, folder: str, below: str) -> tuple[str, str, Row]:
+def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[str, str, Row]:
     """URL and name of a row's input, and the row without a label."""
     entry = row[0]
     labelled = entry[-1].isdigit() and re.fullmatch(
@@ -92,11 +99,9 @@ def _located(row: Row, folder: str, below: str) -> tuple[str, str, Row]:
     )  # `photo.jpg 3`, as in data sets
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
-    if "://" in entry or entry.startswith(("/", "~")):
-        url = entry if is_web(entry) else storage.absolute(entry)
-        return url, listed_name(url), (entry, row[1])
-    name = posixpath.normpath(posixpath.join(below, entry))
-    return storage.absolute(storage.join(folder, entry)), name, (entry, row[1])
+    url, is_relative = located(entry, folder)
+    name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
+    return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])
 
 
 @lru_cache(maxsize=1)  # a command begins to read its list several times

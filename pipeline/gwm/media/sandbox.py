@@ -12,6 +12,7 @@ slower: they return 32 frames in 154 and 299 ms, and this module in 19 ms.
 
 import errno
 import faulthandler
+import json
 import os
 import pickle
 import signal
@@ -32,6 +33,7 @@ import numpy as np
 from gwm.common.errors import UnitError
 from gwm.common.retries import ANSWERED_VARIABLE, answered
 from gwm.config import DecodeLimits
+from gwm.inputs.reach import TRUST_VARIABLE
 
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -74,6 +76,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
         "OPENCV_IO_MAX_IMAGE_PIXELS": str(limits.max_pixels),
         VALUES_VARIABLE: " ".join(map(str, limits.value_range)),
         URL_TIMEOUT_VARIABLE: str(limits.url_timeout_s),
+        TRUST_VARIABLE: json.dumps(limits.trust_lists),
     }
     call = pickle.dumps((limits.timeout_s, function, args, kwargs))
     reason = ""
@@ -104,11 +107,13 @@ def each_sandboxed(
     *args: object,
     num_threads: int,
     fetch: Callable[[S], object] = lambda each: each,
+    release: Callable[[S], None] = lambda _: None,
     num_ahead: int = 0,
 ) -> list[T | UnitError]:
     """What the function returns, or the UnitError that it raises, for each of these; in several children at a time.
 
     Each passes through `fetch` in this process first, and `num_ahead` of them do so while the children are busy.
+    `release` learns when it is done with.
     """
     num_children = min(num_threads, 1 + len(of) // CALLS_OF_A_CHILD)
     a_child = Semaphore(num_children)
@@ -119,7 +124,9 @@ def each_sandboxed(
             with a_child:
                 return sandboxed(limits, function, fetched, *args)
         except UnitError as error:
-            return error
+            return error.with_traceback(None)  # which would keep what was fetched
+        finally:
+            release(each)
 
     with ThreadPoolExecutor(num_children + num_ahead) as threads:
         return [*threads.map(call, of)]
@@ -209,6 +216,7 @@ def serve(max_bytes: int) -> None:
             answer = _portable(error), None
         _end_in(0)
         _send(answer, answers)
+        del args, kwargs, answer  # an idle child holds no download
 
 
 def _send(answer: Answer, answers: IO[bytes]) -> None:

@@ -9,12 +9,13 @@ from itertools import islice
 from typing import Generic, TypeVar
 
 from gwm.common import storage
-from gwm.common.console import printable, say_once, without_secrets
+from gwm.common.console import ANYWHERE, printable, say_once, split_mark, with_mark, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.columns import KEY
 from gwm.inputs.files import READ_AT_ONCE as READ_AT_ONCE
-from gwm.inputs.files import present, read_contents, with_kinds
+from gwm.inputs.files import read_contents, with_kinds
+from gwm.inputs.files import with_size as with_size
 from gwm.inputs.frame_names import FEWEST_FRAMES as FEWEST_FRAMES
 from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of
 from gwm.inputs.kinds import (
@@ -25,10 +26,10 @@ from gwm.inputs.kinds import (
     SIDE_FILES,
     Kind,
     is_web,
-    member_at,
     suffix_of,
 )
 from gwm.inputs.kinds import Source as Source
+from gwm.inputs.reach import Reach
 from gwm.inputs.web import public_url
 from gwm.media.images import are_unlike, look_at_image, used_values
 from gwm.media.lists import ListedSources
@@ -81,7 +82,12 @@ class Spread(Generic[T]):
 
 
 def find_videos(
-    spec: str, root: str | None = None, *, frames: Frames = None, archives: bool = False
+    spec: str,
+    root: str | None = None,
+    *,
+    frames: Frames = None,
+    archives: bool = False,
+    trust_lists: bool | None = None,
 ) -> Iterator[Source]:
     """The videos of `videos=`: video files, and folders that hold the frames of one (one source of kind `frames` each).
 
@@ -91,11 +97,12 @@ def find_videos(
 
     With `archives`, each tar, zip and Parquet file with bytes is a source too, and is not opened. The lists of a folder
     count only where it has nothing else: beside images or archives, they describe these.
+    `trust_lists` is that of `decode`.
 
     Names are relative to `root`, if it is given, and not to the input's own folder. Raises GwmError where nothing is
     there, or nothing of it is a video.
     """
-    return _find(spec, root, _Search(images=False, frames=frames, archives=archives))
+    return _find(spec, root, _Search(images=False, frames=frames, archives=archives, trust_lists=trust_lists))
 
 
 def find_images(
@@ -105,17 +112,23 @@ def find_images(
     frames: Frames = None,
     archives: bool = False,
     keep_columns: Sequence[str] = (),
+    trust_lists: bool | None = None,
 ) -> Iterator[Source]:
     """The images and videos of `images=`; names, errors and what is a video are as in `find_videos`.
 
     Photographs, and the images of a list, are one source each.
     """
     return _find(
-        spec, root, _Search(images=True, frames=frames, archives=archives, keep_columns=keep_columns)
+        spec,
+        root,
+        _Search(
+            images=True, frames=frames, archives=archives, keep_columns=keep_columns, trust_lists=trust_lists
+        ),
     )
 
 
 def _find(spec: str, root: str | None, search: "_Search") -> Iterator[Source]:
+    spec = with_mark(ANYWHERE, spec) if search.trust_lists and is_web(spec) else spec
     other_root = root if root and root != input_root(spec) else None
     images, source = search.images, None
     for source in map(_escaped, search.sources(spec)):
@@ -143,10 +156,11 @@ def _find(spec: str, root: str | None, search: "_Search") -> Iterator[Source]:
 
 def _named_from(root: str, source: Source) -> Source:
     """The source with its name counted from another folder; a list's entry in another storage keeps its own."""
-    is_apart = is_web(source.url) or storage.is_local(source.url) != storage.is_local(root)
+    url = split_mark(source.url)[1]
+    is_apart = is_web(url) or url.rpartition("://")[0] != root.rpartition("://")[0]
     if source.size_bytes is None and is_apart:
         return source
-    return replace(source, name=storage.path_from(source.url, root))
+    return replace(source, name=storage.path_from(url, root))
 
 
 def unpacked(
@@ -158,7 +172,10 @@ def unpacked(
             yield source
             continue
         with suppress(UnitError):
-            yield from sandboxed(limits, read_contents, source, keep_columns, at_most).members
+            contents = sandboxed(limits, read_contents, source, keep_columns, at_most, limits)
+            for note in contents.notes:
+                say_once(note)
+            yield from contents.members
 
 
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
@@ -180,7 +197,7 @@ def input_root(spec: str) -> str:
     searched = _searched(spec)
     if searched is not None:
         return searched[0]
-    if not storage.exists(spec):
+    if not is_web(spec) and not storage.exists(spec):  # the search asks the web, as far as it may
         raise GwmError(f"There is no file or folder {spec}.")
     return posixpath.dirname(storage.absolute(without_secrets(spec) if is_web(spec) else spec))
 
@@ -199,19 +216,6 @@ def matched_by(spec: str) -> Callable[[str], bool]:
 def frame_urls(source: Source) -> list[str]:
     """The frames of a source of kind `frames`, in order."""
     return frames_among(storage.list_folder(source.url))
-
-
-def with_size(source: Source) -> Source:
-    """The source with its size, which entries of a list lack; a missing file and an archive's member have none."""
-    if source.size_bytes is not None:
-        return source
-    with suppress(UnitError), present(source.url):
-        if source.kind == "frames":
-            sizes = [size for _, size in storage.list_file_sizes(source.url, is_deep=False)]
-            return replace(source, size_bytes=sum(sizes))
-        if member_at(source.url) is None:
-            return replace(source, size_bytes=storage.size_bytes(source.url))
-    return source
 
 
 def _searched(spec: str) -> tuple[str, str] | None:
@@ -264,6 +268,7 @@ class _Search:
     frames: Frames
     archives: bool = False
     keep_columns: Sequence[str] = ()
+    trust_lists: bool | None = None
     tables: list[Source] | None = field(default_factory=list)
     """Files that may be lists, as long as nothing else was found."""
     broken: list[Source] = field(default_factory=list)
@@ -314,6 +319,7 @@ class _Search:
         """The sources that lists name. Of several lists, one that cannot be read is a source, which then fails."""
         usual: Kind = "image" if self.images else "video"
         listed = ListedSources(usual=usual, keep_columns=self.keep_columns, archives=self.archives)
+        reach = Reach(root, self.trust_lists)
         for table in tables:
             self.unread -= Counter([suffix_of(table.url)])
             try:
@@ -321,7 +327,7 @@ class _Search:
                     yield with_size(table)
                     continue
                 rows = read_rows(table.url, LISTING_LIMITS, (KEY, *self.keep_columns))
-                sources = listed.of(rows, posixpath.dirname(without_secrets(table.url)), root)
+                sources = listed.of(rows, posixpath.dirname(without_secrets(table.url)), root, reach)
                 yield from (source for source in sources if self.images or source.kind != "image")
             except BadListError:
                 if is_one:

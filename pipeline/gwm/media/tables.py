@@ -31,6 +31,7 @@ ROWS_ABOVE = 5
 """A table may have a title, and its column names in one of the rows below it."""
 ROWS_COMPARED = 1000
 """The first rows, by which a list's form is known. A fault in them refuses the list; a later one costs its row."""
+LONGEST_LINE = 2**26
 ENCODINGS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # begins like the next one
@@ -73,7 +74,7 @@ def read_rows(
 
 def _text_rows(url: str) -> Iterator[Row]:
     with storage.open_read(url) as file:
-        lines = _lines(file)
+        lines = _lines(url, file)
         first = [*islice(lines, ROWS_COMPARED)]
         if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
             raise BadListError(
@@ -87,7 +88,7 @@ def _text_rows(url: str) -> Iterator[Row]:
             raise BadListError(f"{url} is not a list that can be read: {error}.") from error
 
 
-def _lines(file: BinaryIO) -> Iterator[str]:
+def _lines(url: str, file: BinaryIO) -> Iterator[str]:
     """The lines of a text, with their ends, whatever these are."""
     data = file.read(2**20)
     encoding = next((name for mark, name in ENCODINGS.items() if data.startswith(mark)), "utf-8")
@@ -97,6 +98,10 @@ def _lines(file: BinaryIO) -> Iterator[str]:
     while data:
         *whole, begun = (begun + decoder.decode(data)).split("\n")
         yield from (f"{line}\n" for line in whole)
+        if len(begun) > LONGEST_LINE:
+            raise BadListError(
+                f"{url} is not a list that can be read: a line has over {LONGEST_LINE:,} characters."
+            )
         data = file.read(2**20)
     if last := begun + decoder.decode(b"", final=True):
         yield last
@@ -214,6 +219,8 @@ def _parquet_rows(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Ite
         while rows := sandboxed(limits, _rows_of_parquet, url, number, [*dict.fromkeys((name, *columns))]):
             if any(isinstance(row[name], dict | bytes) for row in rows):
                 raise UnitError(f"its column {name} has pictures, and no names of files")
+            if any(isinstance(row[name], list) for row in rows):
+                raise UnitError(f"its column {name} has a list in each row: give each image a row of its own")
             yield from ((row[name], row) for row in rows)
             number += len(rows)
 
@@ -231,6 +238,8 @@ def _file_column_of_parquet(url: str) -> str:
         is_named = _first_named([*map(_plain, reader.names)])
         first = None if is_named else reader.rows_from(0, reader.names, ROWS_ABOVE)
         rows = [] if first is None else [[*row.values()] for row in first.to_pylist()]
+        if not is_named and not any(map(_names_a_file, chain(*rows))) and (why := reader.why_no_files()):
+            raise UnitError(why)
         return reader.names[_file_column(reader.names, rows)]
 
 

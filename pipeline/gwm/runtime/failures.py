@@ -12,8 +12,7 @@ import warnings
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from gwm.common.errors import GwmError
-from gwm.common.missing_packages import missing_package
+from gwm.common.errors import GwmError, missing_package
 from gwm_model.released import add_former_names
 
 if TYPE_CHECKING:

@@ -20,6 +20,7 @@ from gwm.datasets.ledger import totals as sums_of
 from gwm.datasets.model import Model, check_precision, with_shared_weights
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Outcome
+from gwm.inputs.archives import ALL_FIELDS
 from gwm.job import Job
 from gwm.media.sources import Source, value_range
 from gwm.runtime.engine import Stages, execute, in_rounds
@@ -49,8 +50,10 @@ def resolve(
     `contents` are digests of what the configuration names by its path, and decides the result too. GwmError where the
     devices that a stage with a network asks for are not there.
     """
-    config = with_architecture(with_value_range(config, sources))
+    config = with_architecture(with_value_range(read_as_begun(config), sources))
     values = {**result_values(config), **(contents or {})}
+    if values.get("decode.tar_field") == ALL_FIELDS and is_before_samples(Dataset.found(config.output)):
+        del values["decode.tar_field"]
     if isinstance(config, AdaptConfig):
         # Photographs are learned in one piece, so no model mixes two precisions.
         del values["precision"]
@@ -88,6 +91,22 @@ def with_architecture(config: Config) -> Config:
     if was_begun or (isinstance(config, TrainConfig) and not config.objective.suits_residual_head):
         return replace(config, segmenter=replace(config.segmenter, architecture="maskformer"))
     return config
+
+
+def read_as_begun(config: Config) -> Config:
+    """The configuration with its output's decode.tar_field and decode.skip_noai, where it does not state them."""
+    if isinstance(config, TrainConfig) or (begun := Dataset.found(config.output)) is None:
+        return config
+    tar_field, skip_noai = begun.description()["config"].get("decode.tar_field"), config.decode.skip_noai
+    if is_before_samples(begun):
+        tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
+    decode = replace(config.decode, tar_field=config.decode.tar_field or tar_field, skip_noai=skip_noai)
+    return replace(config, decode=decode)
+
+
+def is_before_samples(output: Dataset | None) -> bool:
+    """Whether it was begun by a version that read every field of a tar's samples, and ignored X-Robots-Tag."""
+    return output is not None and "samples" not in output.description()
 
 
 def with_value_range(config: Config, sources: Iterable[Source]) -> Config:
@@ -160,6 +179,8 @@ class JobRun:
                     ledger.add(outcome.entry)
                 elif outcome.reason:
                     say(f"gwm: {outcome.source} is left for the next run: {outcome.reason}.")
+                for note in outcome.notes:
+                    say_once(note)
                 self.totals.add(outcome)
                 self._watch(outcome)
                 reached = max(reached, self.totals.units.total())  # a new round begins to count anew
@@ -180,7 +201,10 @@ class JobRun:
         """GwmError where most of the last units failed: it is not their inputs, then."""
         if outcome.entry is None or not self.failures.maxlen:
             return
-        has_failed = outcome.status == "quarantined" or 2 * outcome.num_errors > outcome.entry.num_rows
+        has_failed = (
+            outcome.status == "quarantined"
+            or 2 * (outcome.num_errors - outcome.num_noai) > outcome.entry.num_rows
+        )
         self.failures.append(has_failed)
         num_failed, num_units = sum(self.failures), self.failures.maxlen
         if has_failed and len(self.failures) == num_units and 2 * num_failed > num_units:
@@ -195,8 +219,9 @@ class JobRun:
         self.entries = entries = self.job.output.entries()
         if self.is_main:
             self.tracker.log_dataset(self.job.output.url, entries, context="output")
-        gone = {"gone": self.totals.num_gone} if self.totals.num_gone else {}
-        return {"bytes": self.totals.num_bytes, **gone, "dataset": asdict(sums_of(entries))}
+        counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
+        counts = {name: count for name, count in counts.items() if count}
+        return {"bytes": self.totals.num_bytes, **counts, "dataset": asdict(sums_of(entries))}
 
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
         """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""

@@ -13,8 +13,7 @@ from typing import Any
 import PIL.Image
 
 from gwm.common.console import without_secrets
-from gwm.common.errors import GwmError
-from gwm.common.missing_packages import missing_package
+from gwm.common.errors import GwmError, missing_package
 
 LONGEST_PARAM = 6000
 LONGEST_TAG = 5000

@@ -69,6 +69,8 @@ class UnitTotals:
     num_bytes: int = 0
     num_errors: int = 0
     """Images without a mask."""
+    num_noai: int = 0
+    """Those of this run whose servers have opted out."""
     num_gone: int = 0
     """Inputs of earlier runs that are there no more."""
     seconds: Counter[str] = field(default_factory=Counter)
@@ -79,6 +81,7 @@ class UnitTotals:
         self.num_inputs += outcome.num_inputs
         self.input_units += outcome.input_units
         self.num_errors += outcome.num_errors
+        self.num_noai += outcome.num_noai
         self.num_gone += outcome.num_gone
         self.num_pairs += outcome.num_pairs
         self.seconds.update(outcome.seconds)

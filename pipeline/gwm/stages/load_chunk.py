@@ -1,7 +1,6 @@
 """A chunk's photographs; or its frames at the segmenter's input size, and those that decide which object they show."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +13,7 @@ from gwm.datasets.flow_reader import read_video_flow
 from gwm.datasets.units import Chunk, LoadedImages
 from gwm.inputs.files import is_s3_object, read_if_small
 from gwm.inputs.kinds import is_web, member_at
-from gwm.inputs.web import Fetched, begin_fetching
+from gwm.inputs.web import Downloads, Fetched
 from gwm.job import Job
 from gwm.media.frames import FrameList
 from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
@@ -72,15 +71,16 @@ class ChunkLoader:
         self._held: tuple[str, int] = "", 0
         self._chunks: dict[int, LoadedImages | UnitError] = {}
         """The chunks of the window, by their first frame there."""
-        self._fetching: dict[str, Future[Fetched]] = {}
+        self._ahead = _begun((), job.config.decode)
         self.num_threads = 1
 
     def load(self, chunk: Chunk) -> LoadedImages:
         """The images of a chunk. UnitError if frames of a video cannot be decoded."""
         if not chunk.is_video:
             if chunk.ahead:
-                self._fetching = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
-            return load_stills(chunk.files, self._config.decode, self.num_threads, self._fetching)
+                self._ahead.close()
+                self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
+            return load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead)
         start = chunk.frame_index[0] - chunk.window_start
         if self._model.needs_anchors:
             if self._held != (chunk.video, chunk.window_start):
@@ -152,36 +152,39 @@ class ChunkLoader:
 
 
 def load_stills(
-    files: FrameList,
-    limits: DecodeLimits,
-    num_threads: int = 1,
-    fetching: dict[str, Future[Fetched]] | None = None,
+    files: FrameList, limits: DecodeLimits, num_threads: int = 1, ahead: Downloads | None = None
 ) -> LoadedImages:
     """Reads still images, downscaled; one that cannot be read has its error.
 
-    Those on the web are fetched all at once, or taken out of `fetching`. Those on S3 are read ahead.
+    Those on the web are fetched all at once, unless they are the next ones `ahead`. Those on S3 are read ahead.
     """
-    fetching = {} if fetching is None else fetching
-    fetching |= _begun([url for url in files.urls if url not in fetching], limits)
+    downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
     def fetch(url: str) -> tuple[str, Fetched | None]:
-        if begun := fetching.pop(url, None):
-            return url, begun.result()
-        return url, read_if_small(url) if is_s3_object(url) else None
+        return url, read_if_small(url) if is_s3_object(url) else downloads.result(url)
 
     num_ahead = OBJECTS_AHEAD if any(map(is_s3_object, files.urls)) else 0  # an archive is read in its order
     read = each_sandboxed(
-        limits, downscale_fetched, files.urls, num_threads=num_threads, fetch=fetch, num_ahead=num_ahead
+        limits,
+        downscale_fetched,
+        files.urls,
+        limits.skip_noai is not False,  # for addresses in the rows of Parquet files
+        num_threads=num_threads,
+        fetch=fetch,
+        release=downloads.release,
+        num_ahead=num_ahead,
     )
     return _collected(read)[0]
 
 
-def _begun(urls: Sequence[str], limits: DecodeLimits) -> dict[str, Future[Fetched]]:
-    web = [url for url in urls if is_web(url) and member_at(url) is None]
-    return dict(
-        zip(
-            web, begin_fetching(web, timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels), strict=True
-        )
+def _on_web(urls: Sequence[str]) -> list[str]:
+    return [url for url in dict.fromkeys(urls) if is_web(url) and member_at(url) is None]
+
+
+def _begun(urls: Sequence[str], limits: DecodeLimits) -> Downloads:
+    skips = limits.skip_noai is not False
+    return Downloads(
+        _on_web(urls), timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels, skip_noai=skips
     )
 
 

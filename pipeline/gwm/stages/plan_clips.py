@@ -150,8 +150,14 @@ def opened(
     try:
         slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
         contents = sandboxed(
-            replace(limits, timeout_s=limits.timeout_s + slow_s), read_contents, archive, keep_columns
+            replace(limits, timeout_s=limits.timeout_s + slow_s),
+            read_contents,
+            archive,
+            keep_columns,
+            None,
+            limits,
         )
+        whole.notes = contents.notes
         if contents.damage:
             raise UnitError(contents.damage)  # noqa: TRY301
     except UnitError as error:
@@ -205,6 +211,8 @@ def in_runs(
         yield from _runs([unit for unit in units if unit.unit in wanted], keyframes)
     yield from ([failure] for failure in failures)
     yield from ([each] for each in counts)
+    if whole.notes:
+        yield [Outcome(status="skipped", source=whole.source, num_units=0, notes=whole.notes)]
 
 
 def spread(items: Sequence[T]) -> list[T]:

@@ -15,6 +15,7 @@ from gwm.datasets.names import CUTOUTS, namesakes, write_mask, write_png
 from gwm.datasets.to_do import LostFiles
 from gwm.datasets.units import Chunk, Outcome
 from gwm.inputs.kinds import Source
+from gwm.inputs.web import SKIPPED_FOR_NOAI
 from gwm.job import Job
 from gwm.media.cutouts import cut_out_pixels, cutout_file
 from gwm.media.images import Image, Mask, read_original
@@ -51,7 +52,8 @@ class WriteMaskShard(LastStage[Chunk]):
         keys = unit.keys if unit.is_video or unit.archive else with_errors(unit.keys, list(map(bool, errors)))
         metadata = {**table.schema.metadata, **shard_metadata(keys, unit.video_units)}
         entry = self.output.write_shard(unit.unit, table.replace_schema_metadata(metadata))
-        yield Outcome.of(unit, "done", entry, reason=next(filter(None, errors), ""))
+        num_noai = sum(error.endswith(SKIPPED_FOR_NOAI) for error in filter(None, errors))
+        yield Outcome.of(unit, "done", entry, reason=next(filter(None, errors), ""), num_noai=num_noai)
 
 
 class PhotographFiles:

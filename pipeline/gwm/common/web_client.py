@@ -1,0 +1,278 @@
+"""gwm's client for the web, of images and of fsspec alike: which addresses it connects to, and its manners.
+
+Whether an address is private is decided where its socket is made, so that neither a redirect nor a name that resolves
+differently the second time gets past. aiohttp's `trust_env` is not used: with the proxy, it would also send the
+passwords of ~/.netrc to whatever host a list names.
+"""
+
+import asyncio
+import re
+import socket
+import time
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Any
+from urllib.parse import quote, urljoin
+from urllib.request import getproxies, proxy_bypass
+
+import aiohttp
+from fsspec.implementations.http import HTTPFileSystem
+from yarl import URL
+
+from gwm.common.console import ANYWHERE, PUBLIC_ONLY, split_mark, version, without_secrets
+from gwm.common.errors import BadUrlError, GwmError, ProxyError
+
+HEADER_BYTES = 2**16
+"""The longest line of a header; policies of content are often longer than aiohttp's 8 kB."""
+UNASKED_BYTES = 2**26
+"""The most that is read of a page, or of a server that sends more than the range that it was asked for."""
+LONGEST_PAUSE_S = 120.0
+"""How long in all a host may ask to be left alone, and still be waited for."""
+CARRY_IPV4 = (ip_network("::ffff:0:0/96"), ip_network("64:ff9b::/96"))
+"""Addresses that lead to the IPv4 address in their last 32 bits: mapped ones, and those of NAT64."""
+GLOBAL_IPV6 = ip_network("2000::/3")
+AZURE_HOST = ip_address("168.63.129.16")
+"""It looks public, and is the host of each of Azure's virtual machines."""
+PRIVATE_NAME = re.compile(r"([^.]*|.*\.(localhost|local|internal|svc|lan|home\.arpa))\.*", re.IGNORECASE)
+PRINTABLE = "".join(map(chr, range(0x21, 0x7F)))
+
+DEADLINE: ContextVar[asyncio.Timeout | None] = ContextVar("deadline", default=None)
+"""The time limit of a task's download, which does not run while it waits for its turn."""
+
+
+def is_public(address: str) -> bool:
+    """Whether an IP address is one of the internet, and not of this machine, its network or its cloud."""
+    found = ip_address(address)
+    if isinstance(found, IPv6Address):
+        if any(found in network for network in CARRY_IPV4):
+            found = IPv4Address(found.packed[-4:])
+        elif found not in GLOBAL_IPV6:
+            return False
+        else:
+            found = found.sixtofour or found
+    return found.is_global and not found.is_multicast and found != AZURE_HOST
+
+
+def whole_url(url: str) -> URL:
+    """An address in which only what no request can hold is encoded: after any other change, no signature would fit."""
+    origin, rest = re.fullmatch(r"([^/]*/*[^/?#]*)(.*)", url, re.DOTALL).groups()  # type: ignore[union-attr]
+    origin = str(URL(origin)).rstrip("/")
+    rest = quote(re.sub(r"%(?![0-9a-fA-F]{2})", "%25", rest), PRINTABLE, errors="surrogateescape")
+    return URL(
+        urljoin(origin, f".{rest}") if re.match(r"/([^?]*/)?\.\.?/", rest) else origin + rest, encoded=True
+    )
+
+
+async def without_deadline(waiting: Any) -> None:
+    """Awaits something while the task's DEADLINE stands still."""
+    deadline, loop = DEADLINE.get(), asyncio.get_running_loop()
+    if deadline is None or (when := deadline.when()) is None:
+        await waiting
+        return
+    left_s = when - loop.time()
+    deadline.reschedule(None)
+    await waiting
+    deadline.reschedule(loop.time() + left_s)
+
+
+def open_session(mark: str, **options: Any) -> aiohttp.ClientSession:
+    """A session for the addresses with this mark: PUBLIC_ONLY, ANYWHERE or none."""
+
+    async def begin(_session: object, _context: object, request: aiohttp.TraceRequestStartParams) -> None:
+        _route.set(_Route(without_secrets(str(request.url)), mark, is_public_only=mark == PUBLIC_ONLY))
+
+    tracing = aiohttp.TraceConfig()
+    tracing.on_request_start.append(begin)
+    return aiohttp.ClientSession(
+        connector=_Connector(socket_factory=_guarded_socket),
+        middlewares=(_with_pauses, _through_proxy),
+        trace_configs=[tracing],
+        response_class=_BoundedResponse,
+        headers={"User-Agent": f"gwm/{version()} (object segmentation; a bot that reads lists of addresses)"},
+        requote_redirect_url=False,
+        max_field_size=HEADER_BYTES,
+        max_line_size=HEADER_BYTES,
+        **options,
+    )
+
+
+@dataclass(slots=True)
+class _Route:
+    """A request on its way through redirects."""
+
+    url: str
+    mark: str
+    is_public_only: bool
+    is_proxied: bool = False
+    was_refused: bool = False
+
+    def has_reached(self, *, public: bool) -> None:
+        """From a public address, the way leads to no private one."""
+        self.is_public_only |= public and self.mark != ANYWHERE
+
+    def refusal(self) -> BadUrlError:
+        return BadUrlError(
+            f"Access denied to {self.url}: it leads to a private address, which decode.trust_lists=true allows."
+        )
+
+
+_route: ContextVar[_Route] = ContextVar("route")
+
+
+def _guarded_socket(target: aiohttp.AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, address = target
+    route = _route.get()
+    if route.is_public_only and not route.is_proxied and not is_public(str(address[0])):
+        route.was_refused = True
+        raise PermissionError  # the host's other addresses are tried
+    return socket.socket(family, kind, protocol)
+
+
+class _Connector(aiohttp.TCPConnector):
+    async def connect(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
+        """A connection that the request may use: one that is kept alive may have been made for another."""
+        route = _route.get()
+        route.is_proxied, route.was_refused = req.proxy is not None, False
+        try:
+            connection = await super().connect(req, *given, **named)
+        except aiohttp.ClientConnectorError:
+            if route.was_refused:
+                raise route.refusal() from None
+            raise
+        peer = connection.transport and connection.transport.get_extra_info("peername")
+        if peer and not route.is_proxied:
+            if route.is_public_only and not is_public(peer[0]):
+                connection.release()
+                raise route.refusal()
+            route.has_reached(public=is_public(peer[0]))
+        return connection
+
+
+async def _through_proxy(request: aiohttp.ClientRequest, send: Any) -> Any:
+    """Sends a request as HTTP_PROXY, HTTPS_PROXY and NO_PROXY say. A proxy connects itself, so the name is judged."""
+    url, route = request.url, _route.get()
+    proxy = getproxies().get(url.scheme)
+    if not proxy or proxy_bypass(f"{url.raw_host}:{url.port}"):
+        return await send(request)
+    if route.is_public_only and not await _is_public_host(str(url.raw_host)):
+        raise route.refusal()
+    advice = f"check {url.scheme.upper()}_PROXY and NO_PROXY"
+    try:
+        request.proxy = URL(proxy if "://" in proxy else f"http://{proxy}")
+    except ValueError:
+        request.proxy = URL()
+    if request.proxy.scheme not in ("http", "https") or not request.proxy.host:
+        raise ProxyError(f"The proxy must have an http or https address: {advice}.")
+    try:
+        response = await send(request)
+    except (aiohttp.ClientProxyConnectionError, aiohttp.ClientConnectorDNSError):
+        raise ProxyError(f"Cannot reach the proxy: {advice}.") from None
+    except aiohttp.ClientHttpProxyError as error:
+        if error.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+            raise ProxyError(f"The proxy wants a user and a password: {advice}.") from None
+        raise
+    if "Location" in response.headers and not route.is_public_only:
+        route.has_reached(public=await _is_public_host(str(url.raw_host)))
+    return response
+
+
+async def _is_public_host(host: str) -> bool:
+    """By all its addresses; by its name where, as is usual behind a proxy, this machine cannot look it up."""
+    with suppress(ValueError):
+        return is_public(host)
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return (
+            not PRIVATE_NAME.fullmatch(host)
+            and re.fullmatch(r"[\w.-]*\.[a-z][\w-]*\.*", host, re.I) is not None
+        )
+    return all(is_public(str(each[4][0])) for each in found)
+
+
+_pauses: dict[str, tuple[float, float]] = {}
+"""By host: since when it has asked this process for a pause without serving it, and until when."""
+
+
+async def _with_pauses(request: aiohttp.ClientRequest, send: Any) -> Any:
+    """Sends a request when its host's Retry-After is over; whoever has made the request tries again."""
+    if not re.fullmatch(r"[!-~]*", request.url.raw_path_qs):  # a redirect to a name with a space
+        request.url = whole_url(str(request.url))
+    host = str(request.url.host_port_subcomponent).lower()
+    while (pause := _pauses.get(host)) and (left_s := pause[1] - time.monotonic()) > 0:
+        if pause[1] - pause[0] > LONGEST_PAUSE_S:
+            raise BadUrlError(f"The server of {_route.get().url} asks for a pause of {left_s:.0f} s more.")
+        await without_deadline(asyncio.sleep(left_s))
+    response, now_s = await send(request), time.monotonic()
+    since_s, until_s = _pauses.get(host, (now_s, now_s))
+    is_busy = response.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+    if is_busy and (pause_s := _pause_s(response.headers.get("Retry-After", ""))) > 0:
+        since_s = now_s if now_s > until_s + LONGEST_PAUSE_S else since_s
+        _pauses[host] = since_s, max(until_s, now_s + pause_s)
+    elif now_s > until_s:
+        _pauses.pop(host, None)
+    return response
+
+
+def _pause_s(retry_after: str) -> float:
+    """The header's seconds, or those until its date; 0 if it has neither."""
+    with suppress(ValueError, OverflowError):
+        if retry_after.strip().isdecimal():
+            return float(retry_after)
+        return parsedate_to_datetime(retry_after).timestamp() - time.time()
+    return 0.0
+
+
+class _BoundedResponse(aiohttp.ClientResponse):
+    """fsspec reads ranges and pages in one piece, also outside the sandbox, and to whatever size they unpack."""
+
+    async def read(self) -> bytes:
+        asked = re.fullmatch(r"bytes=(\d+)-(\d+)", self.request_info.headers.get("Range", ""))
+        return await (
+            self._at_most(int(asked[2]) - int(asked[1]) + UNASKED_BYTES) if asked else super().read()
+        )
+
+    async def text(self, encoding: str | None = None, errors: str = "strict") -> str:
+        return (await self._at_most(UNASKED_BYTES)).decode(encoding or "utf-8", errors)
+
+    async def _at_most(self, max_bytes: int) -> bytes:
+        content = bytearray()
+        async for piece in self.content.iter_any():
+            content += piece
+            if len(content) > max_bytes:
+                raise BadUrlError(
+                    f"The server of {without_secrets(str(self.url))} sends more than was asked for."
+                )
+        return bytes(content)
+
+
+class WebFiles(HTTPFileSystem):  # type: ignore[misc]
+    """The file system of http:// and https://, for the addresses with one mark."""
+
+    def __init__(self, mark: str, patience_s: float, **options: Any) -> None:
+        async def client(**_: Any) -> aiohttp.ClientSession:
+            limits = aiohttp.ClientTimeout(total=300, sock_connect=patience_s, sock_read=patience_s)
+            return open_session(mark, timeout=limits)
+
+        super().__init__(get_client=client, **options)
+
+    def encode_url(self, url: str) -> URL:
+        """The address as it is sent."""
+        return whole_url(split_mark(url)[1])
+
+    async def _info(self, url: str, **named: Any) -> Any:
+        """To fsspec, every error means that there is no such file; a refusal and a busy server do not."""
+        try:
+            return await super()._info(url, **named)
+        except FileNotFoundError as error:
+            cause = error.__cause__
+            is_busy = isinstance(cause, aiohttp.ClientResponseError) and "Retry-After" in (
+                cause.headers or ()
+            )
+            if cause is not None and (is_busy or isinstance(cause, GwmError)):
+                raise cause from None
+            raise

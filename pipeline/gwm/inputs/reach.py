@@ -1,0 +1,90 @@
+"""Where the entries of a list, and the paths in the rows of a Parquet file, may lead.
+
+The verdict is a mark in the entry's URL (`common/console.py`). So it travels with the URL to every worker and
+reader, and `common/storage.py` and `common/web_client.py` enforce it.
+"""
+
+import os
+import posixpath
+import re
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from gwm.common import storage
+from gwm.common.console import ANYWHERE, PUBLIC_ONLY, REFUSED, split_mark, with_mark
+from gwm.inputs.kinds import is_web, member_at
+
+HUB_REPOSITORY = re.compile(r"hf://(?:(?:datasets|spaces|buckets)/)?[^/@]+/[^/@]+")
+TRUST_VARIABLE = "_GWM_TRUST_LISTS"
+"""Tells a decoding process decode.trust_lists, as JSON."""
+LEADS_OUTSIDE = (
+    "gwm: some entries lead out of their list's folder, or to private addresses, and are read. For a list or a Parquet "
+    "file that you have downloaded, add decode.trust_lists=false."
+)
+
+
+class Reach:
+    """Judges the entries of the lists in one folder."""
+
+    def __init__(self, folder: str, trust_lists: bool | None) -> None:
+        self._folder, self._trust = split_mark(folder)[1].rstrip("/") + "/", trust_lists
+        is_foreign = is_web(folder) or folder.startswith(("hf://", "ftp://"))
+        self._is_confined = is_foreign if trust_lists is None else not trust_lists
+        self.leads_outside = False
+        """Whether an entry was let through that decode.trust_lists=false would refuse, and the user has not said so."""
+
+    def marked(self, url: str, is_relative: bool) -> str:
+        """An entry's URL with the mark that says how far it may lead."""
+        url = split_mark(url)[1]
+        if self._trust:
+            return with_mark(ANYWHERE, url) if is_web(url) else url
+        if not self._is_confined:
+            self.leads_outside = self.leads_outside or (
+                _names_private_host(url) if is_web(url) else not url.startswith(self._folder)
+            )
+            return url
+        if is_web(url):
+            # The user has named this very server. A name, unlike a number, could lead elsewhere by now.
+            is_beside = is_relative and _names_private_host(self._folder) and self._is_inside(unquote(url))
+            return url if is_beside else with_mark(PUBLIC_ONLY, url)
+        member = member_at(url)
+        return url if self._is_inside(member.archive if member else url) else with_mark(REFUSED, url)
+
+    def _is_inside(self, url: str) -> bool:
+        if storage.is_local(url):
+            return storage.is_local(self._folder) and _stays_in(self._folder, url)
+        if ".." in url.split("/"):
+            return False
+        if own := HUB_REPOSITORY.match(self._folder):
+            other = HUB_REPOSITORY.match(url)
+            return other is not None and other[0] == own[0] and ".." not in unquote(url).split("/")
+        return url.startswith(unquote(self._folder) if is_web(url) else self._folder)
+
+
+def located(entry: str, folder: str) -> tuple[str, bool]:
+    """The URL of an entry of a list in `folder`, and whether the entry is relative to that."""
+    if "://" in entry or entry.startswith(("/", "~")):
+        return entry if is_web(entry) else storage.absolute(entry), False
+    has_dots = not is_web(folder) and not {".", ".."}.isdisjoint(entry.split("/"))
+    return storage.absolute((storage.follow if has_dots else storage.join)(folder, entry)), True
+
+
+def _stays_in(folder: str, path: str) -> bool:
+    """Whether a path, and the files of a folder of frames, lie in a folder, also when links are followed."""
+    with suppress(ValueError, OSError):
+        real = posixpath.join(os.path.realpath(folder), "")
+        frames = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112  a Path raises for long names
+        return all(f"{os.path.realpath(each)}/".startswith(real) for each in (path, *frames))
+    return False
+
+
+def _names_private_host(url: str) -> bool:
+    """Whether a web address is private on its face."""
+    with suppress(ValueError):
+        host = urlsplit(url).hostname or ""
+        return host == "localhost" or (
+            (host[-1:].isdigit() or ":" in host) and not ip_address(host).is_global
+        )
+    return False

@@ -1,0 +1,181 @@
+"""Lists and Parquet files may be strangers' data. Every address here is that of a server of the test's own."""
+
+import io
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from gwm.cli.main import main
+from gwm.common import storage
+from gwm.common.console import PUBLIC_ONLY, REFUSED, say_once, split_mark
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
+from gwm.inputs.files import open_input, present, read_contents, read_input
+from gwm.inputs.kinds import Source
+from gwm.inputs.reach import Reach, located
+from gwm.media.sources import find_images
+from tests.web_server import web_server
+
+ALLOWS, ADVICE = "decode.trust_lists=true allows", "add decode.trust_lists=false"
+
+
+@pytest.fixture(autouse=True)
+def nothing_said_yet() -> None:
+    say_once.cache_clear()
+
+
+def mark_of(entry: str, folder: str, trust_lists: bool | None = None) -> str:
+    return split_mark(Reach(folder, trust_lists).marked(*located(entry, folder)))[0]
+
+
+def with_paths(*paths: str) -> bytes:
+    images = pa.array(
+        [{"path": each} for each in paths], pa.struct({"bytes": pa.binary(), "path": pa.string()})
+    )
+    pq.write_table(pa.table({"image": images}), file := io.BytesIO())
+    return file.getvalue()
+
+
+def test_where_the_entries_of_a_list_may_lead() -> None:
+    """Nothing is opened."""
+    own = [
+        "/a.jpg",
+        "~/a.jpg",
+        "file:///a.jpg",
+        "s3://b/a.jpg",
+        "gs://b/a.jpg",
+        "ftp://h/a.jpg",
+        "/a.tar#member=0/a.jpg",
+    ]
+    hub, site, bucket = "hf://datasets/me/set/lists", "https://site.example/lists", "s3://b/lists"
+    for folder, trust in ((hub, None), (site, None), (bucket, False)):
+        assert {mark_of(entry, folder, trust) for entry in own} == {REFUSED}
+        assert mark_of("http://!anywhere@h/a.jpg", folder, trust) == PUBLIC_ONLY
+        assert {mark_of(entry, folder, True) for entry in own} == {""}
+    assert {mark_of(entry, bucket) for entry in (*own, "http://h/a.jpg")} == {""}
+    assert mark_of("a.jpg", site) == PUBLIC_ONLY
+    assert {mark_of(entry, hub) for entry in ("a.jpg", "../b/a.jpg", "hf://datasets/me/set@v2/a.jpg")} == {""}
+    others = (
+        "../../private/a.jpg",
+        "hf://datasets/me/set2/a.jpg",
+        "hf://datasets/me/set/../x/a.jpg",
+        "hf://buckets/me/set/a",
+    )
+    assert {mark_of(entry, hub) for entry in others} == {REFUSED}
+    assert [mark_of(entry, bucket, False) for entry in ("x/a.jpg", "../lists2/a.jpg")] == ["", REFUSED]
+
+
+def test_an_own_list_is_read_with_one_warning_or_confined(
+    jpegs: list[bytes], tmp_path: Path, capfd: Any
+) -> None:
+    for name in ("set/in.jpg", "set2/out.jpg", "set/frames/1.jpg"):
+        storage.write_bytes(f"{tmp_path}/{name}", jpegs[0])
+    for name in ("link.jpg", "frames/2.jpg"):
+        (tmp_path / "set" / name).symlink_to(tmp_path / "set2/out.jpg")
+    listed = tmp_path / "set/a.txt"
+    listed.write_text(f"in.jpg\n{tmp_path}/set/frames/1.jpg\n")
+    assert len([*find_images(str(listed))]) == 2
+    assert capfd.readouterr().err == ""
+    listed.write_text(f"in.jpg\n../set2/out.jpg\n{tmp_path}/set2/out.jpg\nlink.jpg\nframes\n")
+    for trust, num_warnings in ((True, 0), (None, 1), (None, 0)):
+        assert all(storage.exists(source.url) for source in find_images(str(listed), trust_lists=trust))
+        assert capfd.readouterr().err.count(ADVICE) == num_warnings
+    inside, *others = find_images(str(listed), trust_lists=False)
+    assert read_input(inside.url, max_bytes=1, timeout_s=1) == jpegs[0]
+    assert len(others) == 4
+    for source in others:
+        with pytest.raises(UnitError, match=ALLOWS):
+            read_input(source.url, max_bytes=1, timeout_s=1)
+
+
+def test_a_list_on_the_web_reaches_nothing_of_the_worker(
+    run_segment: Any, jpegs: list[bytes], make_video: Any, tmp_path: Path, capfd: Any
+) -> None:
+    (tmp_path / "own.jpg").write_bytes(jpegs[1])
+    (tmp_path / "own.parquet").write_bytes(with_paths("own.jpg"))
+    video = make_video(num_frames=3)
+    with web_server(jpegs[0]) as site, web_server(jpegs[2]) as inner:
+        inner.files = {"/a.mp4": video.read_bytes(), "/a.parquet": with_paths("b.jpg")}
+        entries = [tmp_path / "own.jpg", tmp_path / "own.parquet", video]
+        entries += [f"{inner.url}/{name}" for name in ("a.jpg?w=2", "17", "a.mp4", "a.parquet")]
+        site.files["/a.txt"] = "\n".join(map(str, ["beside.jpg", "rows.parquet", *entries])).encode()
+        site.files["/rows.parquet"] = with_paths(
+            f"{tmp_path}/own.jpg", f"{inner.url}/c.jpg", f"{inner.url}/d.mp4"
+        )
+        inner.files["/d.mp4"] = video.read_bytes()
+        done = run_segment(f"{site.url}/a.txt", "cutouts=true", "report.num_samples=4")
+        assert inner.asked == []
+        assert [row["source"] for row in done.rows if row["mask_rle"]] == ["beside.jpg"]
+        assert [path.name for path in done.output.glob("cutouts/**/*.*")] == ["beside.png"]
+        reasons = [json.loads(path.read_text())["reason"] for path in done.output.glob("quarantine/*")]
+        assert [ALLOWS in each for each in (*reasons, *done.errors.values())] == [True] * 10
+
+        done = run_segment(f"{site.url}/a.txt", "decode.trust_lists=true", "retry_quarantined=true")
+        assert (done.code, len(done.rows)) == (0, 8 + 3 * 3)
+        inner.asked.clear()
+        export = ["export", str(done.output), str(tmp_path / "yolo"), "format=yolo"]
+        assert (main(export), inner.asked) == (1, [])
+        assert ALLOWS in capfd.readouterr().err
+        assert main([*export, "decode.trust_lists=true"]) == 0
+    assert "!public" not in str([path.is_file() and path.read_bytes() for path in done.output.rglob("*")])
+
+
+def test_the_paths_in_rows_are_judged_and_followed_once(
+    jpegs: list[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("set/in.jpg", "out.jpg"):
+        storage.write_bytes(f"{tmp_path}/{name}", jpegs[0])
+    (path := tmp_path / "set/a.parquet").write_bytes(
+        with_paths("in.jpg", "../out.jpg", "a.parquet#member=2/x.jpg")
+    )
+    archive = Source(url=str(path), name="a.parquet", kind="archive")
+    contents = read_contents(archive)
+    inside, outside, itself = (member.url for member in contents.members)
+    assert [ADVICE in note for note in contents.notes] == [True]
+    assert not read_contents(archive, limits=DecodeLimits(trust_lists=True)).notes
+    assert read_input(outside, max_bytes=1, timeout_s=1) == jpegs[0]
+    with pytest.raises(UnitError, match="its path names a row"):
+        read_input(itself, max_bytes=1, timeout_s=1)
+    monkeypatch.setenv("_GWM_TRUST_LISTS", "false")
+    assert read_input(inside, max_bytes=1, timeout_s=1) == jpegs[0]
+    with pytest.raises(UnitError, match=ALLOWS):
+        read_input(outside, max_bytes=1, timeout_s=1)
+    with pytest.raises(UnitError, match=ALLOWS), open_input(outside):
+        pass
+
+
+def test_a_row_of_a_storage_without_its_package_costs_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "gcsfs", None)
+    with pytest.raises(UnitError, match="needs a package that is not installed"), present("gs://b/a.jpg"):
+        storage.open_filesystem("gs://b/a.jpg")
+
+
+@pytest.mark.parametrize("form", ["bytes", "structs", "paths"])
+def test_a_column_with_lists_of_images_is_refused(form: str, jpegs: list[bytes], tmp_path: Path) -> None:
+    image = {"bytes": jpegs[0], "structs": {"bytes": jpegs[0], "path": "a.jpg"}, "paths": "a.jpg"}[form]
+    name = "image" if form == "paths" else "pictures"
+    pq.write_table(pa.table({"id": ["a"], name: [[image, image]]}), tmp_path / "a.parquet")
+    with pytest.raises(GwmError, match=f"its column {name} has a list .*: give each image a row of its own"):
+        next(find_images(str(tmp_path / "a.parquet"), archives=True))
+
+
+def test_noai_images_are_skipped_and_counted_in_new_outputs(
+    run_segment: Any, jpegs: list[bytes], tmp_path: Path
+) -> None:
+    with web_server(jpegs[0]) as server:
+        server.answers["/no.jpg"] = [(200, {"X-Robots-Tag": "noai, noimageai"})]
+        (tmp_path / "a.parquet").write_bytes(with_paths(f"{server.url}/no.jpg"))
+        (urls := tmp_path / "a.txt").write_text(f"{server.url}/a.jpg\n{server.url}/no.jpg\na.parquet\n")
+        done = run_segment(urls)
+        assert (done.summary["noai"], len(done.errors), len(done.rows)) == (2, 2, 3)
+        assert all("X-Robots-Tag: noai" in error for error in done.errors.values())
+        shutil.copytree(done.output, old := tmp_path / "old")
+        assert run_segment(urls, "decode.skip_noai=false", "retry_quarantined=true").code == 0
+        (old / "dataset.json").write_text((old / "dataset.json").read_text().replace('"samples": true,', ""))
+        assert run_segment(urls, "retry_quarantined=true", output="old").code == 0
