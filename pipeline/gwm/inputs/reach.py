@@ -37,6 +37,8 @@ class Reach:
 
     def marked(self, url: str, is_relative: bool) -> str:
         """An entry's URL with the mark that says how far it may lead."""
+        if url.startswith(REFUSED):  # what follows that mark was not made absolute
+            return url
         url = split_mark(url)[1]
         if self._trust:
             return with_mark(ANYWHERE, url) if is_web(url) else url
@@ -50,7 +52,8 @@ class Reach:
             is_beside = is_relative and _names_private_host(self._folder) and self._is_inside(unquote(url))
             return url if is_beside else with_mark(PUBLIC_ONLY, url)
         member = member_at(url)
-        return url if self._is_inside(member.archive if member else url) else with_mark(REFUSED, url)
+        is_inside = self._is_inside(url) and (member is None or self._is_inside(member.archive))
+        return url if is_inside else with_mark(REFUSED, url)
 
     def _is_inside(self, url: str) -> bool:
         if storage.is_local(url):

@@ -71,6 +71,14 @@ def test_where_the_entries_of_a_list_may_lead() -> None:
     assert [mark_of(entry, bucket, False) for entry in ("x/a.jpg", "../lists2/a.jpg")] == ["", REFUSED]
 
 
+def test_no_spelling_leads_out_of_the_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    entries = ("refused://~/a.jpg", "refused://file:///a.jpg", "local:///a.jpg", "x/../../a.jpg", "a\0.jpg")
+    assert {mark_of(entry, str(tmp_path), False) for entry in entries} == {REFUSED}
+    hub = "hf://datasets/me/set"
+    assert mark_of(f"{hub}/a#member=0/../../private/frames", hub) == REFUSED
+
+
 def test_an_own_list_is_read_with_one_warning_or_confined(
     jpegs: list[bytes], tmp_path: Path, capfd: Any
 ) -> None:

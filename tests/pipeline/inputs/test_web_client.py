@@ -270,14 +270,15 @@ from gwm.config import DecodeLimits
 from gwm.media.frames import FrameList
 from gwm.stages.load_chunk import load_stills
 resource.setrlimit(resource.RLIMIT_DATA, (2 * 2**30, resource.RLIM_INFINITY))
-urls = tuple(f"{sys.argv[1 + number % 4]}/a.jpg?{number}" for number in range(512))
+urls = tuple(f"{sys.argv[1 + number % 4]}/a.jpg?{number}" for number in range(24))
 errors = load_stills(FrameList(kind="files", urls=urls), DecodeLimits(), num_threads=4).errors
 assert all("is not an image" in error for error in errors), {*errors}
 """
 
 
 @pytest.mark.slow
-def test_512_downloads_of_the_largest_size_fit_into_2_gib(public: WebServer, private: WebServer) -> None:
+def test_many_downloads_of_the_largest_size_fit_into_2_gib(public: WebServer, private: WebServer) -> None:
+    """They unpack to 6 GiB. 512 of them need no more, but a quarter of an hour."""
     with web_server(b"") as third, web_server(b"") as fourth:
         servers, packed = (public, private, third, fourth), gzip.compress(bytes(2**28))
         for server in servers:
