@@ -10,13 +10,16 @@ import re
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from gwm.common import storage
 from gwm.common.console import ANYWHERE, PUBLIC_ONLY, REFUSED, split_mark, with_mark
 from gwm.inputs.kinds import is_web, member_at
 
 HUB_REPOSITORY = re.compile(r"hf://(?:(?:datasets|spaces|buckets)/)?[^/@]+/[^/@]+")
+LITERAL_HOST = re.compile(
+    r"\w+://(?:[^/?#]*@)?(localhost|[\d.]+|\[[^/]+\])(?::\d+)?(?:[/?#]|$)", re.IGNORECASE
+)
 TRUST_VARIABLE = "_GWM_TRUST_LISTS"
 """Tells a decoding process decode.trust_lists, as JSON."""
 LEADS_OUTSIDE = (
@@ -85,9 +88,7 @@ def _stays_in(folder: str, path: str) -> bool:
 
 def _names_private_host(url: str) -> bool:
     """Whether a web address is private on its face."""
-    with suppress(ValueError):
-        host = urlsplit(url).hostname or ""
-        return host == "localhost" or (
-            (host[-1:].isdigit() or ":" in host) and not ip_address(host).is_global
-        )
+    if found := LITERAL_HOST.match(url):
+        with suppress(ValueError):
+            return found[1].lower() == "localhost" or not ip_address(found[1].strip("[]")).is_global
     return False
