@@ -169,10 +169,14 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
             f"{name} has other values than the images beside it ({kind}, {lowest:g} to {highest:g}): do it apart, or "
             "say with decode.value_range=[BLACK,WHITE] what is black and white in all, in another output"
         )
-    black, white = ends
-    scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))
-    grey = np.rint(scaled.clip(0, 255)).astype(np.uint8)
+    grey = between(image, *ends)
     return grey if grey.ndim == 3 else np.asarray(cv2.cvtColor(grey, cv2.COLOR_GRAY2BGR), np.uint8)
+
+
+def between(image: npt.NDArray[Any], black: float, white: float) -> Image:
+    """The values in 8 bits, from black to white; those beyond are clipped."""
+    scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))
+    return np.asarray(np.rint(scaled.clip(0, 255)), np.uint8)
 
 
 def values_of(image: npt.NDArray[Any]) -> Values:

@@ -150,8 +150,12 @@ NAMES = {
         "VIDEO_SUFFIXES": "gwm.inputs.kinds:VIDEO_SUFFIXES",
     },
     "gwm.media.video": {
-        name: f"gwm.inputs.video_frames:{name}"
-        for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
+        "NO_OTHER_FILES": "gwm.inputs.tracks:NO_OTHER_FILES",
+        "Times": "gwm.inputs.tracks:Listed",
+        **{
+            name: f"gwm.inputs.video_frames:{name}"
+            for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
+        },
     },
     "gwm.runtime.engine": {
         name: f"gwm.released:{name}" for name in ("is_little", "needs_no_ray", "run_stages")

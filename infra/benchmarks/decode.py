@@ -2,8 +2,14 @@
 
 Both decode the same file with the same threads and scale every frame with the same kernel; the frames must be
 equal. Ours decodes in a child process, so that a broken file cannot take a worker along.
+
+Planning is compared with that of another checkout, if GWM_BASELINE names its folder.
 """
 
+import json
+import os
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -23,6 +29,32 @@ HEIGHT_PX, WIDTH_PX = 240, 428
 CLIP_FRAMES = 32
 LONG_REPEATS = 40
 LIMITS = DecodeLimits()
+PLANNING = r"""
+import io, json, re, sys, time
+from pathlib import Path
+from gwm.common import storage
+from gwm.media.frames import all_frames
+from gwm.media.sources import Source
+from gwm.media.video import decode_frames, probe
+
+class Counted(io.FileIO):
+    num_bytes = 0
+    def read(self, size=-1):
+        data = super().read(size)
+        Counted.num_bytes += len(data)
+        return data
+
+storage.open_read, source, seconds = Counted, Source(url=sys.argv[1], name="v", kind="video"), []
+for _ in range(int(sys.argv[2])):
+    Counted.num_bytes, began = 0, time.process_time()
+    frames = all_frames(source, probe(source))
+    seconds.append(time.process_time() - began)
+num_bytes, last = Counted.num_bytes, frames.pick(range(len(frames) - 32, len(frames)))
+decode_frames(source.url, last.pts, seek_pts=last.seek_pts, timed=last.timed, sizes_px=((240, 428),))
+peak_kib = int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+print(json.dumps({"seconds": min(seconds), "bytes": num_bytes, "peak_mib": peak_kib / 1024}))
+"""
+"""A program that plans a video some times, and decodes its last clip."""
 
 
 def write_video(path: Path, repeats: int) -> None:
@@ -62,12 +94,48 @@ def clip(frames: FrameList, first: int, count: int) -> Frames:
     return frames.pick(range(first, first + count)).read(HEIGHT_PX, WIDTH_PX, LIMITS)
 
 
+def planning(path: Path, checkout: str | None = None, rounds: int = 20) -> dict[str, float]:
+    """What PLANNING measures in a new process, with this code or that of a checkout."""
+    elsewhere = {"PYTHONPATH": f"{checkout}:{checkout}/pipeline"} if checkout else {}
+    command = [sys.executable, "-P", "-c", PLANNING, str(path), str(rounds)]
+    return dict(json.loads(subprocess.check_output(command, env=os.environ | elsewhere)))
+
+
+def report_planning(short: Path, long: Path) -> None:
+    """Prints the rows of planning; the long video has ten times the frames."""
+    small, large = (planning(path, rounds=1)["peak_mib"] for path in (short, long))
+    what = "planning, and the last clip of ten times the frames"
+    report(
+        "decode",
+        what,
+        "times the memory",
+        large / small,
+        at_most=1.05,
+        **rounded(short_mib=small, long_mib=large),
+    )
+    for path in (short, long) if (baseline := os.environ.get("GWM_BASELINE")) else ():
+        pairs = [(planning(path, baseline), planning(path)) for _ in range(3)]
+        for name in ("bytes", "seconds"):
+            before, now = (min(each[name] for each in side) for side in zip(*pairs, strict=True))
+            what = f"planning {path.name}"
+            report(
+                "decode",
+                what,
+                f"times the baseline's {name}",
+                now / before,
+                at_most=1,
+                before=before,
+                now=now,
+            )
+
+
 def main() -> None:
     """Prints a row for each target."""
     with tempfile.TemporaryDirectory() as temporary:
         short, long = Path(temporary) / "short.mp4", Path(temporary) / "long.mp4"
         write_video(short, 4)
         write_video(long, LONG_REPEATS)
+        report_planning(short, long)
         short_frames, long_frames = planned(short), planned(long)
         clip(short_frames, 0, 2)  # the child is there
         whole = side_by_side(lambda: by_pyav(short, 160), lambda: clip(short_frames, 0, 160), rounds=11)

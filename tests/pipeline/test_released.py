@@ -4,7 +4,8 @@ tests/released/ holds small outputs of commit fb2ae98, made in a bucket of that 
 which one each is broken, their flow, a model, a training that was killed, and masks. tests/released-ff6732b/ holds
 what that commit made of the same inputs: a linear probe, and masks with soft borders. tests/released-b34fb3d/ holds a
 residual model, masks with keys in int8, and three commands that were stopped: a training (half), and `gwm segment` of a
-video while it learned (half-learned) and while it wrote masks (half-masks). These files never change.
+video while it learned (half-learned) and while it wrote masks (half-masks). Its recordings/ has videos whose frames it
+numbered wrongly, with their masks and flow. These files never change.
 """
 
 import json

@@ -5,6 +5,7 @@
 <url>/quarantine/<unit>.json    one for each unit that cannot be done, with the reason
 <url>/skipped/<unit>.parquet    one without rows for each unit that had nothing to compute
 <url>/ledger/*.parquet          what these three folders hold, so that a rerun need not read them
+<url>/ledger/checked/<hash>     where an earlier version began it: one for each video whose frames have today's numbers
 <url>/chunk-sizes/<number>      one for each other chunk_images with which a rerun went on
 
 Ray Data can resume a job itself, but it counts an input as done when its first row is written. Where a stage makes
@@ -100,6 +101,8 @@ class Dataset:
     shards must have the same columns, and take no archives."""
     kept_types: tuple[tuple[str, str], ...] = ()
     """The masks' `keep_columns`, each with its Arrow type."""
+    has_old_frames: bool = False
+    """Whether it was begun by a version that numbered the frames of some videos otherwise."""
 
     @staticmethod
     def found(url: str) -> "Dataset | None":
@@ -128,6 +131,7 @@ class Dataset:
         naming: Naming = "stem" if "names" in values else "full"
         dataset = Dataset(url=storage.absolute(url), root=root, naming=naming, kept_types=tuple(kept_types))
         description = _described(kind, values, schema_version, root) | {"names": naming, "samples": True}
+        description |= {} if kind == "model" else {"frames_as_shown": True}
         if kind == "masks":
             description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True}
             description |= {"kept_types": [*kept_types]} if kept_types else {}
@@ -180,6 +184,7 @@ class Dataset:
             auto_int8=bool(found.get("auto_int8", found["kind"] != "masks")),
             has_keys=bool(found.get("keys", found["kind"] != "masks")),
             kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
+            has_old_frames=not found.get("frames_as_shown"),
         )
 
     def description(self) -> dict[str, Any]:

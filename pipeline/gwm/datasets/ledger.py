@@ -33,7 +33,7 @@ from gwm.common.fingerprint import digest
 from gwm.inputs.files import present
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, suffix_of
 
-FOLDER = "ledger"
+FOLDER, CHECKED = "ledger", "checked"
 READERS = 16
 FOOTER_BYTES = 2**16
 """Read from the end of a shard at first: enough for the footer of most."""
@@ -271,6 +271,16 @@ def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry
     write_part(url, entries)
     with ThreadPoolExecutor(READERS) as threads:
         list(threads.map(storage.delete, parts))
+
+
+def checked_url(url: str, name: str) -> str:
+    """Where a dataset that `has_old_frames` notes that it holds no outdated ones of this video or archive."""
+    return storage.join(url, FOLDER, CHECKED, name_digest(name).hex())
+
+
+def checked_urls(url: str) -> set[str]:
+    """All these notes."""
+    return {*storage.list_folder(storage.join(url, FOLDER, CHECKED))}
 
 
 class PartWriter:

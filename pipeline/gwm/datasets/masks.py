@@ -18,8 +18,8 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import MASK_METHOD, Dataset
 from gwm.inputs.columns import KEY, column_of
-from gwm.inputs.files import shown
-from gwm.inputs.kinds import VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
+from gwm.inputs.files import is_nameless, shown
+from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
 from gwm.media.frames import FrameList
 from gwm.media.images import encode_image, read_jpeg
 from gwm.media.lists import name_today
@@ -242,7 +242,9 @@ class Inputs:
         suffix = PurePosixPath(row.source).suffix.lower()
         if suffix in VIDEO_SUFFIXES or is_web(self._url(row)):
             return True
-        return not suffix and not storage.is_folder(self._url(row))
+        url = self._url(row)
+        may_be_file = suffix in TIFF_SUFFIXES or is_nameless(row.source)
+        return may_be_file and (member_at(url) is not None or not storage.is_folder(url))
 
     def _url(self, row: MaskRow) -> str:
         if row.archive is None:

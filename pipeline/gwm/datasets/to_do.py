@@ -16,7 +16,17 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import HAS_ERROR, KEY, READERS, Held, Ledger, ShardEntry, name_hash
+from gwm.datasets.ledger import (
+    HAS_ERROR,
+    KEY,
+    READERS,
+    Held,
+    Ledger,
+    ShardEntry,
+    checked_url,
+    checked_urls,
+    name_hash,
+)
 from gwm.datasets.names import delete_files, file_url
 from gwm.datasets.units import Input, Outcome, Settled, Status
 from gwm.inputs.columns import type_of
@@ -136,15 +146,9 @@ class JobInputs:
         for source in self:
             held = [unit.entry for unit in ledger.find(source.name, source.size_bytes) if unit.is_current]
             num_frames += sum(entry.num_rows for entry in held)
-            if not held or len(held) < held[0].video_units:
-                unfinished.append(
-                    (
-                        name_hash(source.name),
-                        source.name,
-                        len(held),
-                        held[0].video_units if held else budget + 1,
-                    )
-                )
+            num_units = max((entry.video_units for entry in held), default=budget + 1)
+            if len(held) < num_units:
+                unfinished.append((name_hash(source.name), source.name, len(held), num_units))
         num_clips = max(0 if num_frames else 1, (budget - num_frames) // config.decode.clip_frames)
         if not unfinished or (num_frames and budget - num_frames < NEAR_ENOUGH * budget):
             return {}
@@ -189,13 +193,7 @@ class JobInputs:
             if source is None:  # a long run of finished inputs must not look like a listing that hangs
                 yield from known.flush(tidy=tidy)
             elif (before := known.as_before(source)).kind != "image":
-                max_units = None if allowed is None else allowed.get(source.name, 0)
-                settled = known.begun_video(before, has_enough=max_units == 0)
-                if settled is not None:
-                    begun = [
-                        unit.entry for unit in ledger.find(before.name, before.size_bytes) if unit.is_current
-                    ]
-                    found = Input(sources=[before], settled=settled, begun=begun, max_units=max_units)
+                found = known.left_of_video(before, None if allowed is None else allowed.get(source.name, 0))
             elif not known.has_photograph(before):
                 photographs.append(source)
                 if len(photographs) == group_size * (run_length if is_web(photographs[0].url) else 1):
@@ -343,9 +341,7 @@ class _Known:
             and not (held[0].has_error and (self._retry or is_signed(source.url)))
         )
         for unit in held[has_it:]:
-            hashes = self._outdated.setdefault(unit.entry.unit, set())
-            if hashes is not None:
-                hashes.add(name_hash(source.name))
+            self._take_out(source, unit.entry)
         if has_it:
             self._count_units([held[0].entry], num_errors=int(held[0].has_error))
         return has_it
@@ -356,17 +352,38 @@ class _Known:
         self._counted.update(entry.unit for entry in new)
         self._count(new, num_inputs=len(new), num_errors=num_errors)
 
-    def begun_video(self, source: Source, *, has_enough: bool = False) -> Settled | None:
-        """The settled units of a video or an archive; None if no others are wanted. A replaced file loses all."""
-        held = self._find(source)
-        self._outdated |= {unit.entry.unit: None for unit in held if not unit.is_current}
-        entries = [unit.entry for unit in held if unit.is_current]
-        if self._retry:
-            entries = [entry for entry in entries if not entry.num_errors]
-        if has_enough or (entries and len(entries) >= entries[0].video_units):
+    def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
+        """A video or an archive with its settled units; None if no others are wanted. A replaced file loses all."""
+        begun = []
+        for unit in self._find(source):
+            if not unit.entry.video_units:  # a stack, of which the first page was taken for a photograph
+                self._take_out(source, unit.entry)
+            elif unit.is_current:
+                begun.append(unit.entry)
+            else:
+                self._outdated[unit.entry.unit] = None
+        entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
+        has_videos = source.kind == "video" or (source.kind == "archive" and any(e.is_video for e in begun))
+        is_unchecked = self._dataset.has_old_frames and (
+            checked_url(self._dataset.url, source.name) not in self._checked
+        )
+        has_all = max_units == 0 or (entries and len(entries) >= max(each.video_units for each in entries))
+        if has_all and not (is_unchecked and has_videos and begun):
             self._count(entries, num_inputs=1, num_errors=sum(entry.num_errors for entry in entries))
             return None
-        return {entry.unit: (_status_of(entry), entry.num_errors) for entry in entries}
+        settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in entries}
+        return Input(
+            sources=[source], settled=settled, begun=begun, max_units=max_units, is_unchecked=is_unchecked
+        )
+
+    @cached_property
+    def _checked(self) -> set[str]:
+        return checked_urls(self._dataset.url)
+
+    def _take_out(self, photograph: Source, entry: ShardEntry) -> None:
+        hashes = self._outdated.setdefault(entry.unit, set())
+        if hashes is not None:
+            hashes.add(name_hash(photograph.name))
 
     def _find(self, source: Source) -> list[Held]:
         held = self._ledger.find(source.name, source.size_bytes)

@@ -39,6 +39,8 @@ class Input:
     """How many of its other units the frame budget allows."""
     num_chunks: int = 1
     """Of photographs. Those on the web come in several at once, so that they can be fetched ahead."""
+    is_unchecked: bool = False
+    """Whether an earlier version may have numbered its frames otherwise."""
 
     @property
     def is_video(self) -> bool:
@@ -75,7 +77,9 @@ class Unit(Timed):
     input_units: int = 0
     """The number of units of its input, in the first of these; 0 in the others."""
     notes: Sequence[str] = ()
-    """Of a whole archive: as in `Outcome`."""
+    """As in `Outcome`."""
+    is_revised: bool = False
+    """As in the `VideoIndex` of its video."""
 
     def entry(self) -> ShardEntry:
         """Its line in the ledger while it has no shard."""
@@ -264,7 +268,13 @@ class Outcome(Timed):
     def of(unit: Unit, status: Status, entry: ShardEntry, **values: Any) -> "Outcome":
         """The outcome of a unit that this run has done or given up."""
         counts = {"num_inputs": int(unit.input_units > 0), "input_units": unit.input_units}
-        values = {"num_errors": entry.num_errors, "seconds": unit.seconds, **counts, **values}
+        values = {
+            "num_errors": entry.num_errors,
+            "seconds": unit.seconds,
+            "notes": unit.notes,
+            **counts,
+            **values,
+        }
         return Outcome(status=status, source=unit.source, entry=entry, **values)
 
 

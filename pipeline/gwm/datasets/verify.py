@@ -21,7 +21,7 @@ from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 OURS = re.compile(
-    r"dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
+    r"ledger/checked/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
     r"|chunk-sizes/\d+"
 )

@@ -19,7 +19,7 @@ from gwm.common.errors import UnitError
 from gwm.config import ExportConfig
 from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.names import file_url, film_url, namesakes, write_png
-from gwm.export.shards import each_shard, mask_dataset, read_masks
+from gwm.export.shards import each_shard_with_images, mask_dataset, read_masks
 from gwm.media.cutouts import cutout_file
 from gwm.media.images import Image
 from gwm.media.pictures import put_before, read_background
@@ -33,7 +33,7 @@ from gwm.stages.write_overlay import FRAMES_AT_ONCE, Film, cut_out_frame
 def write_cutouts(config: ExportConfig) -> Counter[str]:
     """A file for each photograph and each video. One that is there no more, or was changed, is named and left out."""
     cutouts = _Cutouts(config)
-    counts = each_shard(mask_dataset(config), cutouts.write_photographs)
+    counts = each_shard_with_images(config, cutouts.inputs, cutouts.write_photographs)
     if cutouts.videos:
         with Progress("films", unit="videos", total=len(cutouts.videos)) as progress:
             for source in sorted(cutouts.videos):
@@ -48,7 +48,7 @@ class _Cutouts:
     def __init__(self, config: ExportConfig) -> None:
         dataset = mask_dataset(config)
         self._config, self._naming = config, dataset.naming
-        self._inputs = Inputs(str(config.images), config.decode, dataset.root_for(str(config.images)))
+        self.inputs = Inputs(str(config.images), config.decode, dataset.root_for(str(config.images)))
         self._behind = (
             None if config.background is None else read_background(config.background, config.decode)
         )
@@ -74,7 +74,7 @@ class _Cutouts:
         """Returns whether it failed."""
         suffix = ".webp" if self._is_for_web else ".png"
         try:
-            original, mask = read_with_mask(row, self._inputs.frame_list([row]).urls[0], self._config.decode)
+            original, mask = read_with_mask(row, self.inputs.frame_list([row]).urls[0], self._config.decode)
             encoded = cutout_file(original, mask, suffix, crop=self._config.crop, background=self._behind)
         except UnitError as error:
             say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
@@ -91,7 +91,7 @@ class _Cutouts:
         shards = [shard for _, shard in sorted(self.videos[source])]
         masks = chain.from_iterable(self._masks(shard) for shard in shards)
         first = next(masks)
-        video = self._inputs.video(first[0])
+        video = self.inputs.video(first[0])
         try:
             index = sandboxed(limits, probe, video)
             with storage.open_write(film_url(video, self._config.output, self._naming, suffix)) as file:

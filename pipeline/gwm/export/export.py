@@ -4,6 +4,7 @@ Each run writes all files again, each in one piece. Equal inputs give equal byte
 `errors`.
 """
 
+import json
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -71,9 +72,11 @@ def export(config: ExportConfig) -> dict[str, Any]:
     """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
     began = time.monotonic()
     write = _writer(config)
-    if config.images is None and config.format in WITH_IMAGES:
-        made_of = mask_dataset(config).description()["config"]["images"]
-        config = replace(config, images=str(made_of))
+    if config.format in WITH_IMAGES:
+        made = mask_dataset(config).description()["config"]
+        value_range = config.decode.value_range or tuple(json.loads(made.get("decode.value_range", "[]")))
+        decode = replace(config.decode, value_range=value_range)
+        config = replace(config, images=config.images or str(made["images"]), decode=decode)
     with with_model_at_hand(config) as at_hand:
         counts = write(at_hand)
     return {

@@ -18,8 +18,9 @@ from gwm.config import ExportConfig
 from gwm.datasets.flow_files import FlowPx, encode_flo, encode_kitti
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.flow_record import decode_flow, has_flow_column, stored_integers
+from gwm.datasets.masks import MaskRow
 from gwm.datasets.names import video_folder
-from gwm.export.shards import each_shard, folder_of
+from gwm.export.shards import FileNames, each_shard, folder_of
 
 Encode = Callable[[FlowPx], bytes]
 
@@ -36,17 +37,25 @@ def write_kitti(config: ExportConfig) -> Counter[str]:
 
 def _write(config: ExportConfig, encode: Encode, suffix: str) -> Counter[str]:
     flow = open_flow_dataset(str(config.flow))
-    write = partial(_write_shard, config.output, flow.gaps, encode, suffix, {})
+    write = partial(
+        _write_shard, config.output, flow.gaps, encode, suffix, {}, FileNames(config, flow.dataset)
+    )
     return each_shard(flow.dataset, write)
 
 
 def _write_shard(
-    output: str, gaps: tuple[int, ...], encode: Encode, suffix: str, videos: dict[str, str], shard: str
+    output: str,
+    gaps: tuple[int, ...],
+    encode: Encode,
+    suffix: str,
+    videos: dict[str, str],
+    names: FileNames,
+    shard: str,
 ) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for row in _rows(shard):
+    for stem, row in _rows(shard, names):
         video = row["video"][0].as_py()
-        name = f"{folder_of(video, video_folder(video), videos)}/{row['frame_index'][0].as_py():05d}"
+        name = f"{folder_of(video, video_folder(video), videos)}/{stem}"
         storage.write_bytes(storage.join(output, "JPEGImages", f"{name}.jpg"), row["image"][0].as_py())
         counts["frames"] += 1
         for gap in (gap for gap in gaps if row[has_flow_column(gap)][0].as_py()):
@@ -56,11 +65,14 @@ def _write_shard(
     return counts
 
 
-def _rows(shard: str) -> Iterator[pa.Table]:
-    """The rows of a shard, one at a time."""
+def _rows(shard: str, names: FileNames) -> Iterator[tuple[str, pa.Table]]:
+    """The rows of a shard, one at a time, with the names of their frames."""
     try:
         with storage.open_read(shard) as source:
             file = pq.ParquetFile(source)
-            yield from map(file.read_row_group, range(file.num_row_groups))  # a row group is one row
+            places = file.read(["video", "frame_index"]).to_pylist()
+            frames = [MaskRow(source=each["video"], frame_index=each["frame_index"]) for each in places]
+            for number, stem in enumerate(names.stems(frames) if frames else ()):
+                yield stem, file.read_row_group(number)  # a row group is one row
     except pa.ArrowException as error:
         raise GwmError(f"{shard} is not a flow shard that can be read: {error}.") from error

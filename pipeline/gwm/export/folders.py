@@ -14,7 +14,6 @@ import tarfile
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
-from pathlib import PurePosixPath
 
 import numpy as np
 
@@ -26,7 +25,16 @@ from gwm.datasets.dataset import Naming
 from gwm.datasets.ledger import unit_of
 from gwm.datasets.masks import Inputs
 from gwm.datasets.names import safe_key, sequence_name, write_mask
-from gwm.export.shards import by_source, each_shard, folder_of, mask_dataset, mask_of, read_masks
+from gwm.export.shards import (
+    FileNames,
+    by_source,
+    each_shard,
+    each_shard_with_images,
+    folder_of,
+    mask_dataset,
+    mask_of,
+    read_masks,
+)
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_indexed_png, encode_mask_png
 
@@ -34,20 +42,21 @@ DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction"
 
 
 def write_png(config: ExportConfig) -> Counter[str]:
-    """One PNG for each mask, named as in `gwm segment`; a video has a folder of numbered frames."""
+    """One PNG for each mask, named as in `gwm segment`; a video has a folder of frames."""
     dataset = mask_dataset(config)
-    return each_shard(dataset, partial(_write_pngs, config, dataset.naming))
+    return each_shard(dataset, partial(_write_pngs, config, dataset.naming, FileNames(config, dataset)))
 
 
 def write_davis(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of DAVIS 2016."""
-    return each_shard(mask_dataset(config), _VideoFolders(config, "480p", encode_mask_png))
+    folders = _VideoFolders(config, "480p", encode_mask_png)
+    return each_shard_with_images(config, folders.inputs, folders)
 
 
 def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of YouTube-VOS, with meta.json."""
     folders = _VideoFolders(config, "", lambda mask: encode_indexed_png(mask.astype(np.uint8)))
-    counts = each_shard(mask_dataset(config), folders)
+    counts = each_shard_with_images(config, folders.inputs, folders)
     videos = {
         sequence: {"objects": {"1": {"category": "object", "frames": sorted(frames)}}}
         for sequence, frames in sorted(folders.seen.items())
@@ -59,19 +68,19 @@ def write_youtube_vos(config: ExportConfig) -> Counter[str]:
 def write_webdataset(config: ExportConfig) -> Counter[str]:
     """One UNIT.tar for each mask shard."""
     inputs = Inputs(str(config.images), config.decode)
-    return each_shard(mask_dataset(config), partial(_write_tar, config, inputs))
+    return each_shard_with_images(config, inputs, partial(_write_tar, config, inputs))
 
 
-def _write_pngs(config: ExportConfig, naming: Naming, shard: str) -> Counter[str]:
+def _write_pngs(config: ExportConfig, naming: Naming, names: FileNames, shard: str) -> Counter[str]:
     rows, counts = read_masks(shard, config)
-    for row in rows:
-        mask = mask_of(row, config.decode)
-        if row.frame_index is None:
-            write_mask(row.source, mask, config.output, naming)
-        else:
-            folder = safe_key(row.source, is_folder=True)
-            url = storage.join(config.output, folder, f"{row.frame_index:05d}.png")
-            storage.write_bytes(url, encode_mask_png(mask))
+    for run in by_source(rows):
+        for row, stem in zip(run, names.stems(run), strict=True):
+            mask = mask_of(row, config.decode)
+            if row.frame_index is None:
+                write_mask(row.source, mask, config.output, naming)
+            else:
+                url = storage.join(config.output, safe_key(row.source, is_folder=True), f"{stem}.png")
+                storage.write_bytes(url, encode_mask_png(mask))
     return counts
 
 
@@ -81,7 +90,8 @@ class _VideoFolders:
     def __init__(self, config: ExportConfig, resolution: str, encode: Callable[[Mask], bytes]) -> None:
         self._config, self._encode = config, encode
         self._sources: dict[str, str] = {}
-        self._inputs = Inputs(str(config.images), config.decode)
+        self.inputs = Inputs(str(config.images), config.decode)
+        self._names = FileNames(config, mask_dataset(config))
         self._images = storage.join(config.output, "JPEGImages", resolution)
         self._masks = storage.join(config.output, "Annotations", resolution)
         self.seen: dict[str, list[str]] = defaultdict(list)
@@ -97,8 +107,7 @@ class _VideoFolders:
                     f"format={self._config.format} has videos only, and {source} is a single image."
                 )
             sequence = folder_of(source, sequence_name(source), self._sources)
-            names = [safe_key(PurePosixPath(name).stem) for name in self._inputs.file_names(run)]
-            for row, name, jpeg in zip(run, names, self._inputs.jpegs(run), strict=True):
+            for row, name, jpeg in zip(run, self._names.stems(run), self.inputs.jpegs(run), strict=True):
                 mask = mask_of(row, self._config.decode)
                 storage.write_bytes(storage.join(self._images, sequence, f"{name}.jpg"), jpeg)
                 storage.write_bytes(storage.join(self._masks, sequence, f"{name}.png"), self._encode(mask))

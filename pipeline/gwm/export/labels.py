@@ -35,7 +35,7 @@ from gwm.export.objects import (
     object_columns,
     objects_of,
 )
-from gwm.export.shards import by_source, each_shard, mask_dataset, read_masks
+from gwm.export.shards import FileNames, by_source, each_shard_with_images, mask_dataset, read_masks
 from gwm.inputs.web import public_url
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import input_root
@@ -59,26 +59,27 @@ NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]
 def write_yolo(config: ExportConfig) -> Counter[str]:
     """Folders for training Ultralytics' networks for segmentation; an image without an object has an empty label."""
     dataset, inputs = mask_dataset(config), Inputs(str(config.images), config.decode)
-    counts = each_shard(dataset, partial(_write_yolo_files, config, object_columns(dataset), inputs))
+    write = partial(_write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset))
+    counts = each_shard_with_images(config, inputs, write)
     storage.write_bytes(storage.join(config.output, "data.yaml"), DATA_YAML)
     return counts
 
 
 def _write_yolo_files(
-    config: ExportConfig, columns: Sequence[str], inputs: Inputs, shard: str
+    config: ExportConfig, columns: Sequence[str], inputs: Inputs, names: FileNames, shard: str
 ) -> Counter[str]:
     rows, counts = read_masks(shard, config, columns)
     for run in by_source(rows):
-        for row, jpeg in zip(run, inputs.jpegs(run), strict=True):
+        for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
             found = objects_of(row, config.decode, with_outlines=True)
             lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
-            key = _yolo_key(row)
+            key = _yolo_key(row, stem)
             storage.write_bytes(storage.join(config.output, "images", f"{key}.jpg"), jpeg)
             storage.write_bytes(storage.join(config.output, "labels", f"{key}.txt"), lines.encode())
     return counts
 
 
-def _yolo_key(row: MaskRow) -> str:
+def _yolo_key(row: MaskRow, stem: str) -> str:
     """An image's path below `images`, without the suffix.
 
     Ultralytics looks for labels where the last folder called `images` is called `labels`. So no other one may be.
@@ -86,7 +87,7 @@ def _yolo_key(row: MaskRow) -> str:
     if row.frame_index is None:
         key = file_url(row.source, "", ".png").removesuffix(".png").strip("/")
     else:
-        key = f"{safe_key(row.source)}/{row.frame_index:05d}"
+        key = f"{safe_key(row.source)}/{stem}"
     return re.sub(r"(?<![^/])(images_*)/", r"\1_/", key)
 
 

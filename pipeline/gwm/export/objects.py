@@ -11,8 +11,8 @@ from pycocotools import mask as coco
 from gwm.common.console import Progress
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
-from gwm.export.shards import OBJECT_COLUMNS, by_source, mask_dataset, read_masks
+from gwm.datasets.masks import MaskRow, decode_mask, readable_mask
+from gwm.export.shards import OBJECT_COLUMNS, FileNames, by_source, mask_dataset, read_masks
 from gwm.media.images import Mask
 from gwm.media.sandbox import sandboxed
 
@@ -60,10 +60,8 @@ def labelled_images(
 
 
 def file_names(config: ExportConfig) -> NameImages:
-    """Names images by their files. Frames of a folder are named by their numbers unless `images` is given."""
-    if config.images is None:
-        return lambda rows: [*map(frame_path, rows)]
-    return Inputs(config.images, config.decode).file_names
+    """Names images as the input did."""
+    return FileNames(config, mask_dataset(config))
 
 
 def object_columns(dataset: Dataset) -> Sequence[str]:

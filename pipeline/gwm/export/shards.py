@@ -3,17 +3,24 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
 from itertools import groupby, islice
+from pathlib import PurePosixPath
 
-from gwm.common.console import Progress
-from gwm.common.errors import GwmError
+from gwm.common.console import Progress, printable, say_once
+from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MaskRow, decode_mask, readable_mask
+from gwm.datasets.ledger import checked_url, checked_urls
+from gwm.datasets.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
 from gwm.datasets.names import safe_key
+from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.media.images import Mask
 from gwm.media.sandbox import sandboxed
 from gwm.media.tables import read_columns
+from gwm.media.video import probe
 
 WRITERS = 4
 """Number of shards that are processed at the same time: one is decoded while another waits for storage."""
@@ -37,6 +44,70 @@ def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counte
                 totals += counts
                 progress.advance(**totals)
     return totals
+
+
+def each_shard_with_images(
+    config: ExportConfig, inputs: Inputs, write: Callable[[str], Counter[str]]
+) -> Counter[str]:
+    """`each_shard` of the masks, without videos whose masks an earlier version made of other frames than these."""
+    dataset, outdated, left_out = mask_dataset(config), dict[str, bool](), dict[str, int]()
+    checked = checked_urls(dataset.url)
+    for entry in dataset.entries() if dataset.has_old_frames else ():
+        if entry.is_video and checked_url(dataset.url, entry.input_name) not in checked:
+            shard = dataset.shard_url(entry.unit)
+            if entry.source not in outdated:
+                outdated[entry.source] = _is_outdated(
+                    read_masks(shard, replace(config, min_quality=0))[0], inputs, config.decode
+                )
+            left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
+    for name in filter(outdated.get, outdated):
+        say_once(
+            f"gwm: {printable(name)} is left out, as an earlier version numbered its frames wrongly: run the command "
+            "again that made its masks."
+        )
+    return each_shard(
+        dataset, lambda shard: Counter(errors=left_out[shard]) if shard in left_out else write(shard)
+    )
+
+
+def _is_outdated(rows: Sequence[MaskRow], inputs: Inputs, limits: DecodeLimits) -> bool:
+    with suppress(UnitError):  # whoever reads its frames says so
+        return bool(rows) and sandboxed(limits, probe, inputs.video(rows[0])).is_revised
+    return False
+
+
+class FileNames:
+    """Names images as the input did: the frames of a folder by their files, and those of a video by their numbers."""
+
+    def __init__(self, config: ExportConfig, dataset: Dataset) -> None:
+        self._config, self._dataset = config, dataset
+
+    def __call__(self, rows: Sequence[MaskRow]) -> list[str]:
+        """Paths below the input; all rows are of one source. A folder that is gone has numbers too."""
+        if rows[0].frame_index is not None and suffix_of(rows[0].source) not in VIDEO_SUFFIXES:
+            try:
+                return self._inputs.file_names(rows)
+            except (GwmError, UnitError):
+                if self._config.images is not None:
+                    raise
+                say_once(
+                    "gwm: folders of frames are no longer where they were read, so their frames are named by "
+                    "numbers: images= gives their path."
+                )
+        return [*map(frame_path, rows)]
+
+    def stems(self, rows: Sequence[MaskRow]) -> list[str]:
+        """The names of frames without their folder and suffix, made safe for file systems."""
+        return [safe_key(PurePosixPath(name).stem) for name in self(rows)]
+
+    @cached_property
+    def _inputs(self) -> Inputs:
+        if self._config.images is not None:
+            return Inputs(self._config.images, self._config.decode)
+        values, root = self._dataset.description()["config"], self._dataset.root
+        return Inputs(
+            root or str(values.get("images") or values.get("videos")), self._config.decode, sources=()
+        )
 
 
 def read_masks(

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from io import BytesIO
 from itertools import islice
 from typing import BinaryIO, NamedTuple, TypeVar, cast
 
@@ -18,13 +19,15 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.common.storage_errors import is_about_one_file, was_replaced
 from gwm.config import DecodeLimits
-from gwm.inputs.archives import BROKEN, TarReader, ZipReader
+from gwm.inputs.archives import BROKEN, Entry, Index, TarReader, ZipReader
 from gwm.inputs.kinds import (
     A_SUFFIX,
     ARCHIVE_SUFFIXES,
+    DOUBTFUL_SUFFIXES,
     FIRST_BYTES,
     KINDS,
     PARQUET,
+    TIFF_SUFFIXES,
     Kind,
     Member,
     Source,
@@ -35,6 +38,7 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
 from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
+from gwm.inputs.tiff import TIFF_MARK, is_stack
 from gwm.inputs.web import fetch_all, too_large
 from gwm_model.errors import first_line
 
@@ -47,6 +51,8 @@ READERS, READ_AT_ONCE = 32, 1000
 """Threads that look into files without a suffix, and files that are listed before they do."""
 SMALL_BYTES = 2**25
 """A worker holds several such files at once; a larger one is read where it is decoded, within decode.max_bytes."""
+DIRECTORY_BYTES = 2**14
+"""Enough for the tags of a page of a TIFF."""
 TRUSTED_FOR_S = 1.0
 """An open archive in a bucket is taken to be unchanged for so long."""
 
@@ -88,21 +94,45 @@ def is_nameless(url: str) -> bool:
 
 
 def with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | None]]:
-    """Whether each file is an image or a video: by its suffix, or by its content where it has none; else None."""
+    """Whether each file is an image or a video: by its suffix or, where that does not tell, its content; else None."""
     files = iter(files)
     with ThreadPoolExecutor(READERS) as threads:
         while some := list(islice(files, READ_AT_ONCE)):
             kinds = {url: KINDS.get(suffix_of(url)) for url, _ in some}
-            nameless = [url for url, kind in kinds.items() if kind is None and is_nameless(url)]
-            kinds |= zip(nameless, threads.map(_look_into, nameless), strict=True)
+            unknown = [url for url, kind in kinds.items() if (is_doubtful(url) if kind else is_nameless(url))]
+            kinds |= zip(unknown, threads.map(_look_into, unknown), strict=True)
             yield from ((url, other, kinds[url]) for url, other in some)
 
 
+def is_doubtful(url: str) -> bool:
+    """Whether a file is looked into though it has a suffix; one on the web would have to be fetched for it."""
+    return suffix_of(url) in DOUBTFUL_SUFFIXES and not is_web(url)
+
+
 def _look_into(url: str) -> Kind | None:
-    """What a file without a suffix is; None for a folder, and for what is missing."""
+    """What a file is by its content, or else by its suffix; None for a folder, and for what is missing."""
+    kind = KINDS.get(suffix_of(url))
     with suppress(UnitError), present(url):
-        return kind_by_content(storage.read_bytes(url, 0, FIRST_BYTES))
-    return None
+        start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
+        if kind == "image" or TIFF_MARK.match(start):
+            with storage.open_read(url) as file:
+                if hasattr(file, "cache"):  # of an object, whose next 50 MB would be read ahead
+                    file.cache.blocksize = DIRECTORY_BYTES
+                return "video" if is_stack(file) else "image"
+        return kind_by_content(start) or kind
+    return kind if kind == "image" else None
+
+
+def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
+    """The entries of a tar or zip, of which TIFF stacks are videos."""
+    for entry in index.entries:
+        has_pages = False
+        if suffix_of(entry.name) in TIFF_SUFFIXES and not isinstance(reader, ParquetReader):
+            with suppress(UnitError, *BROKEN):  # the stage that reads it says so
+                file, size_bytes = reader.open(entry.position, entry.name)
+                is_read = index.seek_cost > 1 and size_bytes < SMALL_BYTES  # gzip goes back only to its start
+                has_pages = is_stack(BytesIO(file.read()) if is_read else cast("BinaryIO", file))
+        yield entry._replace(kind="video") if has_pages else entry
 
 
 def with_size(source: Source) -> Source:
@@ -202,7 +232,9 @@ def read_contents(
     A member is named by its path below the archive's name. A second one of that path gets a folder, by its position.
     """
     with _errors_of(archive.url), storage.open_read(archive.url) as file:
-        index = _reader(archive.url, file).index(keep_columns, at_most, limits.tar_field)
+        reader = _reader(archive.url, file)
+        index = reader.index(keep_columns, at_most, limits.tar_field)
+        index.entries = [*_with_stacks(reader, index)]
     reach = Reach(_folder_of(archive.url), limits.trust_lists)
     for path in index.paths_elsewhere:
         reach.marked(*located(path, _folder_of(archive.url)))

@@ -16,7 +16,22 @@ Columns = tuple[tuple[str, Value], ...]
 VIDEO_SUFFIXES = frozenset(
     (
         *(".mp4", ".m4v", ".mov", ".avi", ".mkv", ".webm", ".mpg", ".mpeg", ".mts", ".m2ts", ".ts", ".wmv"),
-        *(".flv", ".3gp", ".3g2", ".ogv", ".vob", ".mxf", ".dv"),
+        *(
+            ".flv",
+            ".3gp",
+            ".3g2",
+            ".ogv",
+            ".vob",
+            ".mxf",
+            ".dv",
+            ".asf",
+            ".dav",
+            ".f4v",
+            ".m2t",
+            ".nut",
+            ".y4m",
+        ),
+        *(".h264", ".264", ".avc", ".h265", ".265", ".hevc", ".mjpeg", ".mjpg", ".m2v", ".ivf"),
     )
 )
 FRAME_SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"))
@@ -24,6 +39,10 @@ FRAME_SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".
 IMAGE_SUFFIXES = FRAME_SUFFIXES | {
     *(".heic", ".heif", ".avif", ".gif", ".jp2", ".jfif", ".jpe", ".mpo"),
 }
+TIFF_SUFFIXES = frozenset((".tif", ".tiff"))
+"""Such a file is a photograph, or a video if it is a stack of pages."""
+DOUBTFUL_SUFFIXES = TIFF_SUFFIXES | {".264", ".265"}
+"""The content of these files decides; the name of a photograph without a suffix may end in a number."""
 PARQUET = ".parquet"
 """Such a file is an archive or a list, as its columns say."""
 ARCHIVE_SUFFIXES = frozenset((".tar", ".tar.gz", ".tgz", ".zip", PARQUET))
@@ -39,7 +58,7 @@ CONTENTS: dict[Kind, re.Pattern[bytes]] = {
     ),
     "video": re.compile(
         rb"....(?:ftyp|moov|mdat|wide)|\x1aE\xdf\xa3|RIFF....AVI |OggS|FLV\x01|\0\0\x01[\xb3\xba]|G.{187}G|....G.{191}G"
-        rb"|0&\xb2u\x8ef\xcf\x11|\x06\x0e\x2b\x34\x02\x05|\x1f\x07\0",
+        rb"|0&\xb2u\x8ef\xcf\x11|\x06\x0e\x2b\x34\x02\x05|\x1f\x07\0|DHAV|DAHUA|\0\0\0\x01[\x09\x27\x47\x67\x40\x46]",
         re.DOTALL,
     ),
 }

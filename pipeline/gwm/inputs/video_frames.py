@@ -1,15 +1,18 @@
 """A video's decoded frames as pixels: in the right colours, upright, and with their transparency."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import av
 import numpy as np
 import numpy.typing as npt
+from av.video.format import VideoFormat
 from av.video.frame import VideoFrame
-from av.video.reformatter import Colorspace, Interpolation
+from av.video.reformatter import ColorRange, Colorspace, Interpolation
 from av.video.stream import VideoStream
 
+from gwm.common.errors import UnitError
+from gwm_model.decoding import FAR_BEYOND, between
 from gwm_model.originals import Original
 
 HD_LINES = 720
@@ -31,13 +34,46 @@ def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[object]]:
     return codec.decode  # type: ignore[no-any-return]
 
 
-def upright(frame: VideoFrame, channels: int, height_px: int, width_px: int) -> npt.NDArray[np.uint8]:
+def is_deep(pixels: VideoFormat) -> bool:
+    """Whether such pixels are an instrument's values: grey with more than 8 bits, or any with 16. HDR has 10 or 12."""
+    parts = pixels.components
+    return not any(part.is_alpha for part in parts) and parts[0].bits > (8 if len(parts) == 1 else 15)
+
+
+def deep_values(frame: VideoFrame) -> npt.NDArray[Any]:
+    """The values of a frame that `is_deep`, as they are stored: [H, W] or [H, W, 3]."""
+    parts, whole = frame.format.components, ColorRange.JPEG
+    if frame.format.name.startswith(("grayf32", "gbrpf32")):
+        return frame.to_ndarray()
+    name = "gray16le" if len(parts) == 1 else "rgb48le"
+    wide = frame.reformat(format=name, src_color_range=whole, dst_color_range=whole, threads=1)
+    return np.asarray(wide.to_ndarray(), np.uint16) >> max(0, 16 - parts[0].bits)
+
+
+def _in_8_bits(frame: VideoFrame, black: float, white: float) -> VideoFrame:
+    values = deep_values(frame)
+    if values.min() - black > FAR_BEYOND * max(white - black, 1):
+        raise UnitError(
+            f"it has other values than the inputs beside it ({values.min():g} to {values.max():g}): do it apart, or "
+            "say with decode.value_range=[BLACK,WHITE] what is black and white in all, in another output"
+        )
+    return VideoFrame.from_ndarray(
+        np.dstack([between(values, black, white)] * (1 if values.ndim == 3 else 3))
+    )
+
+
+def upright(
+    frame: VideoFrame, channels: int, height_px: int, width_px: int, value_range: Sequence[float] = ()
+) -> npt.NDArray[np.uint8]:
     """The frame [channels, H, W]: RGB before a plain background, or RGBA.
 
-    It is resized before the conversion, then rotated by the file's display matrix.
+    It is resized before the conversion, then rotated by the file's display matrix. `value_range` is black and white of
+    a frame that `is_deep`.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
+    if value_range and is_deep(frame.format):
+        frame = _in_8_bits(frame, *value_range)
     height, width = (width_px, height_px) if turns % 2 else (height_px, width_px)
     shrinks = height < frame.height and width < frame.width
     kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows

@@ -9,11 +9,13 @@ import numpy as np
 import pyarrow.parquet as pq
 
 from gwm.common import storage
+from gwm.common.console import printable
 from gwm.config import DecodeLimits
+from gwm.inputs.tracks import Numbers
 from gwm.media.images import decode_images
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, frame_urls
-from gwm.media.video import FROM_START, Frames, SizesPx, VideoIndex, decode_frames, probe
+from gwm.media.video import FROM_START, Frames, SizesPx, VideoIndex, changes_size, decode_frames, probe
 from gwm_model.images import decode_image, resize_image
 
 T = TypeVar("T")
@@ -34,6 +36,10 @@ class FrameList:
     """Of a video file: the keyframe before each frame; FROM_START where there is none."""
     seek_dts: tuple[int, ...] = ()
     """Of a video file that is not `timed`: the decoding time of that keyframe, by which the container finds it."""
+    seek_bytes: tuple[int, ...] = ()
+    """Of such a file: where that keyframe lies."""
+    checksums: tuple[int, ...] = ()
+    """Of such a file: by which each frame is known."""
     timed: bool = False
     """Of a video file: whether `pts` are the container's time stamps."""
     version: str = ""
@@ -55,6 +61,8 @@ class FrameList:
             pts=picked(self.pts),
             seek_pts=picked(self.seek_pts),
             seek_dts=picked(self.seek_dts),
+            seek_bytes=picked(self.seek_bytes),
+            checksums=picked(self.checksums),
         )
 
     def read(
@@ -109,6 +117,8 @@ class FrameList:
             frames.pts,
             seek_pts=frames.seek_pts,
             seek_dts=frames.seek_dts,
+            seek_bytes=frames.seek_bytes,
+            checksums=frames.checksums,
             timed=frames.timed,
             version=frames.version,
             num_threads=num_threads,
@@ -118,20 +128,33 @@ class FrameList:
             sizes_px=sizes_px,
         )
 
+    def notes(self, name: str, limits: DecodeLimits) -> list[str]:
+        """What the user should know of the frames of this video that were just read; mostly nothing."""
+        if self.kind == "video" and sandboxed(limits, changes_size, self.urls[0]):
+            return [
+                f"gwm: {printable(name)} changes its size: all its frames are scaled to that of the first."
+            ]
+        return []
+
 
 def all_frames(source: Source, index: VideoIndex) -> FrameList:
     """All frames of a video or of a folder of frames, by its index."""
     if source.kind == "frames":
         return FrameList(kind="files", urls=tuple(frame_urls(source)))
-    before = np.searchsorted(index.keyframe_pts, index.pts, side="right") - 1
-    seek_pts = np.append(index.keyframe_pts, FROM_START)[before]  # -1 takes the last
-    seek_dts = () if index.timed else np.append(index.keyframe_dts, FROM_START)[before].tolist()
+    before = (np.searchsorted(index.keyframe_pts, index.pts, side="right") - 1).tolist()
+
+    def of_keyframe(column: Numbers) -> tuple[int, ...]:
+        values = [*column.tolist(), FROM_START]  # -1 takes the last
+        return tuple(map(values.__getitem__, before))
+
     return FrameList(
         kind="video",
         urls=(source.url,),
         pts=tuple(index.pts.tolist()),
-        seek_pts=tuple(seek_pts.tolist()),
-        seek_dts=tuple(seek_dts),
+        seek_pts=of_keyframe(index.keyframe_pts),
+        seek_dts=() if index.timed else of_keyframe(index.keyframe_dts),
+        seek_bytes=() if index.timed else of_keyframe(index.keyframe_bytes),
+        checksums=tuple(index.checksums.tolist()),
         timed=index.timed,
         version=index.version,
     )

@@ -19,9 +19,11 @@ from PIL.ExifTags import Base
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
+from gwm.inputs.files import open_input, read_input, shown
 from gwm.inputs.files import present as present
-from gwm.inputs.files import read_input, shown
 from gwm.inputs.kinds import is_web, member_at
+from gwm.inputs.tiff import Tiff, is_tiff
+from gwm.inputs.tracks import errors_of, open_track, sampled_values
 from gwm.media.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm_model.decoding import (
     AS_STORED,
@@ -30,6 +32,7 @@ from gwm_model.decoding import (
     MAX_PIXELS,
     PNG_MARK,
     UnreadableImageError,
+    Values,
     common_range,
     decode_file,
     decode_original,
@@ -37,7 +40,7 @@ from gwm_model.decoding import (
     values_of,
 )
 from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
-from gwm_model.images import DOWNSCALED_SIDE_PX, downscaled_size, encode_downscaled
+from gwm_model.images import DOWNSCALED_SIDE_PX, anchor_positions, downscaled_size, encode_downscaled
 from gwm_model.images import Image as Image
 from gwm_model.images import decode_image as decode_image
 from gwm_model.images import encode_image as encode_image
@@ -51,6 +54,8 @@ Mask = npt.NDArray[np.bool_]
 HEADER_BYTES = 2**18
 """A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""
 REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.IMREAD_REDUCED_COLOR_8}
+FRAMES_MEASURED = 5
+"""Of a video with more than 8 bits."""
 HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
 """The tag of EXIF's GPS data in both byte orders, and XMP's."""
 
@@ -232,19 +237,20 @@ def _bytes_of(url: str, skip_noai: bool = False) -> bytes:
 def _decoded(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
     """Decodes within the sandbox's limits. An image that `is_single` has its own value range by default."""
     try:
-        return decode_file(shown(name), encoded, flags, _value_range(is_single), _most_pixels())
+        return decode_file(shown(name), encoded, flags, value_range_here(is_single), _most_pixels())
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error
 
 
 def _original(name: str, encoded: bytes, *, is_single: bool = False) -> Original:
     try:
-        return decode_original(shown(name), encoded, _value_range(is_single), _most_pixels())
+        return decode_original(shown(name), encoded, value_range_here(is_single), _most_pixels())
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error
 
 
-def _value_range(is_single: bool) -> tuple[float, ...] | None:
+def value_range_here(is_single: bool = False) -> tuple[float, ...] | None:
+    """What the sandbox was told is black and white; None where an image is to be measured by itself."""
     given = os.environ.get(VALUES_VARIABLE)
     return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
 
@@ -254,16 +260,34 @@ def _most_pixels() -> int:
     return int(os.environ.get("OPENCV_IO_MAX_IMAGE_PIXELS", MAX_PIXELS))
 
 
-def used_values(urls: Sequence[str]) -> tuple[float, float] | None:
+def values_in_video(url: str) -> list[Values]:
+    """The values of some frames of a video or a stack with more than 8 bits; UnitError if it cannot be read."""
+    with errors_of(url), open_input(url) as file:
+        if not is_tiff(file):
+            with open_track(url, file) as track:
+                return [*map(values_of, sampled_values(*track, FRAMES_MEASURED))]
+        stack = Tiff(file)
+        pages, _ = stack.readable_frames()
+        files = (stack.alone(pages[n], n) for n in anchor_positions(len(pages), FRAMES_MEASURED))
+        return [values for encoded in files for values in _deep_values(encoded)]
+
+
+def _deep_values(encoded: bytes) -> list[Values]:
+    with suppress(cv2.error):
+        image = cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)
+        return [values_of(image)] if image is not None and image.dtype != np.uint8 else []
+    return []
+
+
+def used_values(urls: Sequence[str], of_videos: Sequence[Values] = ()) -> tuple[float, float] | None:
     """Black and white of images with more than 8 bits; None where they use all values, or differ in kind."""
-    found = []
+    found = [*of_videos]
     for url in urls:
-        with suppress(GwmError, UnitError, cv2.error):  # a stage reports what cannot be read
+        with suppress(GwmError, UnitError):  # a stage reports what cannot be read
             whole = _bytes_of(url) if is_web(url) or member_at(url) else None
             start = storage.read_bytes(url, 0, 25) if whole is None else whole
             if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
-                image = cv2.imdecode(np.frombuffer(whole or _bytes_of(url), np.uint8), AS_STORED)
-                found += [values_of(image)] if image is not None and image.dtype != np.uint8 else []
+                found += _deep_values(whole or _bytes_of(url))
     return common_range(found)
 
 

@@ -13,7 +13,7 @@ from gwm.common import storage
 from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.columns import KEY, kept, plain
-from gwm.inputs.files import READ_AT_ONCE, is_nameless, with_kinds
+from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Kind, Source, is_web, kind_by_content, suffix_of
 from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
 from gwm.inputs.web import fetch_all, public_url
@@ -78,7 +78,7 @@ class ListedSources:
             suffix = suffix_of(url)
             kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
             kinds[url] = kind or self._usual
-            if kind is None and not url.startswith(REFUSED):
+            if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
                 unknown.append(url)
         for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
             may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))

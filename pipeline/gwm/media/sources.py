@@ -31,9 +31,9 @@ from gwm.inputs.kinds import (
 from gwm.inputs.kinds import Source as Source
 from gwm.inputs.reach import Reach
 from gwm.inputs.web import public_url
-from gwm.media.images import are_unlike, look_at_image, used_values
+from gwm.media.images import are_unlike, look_at_image, used_values, values_in_video
 from gwm.media.lists import ListedSources
-from gwm.media.sandbox import sandboxed
+from gwm.media.sandbox import each_sandboxed, sandboxed
 from gwm.media.tables import LIST_SUFFIXES as LIST_SUFFIXES
 from gwm.media.tables import BadListError, has_bytes, read_rows
 from gwm_model.images import anchor_positions
@@ -179,16 +179,21 @@ def unpacked(
 
 
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
-    """The values that are black and white in images with more than 8 bits, by a look at some of the first ones."""
-    deep, num_folders = Spread[str](IMAGES_MEASURED), 0
+    """The values that are black and white in inputs with more than 8 bits, by a look at some of the first ones."""
+    deep, videos, num_folders = Spread[str](IMAGES_MEASURED), Spread[str](IMAGES_MEASURED), 0
     for source in islice(unpacked(islice(sources, READ_AT_ONCE), limits, READ_AT_ONCE), READ_AT_ONCE):
         url = source.url
         if source.kind == "frames" and num_folders < IMAGES_MEASURED:
             num_folders, url = num_folders + 1, next(iter(frame_urls(source)), "")
-        if suffix_of(url) in DEEP_SUFFIXES:
-            deep.add(url)
+        if source.kind == "video" or suffix_of(url) in DEEP_SUFFIXES:
+            (videos if source.kind == "video" else deep).add(url)
+    brief = replace(limits, timeout_s=min(limits.timeout_s, LISTING_LIMITS.timeout_s))
+    measured = each_sandboxed(brief, values_in_video, videos.chosen(), num_threads=1)
+    of_videos = [values for some in measured if not isinstance(some, UnitError) for values in some]
     with suppress(UnitError):  # what cannot be decoded is reported by a stage
-        return sandboxed(limits, used_values, deep.chosen()) if deep.chosen() else None
+        return (
+            sandboxed(limits, used_values, deep.chosen(), of_videos) if deep.chosen() or of_videos else None
+        )
     return None
 
 

@@ -1,35 +1,34 @@
-"""Reading video frames by presentation time: an index without decoding, then only the requested frames.
+"""Reading a video's frames: an index of them, then only the requested ones.
 
-A frame is identified by its presentation time stamp, never by `number / rate`: rates vary, B-frames are stored out of
-order, and edit lists hide frames. In files without presentation times (AVI, raw streams) frames are counted instead:
-their index is made by decoding once, and a clip is counted from the keyframe before it.
+Frame n is the n-th that FFmpeg shows of the track that a player plays (`inputs/tracks.py`). It is found by its time
+stamp, never by `number / rate`: rates vary, B-frames are stored out of order, and edit lists hide frames. Where time
+stamps are missing or out of order, frames are counted from the keyframe before them, and known by a checksum.
 """
 
-import errno
 import os
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
-from itertools import chain, dropwhile
-from typing import BinaryIO, NamedTuple
+from itertools import islice, repeat
+from typing import BinaryIO, NamedTuple, cast
 
-import av.error
 import numpy as np
 import numpy.typing as npt
 from av.container import InputContainer
-from av.stream import Disposition
 from av.video.frame import VideoFrame
 from av.video.reformatter import ColorTrc
 from av.video.stream import VideoStream
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
-from gwm.common.storage_errors import server_status
+from gwm.inputs import tracks
 from gwm.inputs.files import open_input, present
 from gwm.inputs.mp4 import Tables
-from gwm.inputs.video_frames import decoder_of, quarter_turns, upright
-from gwm.media.images import look_at_image
+from gwm.inputs.tiff import Tiff, is_tiff
+from gwm.inputs.tracks import Listed, Numbers, Place, Reader, errors_of, open_track
+from gwm.inputs.video_frames import is_deep, quarter_turns, upright
+from gwm.media.images import decode_photograph, look_at_image, value_range_here
 from gwm.media.sandbox import allow_more_time
 from gwm.media.sources import Source, frame_urls
 from gwm_model.released import add_former_names
@@ -39,8 +38,6 @@ Frames = npt.NDArray[np.uint8]
 SizesPx = tuple[tuple[int, int], ...]
 """Heights and widths."""
 
-NO_OTHER_FILES = {"protocol_whitelist": "none"}
-"""Security: a playlist that is named like a video must not make FFmpeg open other files or URLs."""
 UNTIMED_CONTAINERS = frozenset({"avi"})
 FROM_START = -(2**62)
 """A time stamp before any other."""
@@ -53,6 +50,19 @@ EARLY_FRAME_S = 1e-3
 SLOWEST_BYTES_PER_S = 1e6
 """Lowest speed of planning where it reads a whole file, and decodes it if it is an AVI. An old film of two hours has
 180,000 frames in 700 MB."""
+SLOWEST_PIXELS_PER_S = 1e7
+"""Lowest speed of planning where it decodes a whole file."""
+FRAMES_TRIED = 16
+"""So many frames are decoded to see whether they are those that the packets promise."""
+FPS = 24
+"""Rate of frames without times, and of a single frame."""
+
+
+class MissingFramesError(UnitError):
+    """Some of the requested frames cannot be decoded."""
+
+    positions: Sequence[int] = ()
+    """Among those requested."""
 
 
 class Look(NamedTuple):
@@ -91,52 +101,164 @@ class VideoIndex:
     look: Look = PLAIN
     version: str = ""
     """Of the file (`storage.version_of`); another one has other frames."""
+    keyframe_bytes: Numbers = field(default_factory=lambda: np.zeros(0, np.int64))
+    """Where the keyframes lie in the file; empty where `timed` is true."""
+    checksums: Numbers = field(default_factory=lambda: np.zeros(0, np.int64))
+    """Of each frame that was counted."""
+    num_undecodable: int = 0
+    """Frames of the file that FFmpeg does not show. They have no number."""
+    has_sound: bool = False
+    is_revised: bool = False
+    """Whether earlier versions, which trusted the first track's packets, gave other frames for these numbers."""
 
 
 def probe(source: Source) -> VideoIndex:
-    """The index of a video or of a folder of frames; UnitError says why there is none."""
+    """The index of a video, a stack or a folder of frames; UnitError says why there is none."""
     if source.kind == "frames":
         return _probe_folder(source)
-    with _errors_of(source.url), open_input(source.url) as file:
-        return _probe_file(source, file)
+    with errors_of(source.url), open_input(source.url) as file:
+        index = _probe_stack(source, file) if is_tiff(file) else _probe_file(source, file)
+        return replace(index, version=storage.version_of(file))
 
 
 def _probe_file(source: Source, file: BinaryIO) -> VideoIndex:
-    with _container(source.url, file) as (container, stream):
-        first = next(_decoded(container, stream), None)
+    with open_track(source.url, file) as (container, stream):
+        first = next(tracks.all_decoded(container, stream), None)
         if first is None:
             raise UnitError(f"{source.name} has no frame that can be decoded")
-        height_px, width_px = first.height, first.width
-        pixel_aspect = stream.sample_aspect_ratio or Fraction(1)
-        if quarter_turns(first) % 2:
-            height_px, width_px, pixel_aspect = width_px, height_px, 1 / pixel_aspect
-        look = Look(pixel_aspect, first.color_trc, stream.guessed_rate or stream.average_rate)
-        has_tables = "mp4" in container.format.name
-        tick_s, rate = float(stream.time_base or 0.0), float(stream.average_rate or 25)
-    times = _table_times(source.url, file) if has_tables else None
-    if times is None:
-        allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
-        with _container(source.url, file) as (container, stream):
-            times = _packet_times(container, stream)
-    if times is None:
-        with _container(source.url, file) as (container, stream):
-            pts, keyframe_pts, keyframe_dts = _counted_frames(container, stream)
-        declared, tick_s = len(pts), 1.0 / rate
+        index = _index_like(first, stream)
+        is_other_track = stream.index != tracks.video_tracks(container)[0].index
+        kind, may_reorder = container.format.name, stream.codec_context.has_b_frames
+        tick_s, track = float(stream.time_base or 0.0), stream.index
+    listed = None if kind in UNTIMED_CONTAINERS else _listed(source.url, file, kind, track, may_reorder)
+    is_usual = (
+        "mp4" in kind and not first.interlaced_frame and listed and (listed.has_delay or not may_reorder)
+    )
+    pts = None if listed is None else _shown(source.url, file, listed, first, is_tried=not is_usual)
+    if listed is None or pts is None:
+        index = _counted(source.url, file, index, listed)
     else:
-        pts, keyframe_pts, declared = times
-        keyframe_dts = np.zeros(0, dtype=np.int64)
+        index = replace(
+            index,
+            pts=pts,
+            pts_s=np.asarray(pts * tick_s, dtype=np.float64),
+            keyframe_pts=listed.keyframe_pts,
+            keyframe_dts=np.zeros(0, np.int64),
+            timed=True,
+            declared_frames=len(pts) + listed.num_cut_off,
+            num_undecodable=len(listed.pts) - len(pts),
+            is_revised=len(pts) != len(listed.pts),
+        )
+    is_rescaled = bool(value_range_here()) and is_deep(first.format)
+    return replace(index, is_revised=index.is_revised or is_other_track or is_rescaled)
+
+
+def _numbered(num_frames: int, height_px: int, width_px: int) -> VideoIndex:
+    """The index of pictures that have no times, and can each be read by itself."""
+    number = np.arange(num_frames, dtype=np.int64)
     return VideoIndex(
-        pts=pts,
-        pts_s=np.asarray(pts * tick_s, dtype=np.float64),
-        keyframe_pts=keyframe_pts,
-        keyframe_dts=keyframe_dts,
-        timed=times is not None,
+        pts=number,
+        pts_s=number.astype(np.float64),
+        keyframe_pts=number,
+        keyframe_dts=number,
+        timed=False,
         height_px=height_px,
         width_px=width_px,
-        declared_frames=max(declared, len(pts)),
-        look=look,
-        version=storage.version_of(file),
+        declared_frames=num_frames,
     )
+
+
+def _index_like(first: VideoFrame, stream: VideoStream) -> VideoIndex:
+    """An index without frames, of the size and look of this one."""
+    height_px, width_px = first.height, first.width
+    pixel_aspect = stream.sample_aspect_ratio or Fraction(1)
+    if quarter_turns(first) % 2:
+        height_px, width_px, pixel_aspect = width_px, height_px, 1 / pixel_aspect
+    look = Look(pixel_aspect, first.color_trc, stream.guessed_rate or stream.average_rate)
+    return replace(
+        _numbered(0, height_px, width_px), look=look, has_sound=bool(stream.container.streams.audio)
+    )
+
+
+def _listed(url: str, file: BinaryIO, kind: str, track: int, may_reorder: bool) -> Listed | None:
+    """The frames by the tables of an MP4 or MOV file, or else by all packets.
+
+    The tables do not tell where they name no keyframe, nor with VP8, which hides some frames. The pictures cannot be
+    read beside them, and so the packets are neither probed nor parsed.
+    """
+    if "mp4" in kind and (tables := Tables(file)).hide_pictures():
+        with open_track(url, tables, fflags="noparse", probesize="32") as (container, _):
+            stream = cast("VideoStream", container.streams[track])
+            listed = tracks.listed_frames(container, stream, may_reorder=may_reorder)
+        if listed is not None and len(listed.keyframe_pts):
+            return listed
+    allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
+    with open_track(url, file) as opened:
+        return tracks.listed_frames(*opened, may_reorder=may_reorder)
+
+
+def _shown(url: str, file: BinaryIO, listed: Listed, first: VideoFrame, *, is_tried: bool) -> Numbers | None:
+    """The time stamps of the frames from the `first` that is shown; None where only decoding all of them tells."""
+    if not listed.is_in_order or first.pts is None:
+        return None
+    pts = listed.pts[np.searchsorted(listed.pts, first.pts) :]
+    begins_well = first.key_frame or (listed.begins_at_keyframe and len(pts) == len(listed.pts))
+    if not begins_well or pts[:1].tolist() != [first.pts]:
+        return None
+    if is_tried:
+        with open_track(url, file) as track:
+            found = [frame.pts for frame in islice(tracks.all_decoded(*track), min(FRAMES_TRIED, len(pts)))]
+        return pts if found == pts[:FRAMES_TRIED].tolist() else None
+    return pts
+
+
+def _counted(url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None) -> VideoIndex:
+    """The index with the frames that decoding the whole file gives."""
+    allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
+    frame_s = index.height_px * index.width_px / SLOWEST_PIXELS_PER_S
+    with open_track(url, file) as (container, stream):
+        found = tracks.counted_frames(container, stream, lambda: allow_more_time(frame_s))
+        tick_s, rate = float(stream.time_base or 0.0), float(tracks.counted_rate(stream))
+    number = np.arange(len(found.pts), dtype=np.int64)
+    times_s = number * (1.0 / rate) if listed is None else tracks.steady_times(found, tick_s, 1.0 / rate)
+    return replace(
+        index,
+        pts=number,
+        pts_s=np.asarray(times_s, np.float64),
+        keyframe_pts=found.keyframes[:, 0],
+        keyframe_dts=found.keyframes[:, 1],
+        keyframe_bytes=found.keyframes[:, 2],
+        checksums=found.checksums,
+        declared_frames=len(number) + (listed.num_cut_off if listed else 0),
+        num_undecodable=found.num_undecodable,
+        is_revised=found.has_damaged_packets if listed is None else not np.array_equal(found.pts, listed.pts),
+    )
+
+
+def _probe_stack(source: Source, file: BinaryIO) -> VideoIndex:
+    allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
+    stack = Tiff(file)
+    pages, is_whole = stack.readable_frames()
+    if not pages:
+        raise UnitError(f"{source.name} has no page that can be read")
+    index = _numbered(len(pages), *decode_photograph(source.url, stack.alone(pages[0], 0)).shape[:2])
+    return replace(
+        index,
+        pts_s=index.pts_s / FPS,
+        keyframe_bytes=np.array(pages, np.int64),
+        declared_frames=len(pages) + (not is_whole),
+        num_undecodable=stack.num_unlike,
+    )
+
+
+def _probe_folder(source: Source) -> VideoIndex:
+    with present(source.url):
+        urls = frame_urls(source)
+    if not urls:
+        raise UnitError(
+            f"{source.name} is no video or image that gwm reads, and no folder of numbered images"
+        )
+    return _numbered(len(urls), *look_at_image(urls[0])[0])
 
 
 def kept_frames(pts_s: npt.NDArray[np.float64], *, stride: int, fps: float | None) -> npt.NDArray[np.int64]:
@@ -179,6 +301,8 @@ def decode_frames(
     *,
     seek_pts: Sequence[int],
     seek_dts: Sequence[int] = (),
+    seek_bytes: Sequence[int] = (),
+    checksums: Sequence[int] = (),
     timed: bool,
     version: str = "",
     sizes_px: SizesPx,
@@ -189,9 +313,8 @@ def decode_frames(
 ) -> list[Frames]:
     """The frames at exactly the ascending time stamps `pts`, each decoded once and resized to all upright `sizes_px`.
 
-    `seek_pts` has the keyframe before each of them, and `seek_dts`, for a file that is not `timed`, its decoding time.
-    Missing frames are searched once more from the start of the file, because the index of a broken file may lead too
-    far. UnitError: a frame cannot be decoded; with `skip_broken` it is left out. Or the file has another `version`.
+    The next arguments have the `Place` of each. UnitError: a frame cannot be decoded; with `skip_broken` it is left
+    out. Or the file has another `version`.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
     clips is decoded once, even if these overlap by a few frames. A fourth of the `channels` is the opacity.
@@ -200,22 +323,21 @@ def decode_frames(
     if not pts:
         return sizes
     frames = list(zip(*sizes, strict=True))
-    with _errors_of(url), ExitStack() as cleanup:
+    counted = (column or repeat(None) for column in (seek_dts, seek_bytes, checksums))
+    places = [*map(Place, pts, seek_pts, *counted)]
+    with errors_of(url), ExitStack() as cleanup:
         cleanup.callback(close_video)
         video = _open_video(url, version, timed, num_threads, pts, sizes_px)
-        keyframes = list(zip(seek_pts, seek_dts or seek_pts, strict=True))
-        missing = [i for i in range(len(pts)) if not video.read(pts[i], keyframes[i], frames[i])]
-        if missing:
-            close_video()
-            video = _open_video(url, version, timed, num_threads, pts, sizes_px)
-            missing = [i for i in missing if not video.read(pts[i], (FROM_START, FROM_START), frames[i])]
+        missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i])]
         if keep_open:
             video.hold(pts, frames, missing)
             cleanup.pop_all()
     if missing and not skip_broken:
-        raise UnitError(
+        error = MissingFramesError(
             f"{len(missing)} of {len(pts)} frames cannot be decoded, the first at time stamp {pts[missing[0]]}"
         )
+        error.positions = missing
+        raise error
     return [np.delete(size, missing, axis=0) for size in sizes] if missing else sizes
 
 
@@ -230,13 +352,15 @@ class _Video:
         self.file, self.timed, self.sizes_px = (url, version), timed, sizes_px
         self._passed = FROM_START
         self._held: dict[int, Sizes] = {}
-        self._opened = ExitStack()
-        self._container, self._stream = self._opened.enter_context(open_video(url, num_threads, version))
-        self._frames = _stamped(_decoded(self._container, self._stream, None if timed else FROM_START), timed)
-        frames_per_tick = (
-            float(self._stream.average_rate or 0) * float(self._stream.time_base or 0) if timed else 1.0
-        )
-        self._far = FAR_FRAMES / frames_per_tick if frames_per_tick else 0.0
+        with ExitStack() as opened:
+            file = opened.enter_context(_open_file(url, version))
+            self._reader: Reader | Tiff
+            if is_tiff(file):
+                self._reader = Tiff(file)
+            else:
+                self._reader = Reader(url, file, timed=timed, num_threads=num_threads, far_frames=FAR_FRAMES)
+                opened.callback(self._reader.close)
+            self._opened = opened.pop_all()
 
     def has_all(self, pts: Sequence[int]) -> bool:
         """Whether each of these frames is still ahead, or held."""
@@ -247,32 +371,26 @@ class _Video:
         last = set(range(max(0, len(pts) - HELD_FRAMES), len(pts))) - set(missing)
         self._held = {pts[i]: [size.copy() for size in frames[i]] for i in last}
 
-    def read(self, pts: int, keyframe: tuple[int, int], frame: Sizes) -> bool:
-        """Fills `frame` with the one at a time stamp; returns whether there is one.
-
-        `keyframe` has the time stamp of the keyframe before it, and the time by which the container finds that one.
-        """
-        if pts in self._held:
-            for size, held in zip(frame, self._held[pts], strict=True):
+    def read(self, place: Place, frame: Sizes) -> bool:
+        """Fills `frame` with the one at this place; returns whether there is one."""
+        if place.pts in self._held:
+            for size, held in zip(frame, self._held[place.pts], strict=True):
                 size[:] = held
             return True
-        seek_pts, seek_time = keyframe
-        if seek_pts - self._passed > self._far:
-            self._container.seek(seek_time, stream=self._stream)
-            frames = _decoded(self._container, self._stream, None if self.timed else seek_time)
-            if not self.timed:
-                frames = dropwhile(lambda decoded: decoded.pts != seek_time, frames)
-            self._frames = _stamped(frames, self.timed, first=seek_pts)
-        self._passed = pts
-        for stamp, decoded in self._frames:
-            if stamp == pts:
-                for size in frame:
-                    size[:] = upright(decoded, *size.shape)
-                return True
-            if stamp > pts:
-                self._frames = chain([(stamp, decoded)], self._frames)
-                return False
-        return False
+        self._passed, url = place.pts, self.file[0]
+        if isinstance(self._reader, Tiff):
+            page = self._reader.alone(place.seek_bytes or 0, place.pts)
+            decoded: VideoFrame | None = VideoFrame.from_ndarray(decode_photograph(url, page))
+        else:
+            decoded = self._reader.find(place)
+            if decoded is not None and (decoded.width, decoded.height) != self._reader.first_size_px:
+                _resized.add(url)
+        if decoded is None:
+            return False
+        for size in frame:
+            channels, height_px, width_px = size.shape
+            size[:] = upright(decoded, channels, height_px, width_px, value_range_here() or ())
+        return True
 
     def close(self) -> None:
         """Closes the file."""
@@ -280,6 +398,8 @@ class _Video:
 
 
 _video: _Video | None = None
+_resized: set[str] = set()
+"""Videos of which a frame was decoded that has another size than the first."""
 
 
 def _open_video(
@@ -302,25 +422,9 @@ def close_video() -> None:
         _video = None
 
 
-def _probe_folder(source: Source) -> VideoIndex:
-    with present(source.url):
-        urls = frame_urls(source)
-    if not urls:
-        raise UnitError(
-            f"{source.name} is no video or image that gwm reads, and no folder of numbered images"
-        )
-    (height_px, width_px), _ = look_at_image(urls[0])
-    number = np.arange(len(urls), dtype=np.int64)
-    return VideoIndex(
-        pts=number,
-        pts_s=number.astype(np.float64),
-        keyframe_pts=number,
-        keyframe_dts=number,
-        timed=False,
-        height_px=height_px,
-        width_px=width_px,
-        declared_frames=len(urls),
-    )
+def changes_size(url: str) -> bool:
+    """Whether this process has decoded a frame of the video that has another size than its first."""
+    return url in _resized
 
 
 @contextmanager
@@ -328,147 +432,18 @@ def open_video(
     url: str, num_threads: int = 1, version: str = ""
 ) -> Iterator[tuple[InputContainer, VideoStream]]:
     """Opens a video file; yields the container and its video stream. UnitError: it is not the one of this `version`."""
-    with _errors_of(url), open_input(url) as file:
+    with errors_of(url), _open_file(url, version) as file, open_track(url, file, num_threads) as opened:
+        yield opened
+
+
+@contextmanager
+def _open_file(url: str, version: str) -> Iterator[BinaryIO]:
+    with open_input(url) as file:
         if version and storage.version_of(file) != version:
             replaced = UnitError(f"{url} was replaced while it was read")
             replaced.is_passing = True
             raise replaced
-        with _container(url, file, num_threads) as opened:
-            yield opened
-
-
-@contextmanager
-def _container(
-    url: str, file: BinaryIO | Tables, num_threads: int = 1, **options: str
-) -> Iterator[tuple[InputContainer, VideoStream]]:
-    """Yields the container of an open file and its video stream."""
-    file.seek(0)
-    # Titles need not be UTF-8.
-    with av.open(file, options=NO_OTHER_FILES | options, metadata_errors="replace") as container:
-        pictures = Disposition.attached_pic | Disposition.timed_thumbnails
-        streams = [s for s in container.streams.video if not s.disposition & pictures]
-        if not streams:
-            raise UnitError(f"{url} has no video stream")
-        if streams[0].codec_context is None:
-            raise UnitError(f"{url} is in a format that FFmpeg cannot decode")
-        streams[0].codec_context.thread_count = num_threads
-        streams[0].thread_type = "AUTO"
-        yield container, streams[0]
-
-
-@contextmanager
-def _errors_of(url: str) -> Iterator[None]:
-    """Turns errors of the codec and the container into UnitErrors that name the file."""
-    with present(url):
-        try:
-            yield
-        except MemoryError:
-            raise
-        except av.error.FFmpegError as error:
-            raise UnitError(f"{url} is not a video that can be read ({error.strerror})") from error
-        except OSError as error:
-            if error.errno != errno.EINVAL or server_status(error):
-                raise
-            # FFmpeg has searched before the start of a file that is too short for its format's header
-            raise UnitError(f"{url} is not a video that can be read (it is too short)") from error
-
-
-Times = tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], int]
-"""The time stamps of the frames, those of the keyframes, and the number of frames that the container's index lists."""
-
-
-def _table_times(url: str, file: BinaryIO) -> Times | None:
-    """The times in the tables of an MP4 or MOV file; None where only the pictures have all of them.
-
-    That is so where the tables name no keyframe, and with VP8, which hides some frames. The pictures cannot be read
-    here, and so the packets are not parsed.
-    """
-    tables = Tables(file)
-    with _container(url, tables, fflags="noparse") as (container, stream):
-        times = _packet_times(container, stream) if tables.hide_pictures() else None
-    return times if times is not None and len(times[1]) else None
-
-
-def _packet_times(container: InputContainer, stream: VideoStream) -> Times | None:
-    """The frames' times; None if the container has none.
-
-    Packets are read, not decoded. The container's own index would not do: it has decoding times, which differ from
-    presentation times wherever there are B-frames.
-    """
-    num_listed = len(stream.index_entries)
-    timed = container.format.name not in UNTIMED_CONTAINERS
-    times: list[int] = []
-    keyframes: list[int] = []
-    num_packets, last_dts = 0, None
-    with suppress(av.error.FFmpegError):
-        for packet in container.demux(stream) if timed else ():
-            if packet.size == 0 or packet.is_corrupt:
-                continue
-            num_packets += 1
-            is_vp8 = stream.codec_context.name == "vp8"
-            if packet.is_discard or (is_vp8 and not (bytes(packet)[0] >> 4) & 1):  # RFC 6386: show_frame
-                continue
-            if packet.pts is None:
-                timed = False
-                break
-            last_dts = packet.dts if packet.dts is not None else last_dts
-            times.append(packet.pts)
-            if packet.is_keyframe:
-                keyframes.append(packet.pts)
-    if not timed:
-        return None
-    pts = np.unique(np.asarray(times, dtype=np.int64))
-    num_lost = max(0, num_listed - num_packets)
-    declared = len(pts) + num_lost
-    if num_lost and last_dts is not None:
-        pts = pts[pts <= last_dts]  # between later ones, frames may be missing
-    return pts, np.unique(np.asarray(keyframes, dtype=np.int64)), declared
-
-
-def _counted_frames(container: InputContainer, stream: VideoStream) -> tuple[npt.NDArray[np.int64], ...]:
-    """The numbers of all frames, those of the keyframes, and the decoding times of these."""
-    number, keyframes = -1, []
-    for number, frame in enumerate(_decoded(container, stream, FROM_START)):
-        if frame.key_frame and frame.pts is not None and not frame.is_corrupt:
-            keyframes.append((number, frame.pts))
-    found = np.asarray(keyframes, dtype=np.int64).reshape(-1, 2)
-    return np.arange(number + 1, dtype=np.int64), found[:, 0], found[:, 1]
-
-
-def _decoded(
-    container: InputContainer, stream: VideoStream, from_dts: int | None = None
-) -> Iterator[VideoFrame]:
-    """Yields the frames from the container's position on, in presentation order, without unreadable packets.
-
-    In a container without presentation times, `from_dts` is the decoding time of the first packet to decode, and each
-    frame gets the decoding time of its packet as time stamp.
-    """
-    packets, decode = container.demux(stream), decoder_of(stream)
-    while True:
-        try:
-            packet = next(packets, None)
-        except MemoryError:
-            raise
-        except av.error.FFmpegError:
-            packet = None
-        if packet is None:
-            return
-        if packet.is_corrupt:
-            continue
-        if from_dts is not None and packet.dts is not None:
-            if packet.dts < from_dts:
-                continue
-            packet.pts = packet.dts
-        with suppress(av.error.InvalidDataError):
-            yield from (frame for frame in decode(packet) if isinstance(frame, VideoFrame))
-
-
-def _stamped(decoded: Iterable[VideoFrame], timed: bool, first: int = 0) -> Iterator[tuple[int, VideoFrame]]:
-    """The intact frames, each with its time stamp, or counted from `first` where the container has no times."""
-    for number, frame in enumerate(decoded, first):
-        stamp = frame.pts if timed else number
-        if stamp is not None and not frame.is_corrupt:
-            yield stamp, frame
+        yield file
 
 
 add_former_names(__name__)

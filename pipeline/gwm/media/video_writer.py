@@ -1,7 +1,7 @@
 """Writes videos for people: H.264 in an mp4 file that browsers play, and films with a transparent background."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from heapq import merge
@@ -17,7 +17,7 @@ from av.video.reformatter import ColorRange, Colorspace, ColorTrc, Interpolation
 from gwm.common.errors import UnitError
 from gwm.media.images import Image
 from gwm.media.sandbox import allow_more_time
-from gwm.media.video import SLOWEST_BYTES_PER_S, Look, open_video
+from gwm.media.video import FPS, SLOWEST_BYTES_PER_S, Look, open_video
 
 MAX_SIDE_PX = 4096
 """Longest side of H.264 that players take."""
@@ -25,8 +25,10 @@ TICKS_PER_S = 90_000
 """Clock of the video, exact for the usual frame rates, including 30000/1001."""
 BT709 = 1
 """The number in H.264 for this standard's colour primaries, transfer function and matrix."""
-FPS = 24
-"""Rate of frames without times, and of a single frame."""
+LONGEST_PAUSE_S = 6 * 60 * 60
+"""An mp4 file cannot show a frame for much longer, so a longer pause is left out."""
+MOST_TICKS = 2**31 - 2**24
+"""The same for a clock that ticks faster than TICKS_PER_S."""
 MAX_FPS = 1000
 """A higher rate is not taken over: its clock would overflow. The frames keep their times all the same."""
 X264 = {"preset": "veryfast", "crf": "21", "g": "60", "bf": "0", "mbtree": "0"}
@@ -125,7 +127,7 @@ class VideoWriter:
             raise UnitError(
                 f"{encoding.container} cannot hold frames of {width_px} x {height_px} pixels"
             ) from error
-        self.began_s = 0.0
+        self.began_s, self._left_out = 0.0, 0
         self._tick, self._usual = -1, round(self._ticks_per_s / rate)
         self._shown_for = self._usual
         self._last: Any = None
@@ -140,11 +142,19 @@ class VideoWriter:
             if kind is None:
                 self._mux([*self._stream.encode(None), None])
 
+    @property
+    def has_left_out_time(self) -> bool:
+        """Whether a pause between two frames was too long for the file."""
+        return self._left_out > 0
+
     def add(self, time_s: float, image: Image) -> None:
         """Writes the next frame."""
         if not self.num_frames:
             self.began_s = time_s
-        tick = round((time_s - self.began_s) * self._ticks_per_s)
+        tick = round((time_s - self.began_s) * self._ticks_per_s) - self._left_out
+        if tick - self._tick > min(LONGEST_PAUSE_S * self._ticks_per_s, MOST_TICKS):
+            self._left_out += tick - self._tick - self._usual
+            tick = self._tick + self._usual
         on_beat = round(tick / self._usual) * self._usual  # some containers round times to milliseconds
         is_on_beat = self._has_rate and abs(on_beat - tick) <= self._ticks_per_s / 1000
         tick = max(self._tick + 1, on_beat if is_on_beat else tick)
@@ -162,6 +172,17 @@ class VideoWriter:
                 self._last.duration = self._shown_for if packet is None else packet.pts - self._last.pts
                 self._container.mux(self._last)
             self._last = packet
+
+
+@contextmanager
+def encoding_errors() -> Iterator[None]:
+    """Makes a UnitError of what FFmpeg refuses to write; a full disk or a lack of memory is not the video's fault."""
+    try:
+        yield
+    except (OSError, MemoryError):
+        raise
+    except av.error.FFmpegError as error:
+        raise UnitError(f"FFmpeg cannot write its film ({error.strerror})") from error
 
 
 def _options_of(container: str) -> dict[str, str]:
@@ -254,12 +275,24 @@ def _encoded_anew(packet: "Packet[Any]", encoder: Any) -> list[Any]:
 
 
 def _packets(packets: "Iterator[Packet[Any]]", began_s: float) -> "Iterator[tuple[float, Packet[Any]]]":
-    """The packets by time, counted from `began_s`; those that end before it are left out."""
+    """The packets by time, counted from `began_s`; those that end before it are left out.
+
+    As in the pictures, a track goes on where its clock begins again or jumps by hours.
+    """
+    shifts: dict[int, int] = {}
+    latest: dict[int, tuple[int, int]] = {}  # by track: the time stamp and the duration of a packet
     for packet in packets:
         tick_s, stamp = float(packet.time_base or 1), packet.pts if packet.dts is None else packet.dts
         if stamp is None or packet.size == 0:
             continue
-        began = round(began_s / tick_s)
-        packet.pts, packet.dts = (stamp if packet.pts is None else packet.pts) - began, stamp - began
+        track = packet.stream_index
+        shift = shifts.setdefault(track, round(began_s / tick_s))
+        before, duration = latest.get(track, (stamp - 1, 1))
+        if not 0 < stamp - before <= LONGEST_PAUSE_S / tick_s:
+            shift = shifts[track] = shift + stamp - before - duration
+        if (packet.duration or 0) * tick_s > LONGEST_PAUSE_S:
+            packet.duration = duration
+        latest[track] = stamp, packet.duration or duration
+        packet.pts, packet.dts = (stamp if packet.pts is None else packet.pts) - shift, stamp - shift
         if packet.pts + (packet.duration or 0) >= 0:
             yield packet.dts * tick_s, packet

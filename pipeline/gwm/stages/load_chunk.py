@@ -18,7 +18,7 @@ from gwm.job import Job
 from gwm.media.frames import FrameList
 from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
 from gwm.media.sandbox import each_sandboxed, sandboxed
-from gwm.media.video import close_video
+from gwm.media.video import MissingFramesError, close_video
 from gwm.stage import Stage
 from gwm.stages.plan_chunks import window_spans
 from gwm.stages.plan_clips import clip_spans
@@ -75,7 +75,7 @@ class ChunkLoader:
         self.num_threads = 1
 
     def load(self, chunk: Chunk) -> LoadedImages:
-        """The images of a chunk. UnitError if frames of a video cannot be decoded."""
+        """The images of a chunk. UnitError if none of a video's frames can be decoded."""
         if not chunk.is_video:
             if chunk.ahead:
                 self._ahead.close()
@@ -89,6 +89,7 @@ class ChunkLoader:
             loaded = self._chunks[start]
         else:
             loaded = self._load_frames(chunk, range(start, start + len(chunk.frame_index)))
+        chunk.notes = chunk.files.notes(chunk.source, self._config.decode)
         if not chunk.is_continued:
             self._held, self._chunks = ("", 0), {}
             if chunk.files.kind == "video":
@@ -123,6 +124,7 @@ class ChunkLoader:
                     is_continued=first + stop < num_frames,
                 )
                 yield part, self.load(part)
+                chunk.notes = part.notes or chunk.notes
 
     def _load_window(self, chunk: Chunk) -> dict[int, LoadedImages | UnitError]:
         chunks: dict[int, LoadedImages | UnitError] = {}
@@ -208,14 +210,24 @@ def load_frames(
         loaded.images = np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8)
         return loaded
     sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
+    errors = [""] * len(files)
     if files.kind == "video":
-        images, *pictures = files.decode(sizes_px, limits, keep_open=keep_open)
+        try:
+            images, *pictures = files.decode(sizes_px, limits, keep_open=keep_open)
+        except MissingFramesError as error:
+            if len(error.positions) == len(files):
+                raise
+            errors = [
+                "this frame cannot be decoded" * (place in error.positions) for place in range(len(files))
+            ]
+            intact = files.pick([place for place, reason in enumerate(errors) if not reason])
+            images, *pictures = intact.decode(sizes_px, limits, keep_open=keep_open)
     else:
         images, *pictures = (files.read(*size, limits) for size in sizes_px)
     return LoadedImages(
         images=images,
-        sizes_px=[size_px] * len(images),
-        errors=[""] * len(images),
+        sizes_px=[size_px] * len(files),
+        errors=errors,
         pictures=[encode_image(frame.transpose(1, 2, 0)) for size in pictures for frame in size],
     )
 

@@ -12,12 +12,13 @@ from gwm.datasets.dataset import unit_id
 from gwm.datasets.ledger import ShardEntry, input_key
 from gwm.datasets.names import cutout_url, overlay_url
 from gwm.datasets.units import Chunk, Input, Unit
+from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
 from gwm.job import Job
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
-from gwm.media.video import probe
+from gwm.media.video import VideoIndex, probe
 from gwm.stage import Stage
 from gwm.stages.plan_clips import (
     Plan,
@@ -28,6 +29,8 @@ from gwm.stages.plan_clips import (
     in_runs,
     missing_end,
     opened,
+    remove_outdated,
+    revision,
 )
 
 
@@ -41,7 +44,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
-        self._first_size = int(job.values.get("chunk_images") or job.config.chunk_images)
+        self._job = job
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
         """The chunk of some photographs, or those of a video or an archive, in runs."""
@@ -54,12 +57,17 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
         )
-        yield from in_runs(self.name(), whole, self._plans_as_begun(source, whole, unit.begun), unit.settled)
+        plans = self._plans_as_begun(source, whole, unit.begun)
+        remove_outdated(self._output, unit, plans)
+        for chunks, _, _ in plans:
+            if any(chunk.is_video and chunk.unit not in unit.settled for chunk in chunks):
+                self._delete_overlays(chunks[0].inputs[0])
+        yield from in_runs(self.name(), whole, plans, unit.settled)
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
         """A video or an archive that was begun keeps the size of its chunks: those of another size would overlap."""
         tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
-        for size in self._chunk_sizes():
+        for size in chunk_sizes(self._job):
             config = replace(self._config, chunk_images=size)
             if source.kind == "archive":
                 plans = self._of_archive(source, whole, config)
@@ -72,11 +80,6 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                 return plans
             tried.append((fit, plans))
         return max(tried, key=itemgetter(0))[1]
-
-    def _chunk_sizes(self) -> Iterator[int]:
-        """This run's `chunk_images`, then those of the output's other runs."""
-        yield self._config.chunk_images
-        yield from sorted({self._first_size, *self._output.added_chunk_sizes()} - {self._config.chunk_images})
 
     def _of_files(self, unit: Input) -> list[Chunk]:
         size, chunks = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images, []
@@ -106,6 +109,9 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)
             for start in range(0, len(photographs), config.chunk_images)
         ]
+        has_stacks = any(each.kind == "video" and suffix_of(each.url) in TIFF_SUFFIXES for each in members)
+        for chunk in chunks:  # earlier versions had their first pages among the photographs
+            chunk.is_revised = has_stacks
         length = min(MOST_UNITS, 1 + max(RUN_FRAMES, 4 * contents.seek_cost) // config.chunk_images)
         plans += [(chunks[start : start + length], [], None) for start in range(0, len(chunks), length)]
         for member in members:
@@ -123,7 +129,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     ) -> Plan[Chunk]:
         index = sandboxed(self._config.decode, probe, source)
         check_size(source, index.height_px, index.width_px, self._config.decode)
-        files = all_frames(source, index)
+        files, video = all_frames(source, index), numbered_unit(video, index)
         windows = [(0, len(files))] if config.write_objects else window_spans(len(files), config)
         of_window = {start: files.pick(range(start, stop)) for start, stop in windows}
         starts = [*of_window]
@@ -144,9 +150,9 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     width_px=index.width_px,
                     inputs=[source],
                     archive=archive,
+                    is_revised=index.is_revised,
                 )
             )
-        self._delete_overlays(source)
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
@@ -162,6 +168,18 @@ def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
     kind = "images" if sources[0].kind == "image" else sources[0].kind
     sizes = (-1 if source.size_bytes is None else source.size_bytes for source in sources)
     return unit_id(fingerprint, kind, *(source.name for source in sources), *sizes)
+
+
+def numbered_unit(video: str, index: VideoIndex) -> str:
+    """The part of the names of a video's chunks that stands for its frames."""
+    return unit_id(video, *revision(index)) if index.is_revised else video
+
+
+def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
+    """This run's `chunk_images`, then those of the output's other runs."""
+    own = job.config.chunk_images
+    yield own
+    yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
 
 
 def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:

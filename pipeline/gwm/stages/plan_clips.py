@@ -9,10 +9,11 @@ from functools import partial
 from itertools import count, pairwise, zip_longest
 from typing import Any, TypeVar
 
+from gwm.common import storage
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeConfig, DecodeLimits, PrepareConfig
-from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import input_key
+from gwm.datasets.dataset import Dataset, unit_id
+from gwm.datasets.ledger import checked_url, input_key
 from gwm.datasets.units import Chunk, Clip, Failure, Input, Outcome, Settled, Status, Unit
 from gwm.inputs.files import Contents, read_contents
 from gwm.job import Job
@@ -44,7 +45,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     """
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
-        self._config, self._fingerprint = job.config, job.unit_fingerprint
+        self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """The clips of a video, or of an archive's videos, in runs."""
@@ -62,7 +63,9 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
                 if member.kind == "video":
                     video = Unit(unit=self._unit(member, "video"), source=member.name)
                     plans.append(attempted(self.name(), video, partial(self._plan, member)))
-        return in_runs(self.name(), whole, plans, unit.settled, unit.max_units)
+        num_removed = remove_outdated(self._output, unit, plans)
+        max_units = None if unit.max_units is None else unit.max_units + num_removed
+        return in_runs(self.name(), whole, plans, unit.settled, max_units)
 
     def _unit(self, source: Source, *part: str | int) -> str:
         return unit_id(source.name, source.size_bytes or 0, self._fingerprint, *part)
@@ -70,7 +73,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     def _plan(self, source: Source) -> Plan[Clip]:
         index = sandboxed(self._config.decode, probe, source)
         clips = list(self._clips(source, index))
-        end = Unit(unit=self._unit(source, "end"), source=source.name)
+        end = Unit(unit=self._unit(source, "end", *revision(index)), source=source.name)
         return clips, missing_end(self.name(), end, index), keyframes_before(index)
 
     def _clips(self, source: Source, index: VideoIndex) -> Iterator[Clip]:
@@ -90,7 +93,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             first, last = decoded_span(start, stop, len(kept), gaps)
             numbers = kept[first:last]
             yield Clip(
-                unit=self._unit(source, start, stop),
+                unit=self._unit(source, start, stop, *revision(index)),
+                is_revised=index.is_revised,
                 source=source.name,
                 start=start,
                 stop=stop,
@@ -105,13 +109,40 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             )
 
 
+def revision(index: VideoIndex) -> tuple[str, ...]:
+    """A part of the names of a video's units, where those of earlier versions stand for other frames."""
+    return ("as shown",) if index.is_revised else ()
+
+
+def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> int:
+    """Removes the units in which an earlier version numbered frames otherwise; returns how many there were."""
+    if not video.is_unchecked:
+        return 0
+    is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
+    failures = [failure for _, own, _ in plans for failure in own]
+    planned = {unit.unit for units, _, _ in plans for unit in units} | {each.unit.unit for each in failures}
+    others = [entry for entry in video.begun if entry.unit not in planned]
+    outdated = [
+        each for each in others if each.source in is_revised and (is_revised[each.source] or not each.is_done)
+    ]
+    output.remove(dict.fromkeys(entry.unit for entry in outdated))
+    unread = {entry.source for entry in others if entry.is_done} - is_revised.keys()
+    unchecked = [failure for failure in failures if failure.unit.source in unread]
+    for failure in unchecked:  # what is done of it stays, and the next run looks again
+        failure.is_passing = True
+    if not unchecked:
+        storage.write_bytes(checked_url(output.url, video.name), b"\n")
+    return len(outdated)
+
+
 def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:
-    """The end of a video as a unit that has failed, where the file is cut off."""
-    listed, readable = index.declared_frames, len(index.pts)
-    if listed <= readable:
-        return []
-    error = UnitError(f"{end.source} is cut off: it lists {listed} frames and only {readable} can be read")
-    return [failed(end, stage, error)]
+    """The frames that a video has lost as a unit that has failed: where it is cut off, or FFmpeg shows none."""
+    listed, readable, lost = index.declared_frames, len(index.pts), index.num_undecodable
+    losses = [f"is cut off: it lists {listed} frames and only {readable} can be read"] * (listed > readable)
+    losses += [f"has {lost} frame{'s' * (lost > 1)} that cannot be decoded, beside {readable} that can"] * (
+        lost > 0
+    )
+    return [failed(end, stage, UnitError(f"{end.source} {', and '.join(losses)}"))] if losses else []
 
 
 def decoded_span(start: int, stop: int, num_frames: int, gaps: Sequence[int]) -> tuple[int, int]:

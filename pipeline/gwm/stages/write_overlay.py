@@ -8,7 +8,7 @@ import math
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Literal
@@ -33,9 +33,8 @@ from gwm.media.images import Image
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
-from gwm.media.video import VideoIndex, close_video, probe
+from gwm.media.video import FPS, VideoIndex, close_video, probe
 from gwm.media.video_writer import (
-    FPS,
     H264,
     MAX_SIDE_PX,
     TRANSPARENT,
@@ -43,10 +42,11 @@ from gwm.media.video_writer import (
     StandardRange,
     VideoWriter,
     copy_sound,
+    encoding_errors,
     video_size,
 )
 from gwm.stage import Stage
-from gwm.stages.plan_chunks import chunk_units, input_unit
+from gwm.stages.plan_chunks import chunk_sizes, chunk_units, input_unit, numbered_unit
 from gwm_model.originals import Original
 
 FRAMES_AT_ONCE = 32
@@ -78,7 +78,7 @@ class WriteOverlay(Stage[Source, Overlay]):
 
     def __init__(self, job: Job[SegmentConfig], *, cut_out: bool = False) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
-        self._cuts_out = cut_out
+        self._job, self._cuts_out = job, cut_out
 
     def work(self, unit: Source) -> Iterator[Overlay]:
         """Something for every few frames, as a long video takes its time, and the outcome last."""
@@ -101,8 +101,13 @@ class WriteOverlay(Stage[Source, Overlay]):
         if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
             raise UnitError("it is in quarantine")
         index = sandboxed(self._config.decode, probe, source)
-        units = chunk_units(video, len(all_frames(source, index)), self._config)
-        shards = [self._output.shard_url(unit) for unit, _, _ in units if self._output.is_done(unit)]
+        shards: list[str] = []
+        for size in chunk_sizes(self._job):  # a video keeps the size with which it was begun
+            units = chunk_units(
+                numbered_unit(video, index), len(index.pts), replace(self._config, chunk_images=size)
+            )
+            done = [self._output.shard_url(unit) for unit, _, _ in units if self._output.is_done(unit)]
+            shards = max(shards, done, key=len)
         encoding, draw = (TRANSPARENT[".mov"], cut_out_frame) if self._cuts_out else (H264, draw_mask)
         with storage.open_write(url) as file:
             film = Film(file.name, source, index, self._config.decode, encoding)
@@ -147,6 +152,7 @@ class Film:
             max(1, PIXELS_AT_ONCE // math.prod(self._size)),
         )
         with (
+            encoding_errors(),
             VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding, look.rate) as film,
             self._read_through(),
         ):
@@ -166,7 +172,9 @@ class Film:
             if not film.num_frames:
                 raise UnitError("none of its frames has a mask")
             self.began_s = film.began_s
-        if self._frames.kind == "video":
+        if film.has_left_out_time:
+            self.losses.append("its clock jumps by hours, which its film leaves out")
+        if self._frames.kind == "video" and self._index.has_sound:
             self._add_sound()
 
     def _add_sound(self) -> None:

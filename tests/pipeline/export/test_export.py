@@ -47,6 +47,11 @@ def decoded(row: MaskRow) -> np.ndarray:
     return decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
 
 
+def stem_of(source: str, frame: int) -> str:
+    """What the input calls a frame."""
+    return FRAMES[frame] if source.endswith("horse") else f"{frame:05d}"
+
+
 class Masks:
     """Masks of all inputs below a folder."""
 
@@ -98,7 +103,7 @@ def test_pngs_are_found_again_as_predictions(masks: Masks, tmp_path: Path) -> No
     for (source, frame), row in masks.rows.items():
         if row.error is None:
             name = Path(source).stem
-            key = ("", name) if frame is None else (name, f"{frame:05d}")
+            key = ("", name) if frame is None else (name, stem_of(source, frame))
             (mask,) = read_predictions(found.url, found.kind, found.places[key], LIMITS)
             assert np.array_equal(mask, decoded(row))
 
@@ -115,7 +120,7 @@ def test_pycocotools_reads_the_same_masks(masks: Masks, tmp_path: Path) -> None:
     assert images["videos/clips/v.mp4/00003.jpg"]["frame_index"] == 3
     for (source, frame), row in masks.rows.items():
         if row.error is None:
-            image = images.pop(source if frame is None else f"{source}/{frame:05d}.jpg")
+            image = images.pop(source if frame is None else f"{source}/{stem_of(source, frame)}.jpg")
             mask = decoded(row)
             found = truth.loadAnns(truth.getAnnIds(imgIds=image["id"]))
             assert ((image["height"], image["width"]), len(found)) == (mask.shape, mask.any())

@@ -187,11 +187,11 @@ def test_yolo_finds_the_label_of_each_image(tmp_path: Path) -> None:
     folder = masks.exported("yolo", images=str(masks.images))
     images = sorted(path for path in (folder / "images").rglob("*") if path.is_file())
     assert len(images) == 7
-    assert {"a.jpg", "a.png.jpg", "empty.jpg", "00000.jpg"} <= {path.name for path in images}
+    assert {"a.jpg", "a.png.jpg", "empty.jpg", "0.jpg"} <= {path.name for path in images}
     for image in images:
         before, _, after = str(image).rpartition("/images/")
         lines = Path(before, "labels", after).with_suffix(".txt").read_text().splitlines()
-        assert len(lines) == {"empty.jpg": 0, "00000.jpg": 1}.get(image.name, 2)
+        assert len(lines) == {"empty.jpg": 0, "0.jpg": 1}.get(image.name, 2)
         assert cv2.imread(str(image)).shape == (*SIZE, 3)
         for line, mask in zip(lines, (drawn(NEAR), drawn(FAR, (0, 0, 2, 2))), strict=False):
             number, *shares = map(float, line.split())

@@ -11,6 +11,7 @@ import pytest
 from av.video.reformatter import Interpolation
 
 from gwm.common.errors import UnitError
+from gwm.inputs import tracks
 from gwm.media import video
 from gwm.media.frames import all_frames
 from gwm.media.sources import Source
@@ -52,21 +53,22 @@ def decoded(
     """Frames of a video by their number."""
     source = Source(url=str(path), name=path.name, kind="video")
     frames = all_frames(source, index or probe(source)).pick(positions)
-    where = {"seek_pts": frames.seek_pts, "seek_dts": frames.seek_dts, "timed": frames.timed} | options
+    columns = ("seek_pts", "seek_dts", "seek_bytes", "checksums", "timed")
+    where = {name: getattr(frames, name) for name in columns} | options
     (found,) = decode_frames(str(path), frames.pts, sizes_px=(size,), **where)
     return found
 
 
 def count_decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of frames that were decoded since, as the only item."""
-    original, num_decoded = video._decoded, [0]
+    original, num_decoded = tracks.decoded, [0]
 
     def counted(*given):
         for frame in original(*given):
             num_decoded[0] += 1
             yield frame
 
-    monkeypatch.setattr(video, "_decoded", counted)
+    monkeypatch.setattr(tracks, "decoded", counted)
     return num_decoded
 
 
