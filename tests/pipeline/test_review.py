@@ -39,14 +39,24 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
                 "Host": f"other.example:{client.port}",
                 "Origin": f"http://other.example:{client.port}",
             }
-            for headers in ({}, {"Origin": "http://other.example"}, {"Origin": "null"}, rebound):
+            other = {"Origin": "https://other.example", "Sec-Fetch-Site": "same-site"}
+            same_origin = {"Sec-Fetch-Site": "same-origin"}
+            for headers in (
+                {},
+                {"Origin": "http://other.example"},
+                {"Origin": "null"},
+                other,
+                rebound,
+                rebound | same_origin,
+            ):
                 assert (await client.put(path, data=png, headers=headers)).status == 403
                 assert (await client.post("/learn", headers=headers)).status == 403
             assert (await client.get(path, headers=rebound)).status == 403
             for wrong in (b"", b"no picture", encode_cutout(np.zeros((4, 4, 4), np.uint8), ".png")):
                 assert (await client.put(path, data=wrong, headers=own)).status == 400
             assert (await client.put("/pictures/..%2Fx/mask", data=png, headers=own)).status == 404
-            assert "no example yet" in await (await client.post("/learn", headers=own)).text()
+            for headers in (own, {"Origin": f"https://127.0.0.1:{client.port}"}, other | same_origin):
+                assert "no example yet" in await (await client.post("/learn", headers=headers)).text()
             assert not (tmp_path / "examples").exists()
             assert (await client.put(path, data=png, headers=own)).status == 204
 
@@ -54,6 +64,20 @@ def test_only_the_page_itself_writes_examples(spotted_masks: Path, tmp_path: Pat
     (saved,) = (tmp_path / "examples").iterdir()
     assert saved.stem == Path(session.pictures[name].title).stem
     assert np.array_equal(cv2.imread(str(saved), cv2.IMREAD_GRAYSCALE) > 0, spot)
+
+
+def test_a_folder_of_a_labelling_tool_is_copied_from_and_never_changed(
+    spotted_masks: Path, tmp_path: Path
+) -> None:
+    masks = shutil.copytree(spotted_masks, tmp_path / "masks")
+    (tool := tmp_path / "tool").mkdir()
+    shutil.copy(spotted_masks.with_name("photos") / "0.jpg", tool)
+    (tool / "0.txt").write_text("0 0 0 0.5 0 0.5 1 0 1")
+    session = open_session(ReviewConfig(masks=str(masks), examples=str(tool)))
+    saved = cv2.imread(f"{masks}-examples/0.png", cv2.IMREAD_GRAYSCALE) > 0
+    assert np.array_equal(saved, np.mgrid[:160, :224][1] < 112)
+    session.forget(next(iter(session.examples)))
+    assert sorted(path.name for path in tool.iterdir()) == ["0.jpg", "0.txt"]
 
 
 def free_port() -> int:

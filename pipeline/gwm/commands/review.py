@@ -33,7 +33,7 @@ from gwm.media.pictures import encode_cutout, encode_jpeg, opaque_part, overlay
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import find_images
 from gwm.runtime.job_run import with_value_range
-from gwm.scoring.example_files import read_example_masks
+from gwm.scoring.example_files import has_only_masks, read_example_masks
 from gwm_model.config import require
 
 FILES = Path(__file__).parent
@@ -78,9 +78,9 @@ def open_session(config: ReviewConfig) -> ReviewSession:
     made_with = masks.description()["config"]
     images = storage.absolute(config.images or made_with["images"])
     used = storage.absolute(given) if (given := config.examples or made_with.get("examples")) else None
-    is_file = used is not None and storage.exists(used) and not storage.is_folder(used)
-    folder = f"{masks.url}-examples" if used is None or is_file else used
     learning = with_value_range(AdaptConfig(images=images, output=masks.url, decode=config.decode), ())
+    is_foreign = used is not None and storage.exists(used) and not has_only_masks(used, learning.decode)
+    folder = f"{masks.url}-examples" if used is None or is_foreign else used
     device = ("cuda" if usable_gpus() else "cpu") if config.device == "auto" else config.device
     session = ReviewSession(masks, images, folder, learning.decode, device)
     is_video = {entry.source for entry in masks.entries() if entry.is_video}
@@ -96,7 +96,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
         )
         return chosen_inputs(learning, search.watch(sources))
 
-    if used is not None and is_file and not storage.exists(folder):
+    if used is not None and is_foreign and not storage.exists(folder):
         inputs(elsewhere := ExampleSearch(read_example_masks(used, learning.decode), learning.decode))
         session.take_over(elsewhere)
     search = session.search()
@@ -133,10 +133,7 @@ def _guard(host: str) -> Any:
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         if not _is_own_name(request.host, host):
             return web.Response(status=403, text="This page answers only under its own address.")
-        if (
-            request.method not in ("GET", "HEAD")
-            and request.headers.get("Origin") != f"http://{request.host}"
-        ):
+        if request.method not in ("GET", "HEAD") and not _is_from_the_page(request):
             return web.Response(status=403, text="Only this page itself may change examples.")
         try:
             response = await handler(request)
@@ -148,6 +145,12 @@ def _guard(host: str) -> Any:
         return response
 
     return guard
+
+
+def _is_from_the_page(request: web.Request) -> bool:
+    """Behind a proxy, the page may have https and another name; no page can set the browser's `Sec-Fetch-Site`."""
+    own = (f"http://{request.host}", f"https://{request.host}")
+    return request.headers.get("Origin") in own or request.headers.get("Sec-Fetch-Site") == "same-origin"
 
 
 def _is_own_name(asked: str, host: str) -> bool:

@@ -15,10 +15,16 @@ from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import Inputs, MaskRow, decode_mask
+from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.model import Model, expectation
 from gwm.inputs.kinds import Source, suffix_of
-from gwm.learning.example_images import ExampleSearch, Picture, read_example, resized_mask
+from gwm.learning.example_images import (
+    ExampleSearch,
+    Picture,
+    read_example,
+    read_with_full_mask,
+    resized_mask,
+)
 from gwm.learning.examples import example_learner, without_examples
 from gwm.media.images import Image, Mask
 from gwm.media.pictures import encode_mask_png
@@ -96,13 +102,13 @@ class ReviewSession:
     def take_over(self, search: ExampleSearch) -> None:
         """Copies examples that lie elsewhere, as in a COCO file, into the folder."""
         for picture, mask in search.pictures(self._images).items():
-            png = encode_mask_png(decode_mask(mask.rle, *mask.size_px))
+            png = encode_mask_png(read_with_full_mask(picture, mask, self._limits)[1])
             storage.write_bytes(storage.join(self.folder, picture.mask_path), png)
 
     def mask(self, name: str) -> Mask:
         """The example's mask, or else that of the latest model, at the size of the downscaled image."""
         if saved := self.examples.get(name):
-            return resized_mask(decode_mask(saved.rle, *saved.size_px), self.read(name)[0].shape[:2])
+            return read_example(self.pictures[name], saved, self._limits)[1]
         return self._predicted(name, max(self._finders))
 
     def compared(self, name: str, *, is_after: bool) -> Mask:

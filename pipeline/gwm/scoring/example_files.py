@@ -1,13 +1,9 @@
-"""The masks of `examples=`: a folder of mask files, or a COCO file as CVAT and Label Studio write it."""
+"""The masks of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
 
 import hashlib
-import json
 import posixpath
 import re
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
-from urllib.parse import unquote
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 from pycocotools import mask as coco
@@ -16,60 +12,80 @@ from gwm.common import storage
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.datasets.masks import decode_mask, encode_mask
+from gwm.datasets.masks import encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.media.sandbox import sandboxed
+from gwm.scoring.annotations import MOST_EXAMPLES as MOST_EXAMPLES
+from gwm.scoring.annotations import ExampleMask as ExampleMask
+from gwm.scoring.annotations import read_annotations
 from gwm.scoring.mask_files import read_mask_file
-from gwm_model.errors import first_line
 
-MOST_EXAMPLES = 200
-"""More would take gigabytes, and teach a linear probe little more."""
-UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
-"""What Label Studio puts before the name of a file."""
-
-
-class ExampleMask(NamedTuple):
-    """One example's mask."""
-
-    path: str
-    """Of the mask's file below its folder; in a COCO file, of its image."""
-    size_px: tuple[int, int]
-    rle: bytes
-    is_coco: bool = False
+MASK_MARK = re.compile(r"[_-]mask(?=\.\w+$)", re.IGNORECASE)
+"""`photo_mask.png` may be the mask of `photo.jpg`."""
+IMAGES_TRIED = 8
+"""Images of a folder that tell whether it has photographs."""
+NEAR_THE_END = 0.15
+"""Tones that lie within this share of all from the darkest or the brightest are background or object."""
 
 
 def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
     """All masks, sorted by path; GwmError names what cannot be read."""
     if not storage.exists(spec):
         raise GwmError(f"examples={spec}: there is no such folder or file.")
+    url = storage.absolute(spec)
+    is_folder = storage.is_folder(url)
     try:
-        if storage.is_folder(spec):
-            paths = mask_paths(spec)
-            _check_number(len(paths), spec)
-            masks = [sandboxed(limits, read_example_mask, spec, path) for path in paths]
-        else:
-            masks = sandboxed(limits, _from_coco, spec)
+        masks = _of_folder(url, limits) if is_folder else sandboxed(limits, read_annotations, url)
+        masks = _with_copies(masks, url if is_folder else posixpath.dirname(url))
     except UnitError as error:
         raise GwmError(f"examples: {printable(str(error))}.") from error
-    if all(is_empty(mask) for mask in masks):
-        raise GwmError(f"All masks of examples={spec} are empty: at least one must show the object.")
-    if num_empty := sum(map(is_empty, masks)):
-        say_once(
-            f"gwm: {num_empty} of the {len(masks)} examples are empty, and so teach that nothing is there."
+    if not masks:
+        raise GwmError(
+            f"examples={spec} has no mask{', only photographs' * (is_folder and bool(mask_paths(url)))}: it takes "
+            "masks that are named like their images, or outlines of COCO, LabelMe or YOLO."
         )
-    return sorted(masks)
+    if all(map(is_empty, masks)):
+        raise GwmError(f"All masks of examples={spec} are empty: at least one must show the object.")
+    return sorted(_without_unlabelled(masks))
 
 
 def mask_paths(folder: str) -> list[str]:
-    """The paths of the mask files below a folder."""
-    paths = (storage.relative(url, folder) for url in storage.list_files(storage.absolute(folder)))
-    return [path for path in paths if suffix_of(path) in IMAGE_SUFFIXES and not SIDE_FILES.search(path)]
+    """The paths of the images below a folder."""
+    return [path for path in _paths(folder) if suffix_of(path) in IMAGE_SUFFIXES]
 
 
 def read_example_mask(folder: str, path: str) -> ExampleMask:
-    """One mask of a folder; UnitError if it cannot be read."""
-    mask = read_mask_file(storage.join(storage.absolute(folder), path)).mask
-    return ExampleMask(path, (mask.shape[0], mask.shape[1]), encode_mask(mask))
+    """One image of a folder as a mask; UnitError if it cannot be read. A photograph is one that is not used.
+
+    Even soft masks are mostly background or object. So are photographs of something before black or white: only their
+    likeness to an input tells these.
+    """
+    url = storage.join(storage.absolute(folder), path)
+    file = read_mask_file(url)
+    low, between, high = 1, 0, 1
+    if file.found.dtype != np.bool_:
+        tones = (file.found - file.found.min()) / np.ptp(file.found)
+        low, between, high = np.histogram(tones, (0, NEAR_THE_END, 1 - NEAR_THE_END, 1))[0].tolist()
+    return ExampleMask(
+        path,
+        (file.found.shape[0], file.found.shape[1]),
+        encode_mask(file.mask),
+        url=url,
+        may_be_photograph=4 * between > min(low, high),
+        is_used=between <= low + high,
+    )
+
+
+def has_only_masks(spec: str, limits: DecodeLimits) -> bool:
+    """Whether examples may be written into a folder, and deleted there: it has no photographs and no annotations."""
+    if not storage.is_folder(spec):
+        return False
+    try:
+        masks = _of_folder(storage.absolute(spec), limits)
+    except UnitError as error:
+        raise GwmError(f"examples: {printable(str(error))}.") from error
+    are_files = not any(mask.is_annotation or mask.may_be_photograph for mask in masks)
+    return are_files and len(masks) == len(mask_paths(spec))
 
 
 def is_empty(mask: ExampleMask) -> bool:
@@ -82,46 +98,79 @@ def examples_digest(masks: Sequence[ExampleMask]) -> str:
     return hashlib.sha256(repr([tuple(mask[:3]) for mask in masks]).encode()).hexdigest()
 
 
-def _check_number(count: int, spec: str) -> None:
-    if not count:
-        raise GwmError(
-            f"examples={spec} has no mask: it is a folder of masks named like their images, or a COCO file."
+def _paths(folder: str) -> list[str]:
+    paths = (storage.relative(url, folder) for url in storage.list_files(storage.absolute(folder)))
+    return [path for path in paths if not SIDE_FILES.search(path)]
+
+
+def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
+    """Its annotations, if it has any and its images are not their masks; else those of its images that are masks."""
+    paths = _paths(folder)
+    images = [path for path in paths if suffix_of(path) in IMAGE_SUFFIXES]
+    texts = [storage.join(folder, path) for path in paths if suffix_of(path) in (".json", ".txt")]
+    if texts and not _are_masks(folder, images[:IMAGES_TRIED], texts, limits):
+        masks = _limited(mask for url in texts for mask in sandboxed(limits, read_annotations, url, folder))
+        if not all(map(is_empty, masks)):
+            return masks
+    have_masks = {_stem(MASK_MARK.sub("", path)) for path in images if MASK_MARK.search(path)}
+    files = (sandboxed(limits, read_example_mask, folder, path) for path in images)
+    masks = _limited(
+        mask
+        for mask in files
+        if mask.is_used and not (mask.may_be_photograph and _stem(mask.path) in have_masks)
+    )
+    if masks and (count := len(images) - len(masks)):
+        say_once(f"gwm: {count:,} of the images among the examples are photographs, and no masks.")
+    return masks
+
+
+def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits: DecodeLimits) -> bool:
+    """Whether there are images, and neither their folder, nor their tones, nor an annotation says otherwise."""
+    if not images or any("images" in path.split("/") for path in images):
+        return False
+    if any(sandboxed(limits, read_example_mask, folder, path).may_be_photograph for path in images):
+        return False
+    names = [f'{posixpath.basename(path)}"'.encode(errors="replace") for path in images]
+    contents = (storage.read_bytes(url) for url in texts if suffix_of(url) == ".json")
+    return not any(name in content for content in contents for name in names)
+
+
+def _limited(masks: Iterable[ExampleMask]) -> list[ExampleMask]:
+    """The masks; UnitError as soon as too many of them show something."""
+    taken, count = [], 0
+    for mask in masks:
+        taken.append(mask)
+        if (count := count + (not is_empty(mask))) > MOST_EXAMPLES:
+            raise UnitError(f"there are more than the {MOST_EXAMPLES} masks that gwm takes: choose some")
+    return taken
+
+
+def _with_copies(masks: Sequence[ExampleMask], folder: str) -> list[ExampleMask]:
+    """The masks with the URLs of the images that Roboflow exports beside them, all as JPEG."""
+    stems = [_stem(MASK_MARK.sub("", mask.path)) for mask in masks]
+    return [
+        mask._replace(fit="stretch", drawn_on=storage.join(folder, f"{stem}.jpg")) if ".rf." in stem else mask
+        for mask, stem in zip(masks, stems, strict=True)
+    ]
+
+
+def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
+    """Tools export all images of a task: where most have no annotation, nobody has looked at them.
+
+    These stay in the list, unused, because they are part of the digest in existing outputs.
+    """
+    used = [mask for mask in masks if mask.is_used]
+    count = sum(map(is_empty, used))
+    are_unlabelled = len(used) > MOST_EXAMPLES or (used[0].is_annotation and 2 * count > len(used))
+    if are_unlabelled:
+        say_once(
+            f"gwm: {count:,} of the {len(used):,} images of the examples have no annotation: so many count as not "
+            "labelled, and are left out."
         )
-    if count > MOST_EXAMPLES:
-        raise GwmError(
-            f"examples={spec} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some."
-        )
+    elif count:
+        say_once(f"gwm: {count} of the {len(used)} examples are empty, and so teach that nothing is there.")
+    return (mask._replace(is_used=False) if are_unlabelled and is_empty(mask) else mask for mask in masks)
 
 
-def _from_coco(url: str) -> list[ExampleMask]:
-    """For each image, the union of its annotations of all categories."""
-    try:
-        content = json.loads(storage.read_bytes(url))
-        by_image = defaultdict[object, list[Any]](list)
-        for annotation in content["annotations"]:
-            by_image[annotation["image_id"]].append(annotation)
-        _check_number(len(content["images"]), url)
-        return [_of_image(image, by_image[image["id"]]) for image in content["images"]]
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        reason = f"it lacks {error}" if isinstance(error, KeyError) else first_line(error)
-        raise UnitError(
-            f"{url} is no folder of masks, and no COCO file that can be read: {reason}"
-        ) from error
-
-
-def _of_image(image: Mapping[str, Any], annotations: Sequence[Mapping[str, Any]]) -> ExampleMask:
-    name, size = str(image["file_name"]).replace("\\", "/"), (int(image["height"]), int(image["width"]))
-    name = unquote(name.partition("?d=")[2]) or name  # Label Studio's address of a local file
-    mask = np.zeros(size, np.bool_)
-    for annotation in annotations:
-        shape = annotation.get("segmentation")
-        if not shape:
-            raise UnitError(f"{name} has a box without a mask: draw polygons or masks, or use gwm review")
-        if isinstance(shape, dict) and tuple(shape["size"]) != size:
-            raise UnitError(f"{name} has a mask of another size than its own")
-        if isinstance(shape, list):
-            shape = coco.merge(coco.frPyObjects([part for part in shape if len(part) >= 6], *size))
-        elif isinstance(shape["counts"], list):
-            shape = coco.frPyObjects(shape, *size)
-        mask |= decode_mask(shape["counts"], *size)
-    return ExampleMask(posixpath.normpath(name), size, encode_mask(mask), is_coco=True)
+def _stem(path: str) -> str:
+    return posixpath.splitext(path)[0] if suffix_of(path) in IMAGE_SUFFIXES else path

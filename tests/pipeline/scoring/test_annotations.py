@@ -1,0 +1,230 @@
+"""Examples as LabelMe, Roboflow, YOLO, CVAT and Label Studio save them."""
+
+import base64
+import json
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import PIL.Image
+import pytest
+
+from gwm.common import storage
+from gwm.common.errors import GwmError
+from gwm.config import DecodeLimits
+from gwm.learning.example_images import ExampleSearch, read_example
+from gwm.media.images import Image, Mask
+from gwm.media.pictures import encode_mask_png
+from gwm.media.sources import find_images
+from gwm.scoring.example_files import examples_digest, read_example_masks
+
+LIMITS = DecodeLimits()
+Y, X = np.mgrid[:96, :128]
+CORNERS = np.array([(16, 8), (72, 8), (72, 48), (16, 48)])
+BOX = (X >= 16) & (X < 72) & (Y >= 8) & (Y < 48)
+NOTHING = np.zeros_like(BOX)
+HASH = "0123456789abcdef" * 2
+
+
+def photograph(seed: int = 0) -> Image:
+    coarse = np.random.default_rng(seed).integers(0, 256, (6, 8, 3), np.uint8)
+    return cv2.resize(coarse, (128, 96), interpolation=cv2.INTER_CUBIC)
+
+
+def write(root: Path, files: dict[str, Any]) -> Path:
+    for name, content in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(content, np.ndarray):
+            PIL.Image.fromarray(content).save(root / name)
+        else:
+            (root / name).write_text(content if isinstance(content, str) else json.dumps(content))
+    return root
+
+
+def coco_file(outlines: dict[str, Any], height: int | None = 96, width: int | None = 128) -> dict[str, Any]:
+    images = [
+        {"id": n, "file_name": name, "height": height, "width": width} for n, name in enumerate(outlines)
+    ]
+    drawn = [
+        {"image_id": n, "segmentation": [np.ravel(points).tolist()]}
+        for n, points in enumerate(outlines.values())
+        if points is not None
+    ]
+    return {"images": images, "annotations": drawn}
+
+
+def labelme_file(*shapes: dict[str, Any], name: str = "a.jpg") -> dict[str, Any]:
+    return {"shapes": shapes, "imagePath": name, "imageData": None, "imageHeight": 96, "imageWidth": 128}
+
+
+def assert_examples(examples: Path, images: Path, expected: dict[str, Mask], at_least: float = 0.92) -> None:
+    search = ExampleSearch(read_example_masks(str(examples), LIMITS), LIMITS)
+    list(search.watch(find_images(str(images))))
+    found = {each.title: read_example(each, mask, LIMITS)[1] for each, mask in search.pictures("in").items()}
+    assert found.keys() == expected.keys()
+    for name, true in expected.items():
+        assert (found[name] & true).sum() >= at_least * (found[name] | true).sum(), name
+
+
+POLYGON = {"label": "box", "points": CORNERS.tolist()}
+PATCH = base64.b64encode(encode_mask_png(np.tri(40, 56, dtype=np.bool_))).decode()
+
+
+@pytest.mark.parametrize(
+    ("shapes", "true"),
+    [
+        ([POLYGON, {"points": [[100, 80], [120, 90]], "shape_type": "polygon"}], BOX),
+        ([{"shape_type": "rectangle", "points": [[71, 47], [16, 8]]}], BOX),
+        ([POLYGON | {"shape_type": "oriented_rectangle"}], BOX),
+        ([{"shape_type": "circle", "points": [[60, 50], [84, 68]]}], np.hypot(X - 60, Y - 50) <= 30),
+        ([{"shape_type": "line", "points": [[0, 50], [127, 50]]}], (Y > 45) & (Y <= 55)),
+        ([{"shape_type": "linestrip", "points": [[0, 50], [60, 50], [127, 50]]}], (Y > 45) & (Y <= 55)),
+        ([{"shape_type": "point", "points": [[60, 50]]}], np.hypot(X - 60, Y - 50) <= 5.5),
+        ([{"shape_type": "mask", "points": [[16, 8], [71, 47]], "mask": PATCH}], BOX & (X - 16 <= Y - 8)),
+        (
+            [
+                POLYGON,
+                {"label": "_background_", "shape_type": "rectangle", "points": [[40, 0], [127, 95]]},
+                {"label": "__ignore__", "shape_type": "rectangle", "points": [[0, 60], [30, 95]]},
+            ],
+            BOX & (X < 40),
+        ),
+    ],
+)
+def test_labelme_beside_its_photographs(shapes: list[Any], true: Mask, tmp_path: Path) -> None:
+    write(tmp_path, {"a.jpg": photograph(), "a.json": labelme_file(*shapes), "unlabelled.jpg": photograph(1)})
+    assert_examples(tmp_path, tmp_path, {"a.jpg": true})
+
+
+def test_labelme_of_drawings_of_renamed_files_and_in_a_folder_of_its_own(tmp_path: Path) -> None:
+    drawing = (X > 100).astype(np.uint8) * 255
+    write(
+        tmp_path, {"in/a.png": drawing, "in/a.json": labelme_file(POLYGON, name="a.png"), "in/b.png": drawing}
+    )
+    assert_examples(tmp_path / "in", tmp_path / "in", {"a.png": BOX})
+    assert_examples(tmp_path / "in/a.json", tmp_path / "in", {"a.png": BOX})
+    own = {"a.json": labelme_file(POLYGON, name="..\\in\\a.png"), "b.json": labelme_file(name="IMG_7.png")}
+    assert_examples(write(tmp_path / "own", own), tmp_path / "in", {"a.png": BOX, "b.png": NOTHING})
+
+
+@pytest.mark.parametrize("kind", ["coco", "yolo", "png"])
+def test_roboflows_renamed_resized_and_augmented_exports(kind: str, tmp_path: Path) -> None:
+    write(tmp_path / "in", {"my cat (1).png": photograph(), "b.jpg": photograph(1), "c.jpg": photograph(2)})
+    stems = f"my-cat-1-_png.rf.{HASH}", f"my-cat-1-_png.rf.f{HASH[1:]}", f"b_jpg.rf.{HASH}"
+    corners = CORNERS / (128, 96)
+    outlines = corners, corners * (-1, 1) + (1, 0), corners
+    copies, masks = (photograph(), photograph()[:, ::-1], photograph(1)), (BOX, BOX[:, ::-1], BOX)
+    folder = "train/images" if kind == "yolo" else "train"
+    files: dict[str, Any] = {"README.roboflow.txt": "3 images", "train/_classes.csv": "Pixel Value, Class"}
+    for stem, copy, mask, outline in zip(stems, copies, masks, outlines, strict=True):
+        files[f"{folder}/{stem}.jpg"] = cv2.resize(copy, (160, 160))
+        if kind == "yolo":
+            files[f"train/labels/{stem}.txt"] = "0 " + " ".join(map(str, outline.ravel()))
+        elif kind == "png":
+            files[f"train/{stem}_mask.png"] = cv2.resize(mask.astype(np.uint8), (160, 160))
+    if kind == "coco":
+        drawn = {f"{stem}.jpg": 160 * outline for stem, outline in zip(stems, outlines, strict=True)}
+        files["train/_annotations.coco.json"] = coco_file(drawn, 160, 160)
+    export = write(tmp_path / "export", files)
+    assert_examples(export, tmp_path / "in", {"my cat (1).png": BOX, "b.jpg": BOX})
+    of_copies = [cv2.resize(mask.astype(np.uint8), (160, 160)) > 0 for mask in masks]
+    assert_examples(export, export, {f"{folder}/{a}.jpg": b for a, b in zip(stems, of_copies, strict=True)})
+    write(tmp_path / "in", {"my cat (1).png": photograph()[20:], "b.jpg": photograph(1)[:, 30:]})
+    with pytest.raises(GwmError, match="Roboflow has cropped, padded or flipped them"):
+        assert_examples(export, tmp_path / "in", {})
+
+
+def test_yolo_outlines(tmp_path: Path) -> None:
+    write(tmp_path / "in", {f"{name}.jpg": photograph() for name in "abc"})
+    line = "3 " + " ".join(map(str, (CORNERS / (128, 96)).ravel()))
+    labels = {"a.txt": f"{line}\r\n\r\n", "0a1b2c3d-b.txt": f"{line} 0.87", "c.txt": "", "classes.txt": "box"}
+    write(tmp_path / "labels", labels | {"val.txt": ""})
+    assert_examples(tmp_path / "labels", tmp_path / "in", {"a.jpg": BOX, "b.jpg": BOX, "c.jpg": NOTHING})
+    write(tmp_path / "labels", {"c.txt": "0 0.5 0.5 0.2 0.2"})
+    with pytest.raises(GwmError, match=r"c\.txt has a box without a mask"):
+        read_example_masks(str(tmp_path / "labels"), LIMITS)
+
+
+@pytest.mark.parametrize("num_listed", [6, 3000])
+def test_frames_that_cvat_only_lists_are_left_out(
+    num_listed: int, make_video: Any, tmp_path: Path, capfd
+) -> None:
+    make_video("clip.mp4", num_frames=6)
+    drawn = {f"frame_{n:06d}.png": CORNERS / 2 if n in (0, 4) else None for n in range(num_listed)}
+    write(tmp_path, {"task/annotations/instances_default.json": coco_file(drawn, 48, 64)})
+    expected = {f"clip.mp4, frame {n}": BOX[::2, ::2] for n in (0, 4)}
+    for examples in ("task", "task/annotations/instances_default.json"):
+        assert_examples(tmp_path / examples, tmp_path / "videos", expected)
+    assert f"{num_listed - 2:,} of the {num_listed:,} images" in capfd.readouterr().err
+
+
+def test_outputs_whose_examples_listed_unlabelled_images_keep_their_digest(tmp_path: Path) -> None:
+    write(tmp_path, {"task.json": coco_file({"a.jpg": CORNERS, "b.jpg": None, "c.jpg": None})})
+    assert examples_digest(read_example_masks(str(tmp_path / "task.json"), LIMITS)).startswith(
+        "1b5b48673dd4f77e"
+    )
+
+
+def test_label_studio_with_null_sizes_and_a_slip_of_the_hand(tmp_path: Path) -> None:
+    write(tmp_path / "in", {f"{name}.jpg": photograph() for name in "abc"})
+    drawn = {"a.jpg": CORNERS, "/data/upload/1/0a1b2c3d-b.jpg": None, "c.jpg": CORNERS[:2]}
+    write(tmp_path, {"result.json": coco_file(drawn, None, None)})
+    assert_examples(tmp_path / "result.json", tmp_path / "in", {"a.jpg": BOX, "b.jpg": NOTHING})
+
+
+@pytest.mark.parametrize(("orientation", "turns"), [(6, 1), (8, -1)])
+def test_photographs_that_exif_turns(orientation: int, turns: int, tmp_path: Path) -> None:
+    exif = PIL.Image.Exif()
+    exif[PIL.ExifTags.Base.Orientation] = orientation
+    (photos := tmp_path / "in").mkdir()
+    PIL.Image.fromarray(np.rot90(photograph(), turns)).save(photos / "a.jpg", exif=exif)
+    squeezed = coco_file({"a.jpg": CORNERS / (128, 96) * (96, 128)}, 128, 96)
+    x, y = CORNERS.T
+    files = {
+        "label-studio.json": squeezed | {"info": {"contributor": "Label Studio"}},
+        "as-stored.json": coco_file(
+            {"a.jpg": np.c_[y, 128 - x] if turns == 1 else np.c_[96 - y, x]}, 128, 96
+        ),
+        "as-shown.json": coco_file({"a.jpg": CORNERS}),
+        "masks/a.png": np.rot90(BOX, turns),
+    }
+    for name in files:
+        assert_examples(write(tmp_path, files) / name.partition("/")[0], photos, {"a.jpg": BOX})
+    write(photos, {"a.jpg": photograph()})
+    with pytest.raises(GwmError, match="one of them was turned"):
+        assert_examples(tmp_path / "label-studio.json", photos, {})
+
+
+@pytest.mark.parametrize("is_dark", [False, True])
+def test_a_photograph_is_never_a_mask(is_dark: bool, tmp_path: Path) -> None:
+    shown = photograph() * BOX[::-1, :, None] if is_dark else photograph()
+    photos = write(tmp_path / "in", {"a.jpg": shown, "b.png": shown})
+    for examples in (photos, write(tmp_path / "copies", {"a.png": shown})):
+        with pytest.raises(GwmError, match="photographs"):
+            assert_examples(examples, photos, {})
+    write(photos, {"a.png": BOX, "b_mask.jpg": BOX.astype(np.uint8) * 255})
+    assert_examples(photos, photos, {"a.jpg": BOX, "b.png": BOX})
+
+
+def test_soft_masks_twice_the_same_and_masks_beside_other_files_stay_masks(tmp_path: Path) -> None:
+    write(tmp_path / "in", {"a.jpg": photograph(), "b.jpg": photograph(1)})
+    soft = cv2.GaussianBlur(BOX.astype(np.uint8) * 255, (0, 0), 4)
+    files = {
+        "class/a.png": BOX,
+        "object/a.png": BOX.astype(np.uint8) * 2,
+        "b.jpg": soft,
+        "notes.json": {"by": "me"},
+    }
+    assert_examples(write(tmp_path / "masks", files), tmp_path / "in", {"a.jpg": BOX, "b.jpg": BOX})
+    write(tmp_path / "both", {"a.png": BOX, "a.txt": "0 0.5 0.5 0.2 0.2"})
+    assert_examples(tmp_path / "both", tmp_path / "in", {"a.jpg": BOX})
+
+
+@pytest.mark.parametrize(
+    "content", [b'{"shapes": [{"poi', b'{"shapes": [{"label": "a"}]}', b'{"shapes": [7]}']
+)
+def test_a_broken_annotation_is_named(content: bytes, tmp_path: Path) -> None:
+    storage.write_bytes(f"{tmp_path}/a.json", content)
+    with pytest.raises(GwmError, match=r"a\.json is no file of COCO, LabelMe or YOLO that can be read"):
+        read_example_masks(str(tmp_path), LIMITS)
