@@ -39,7 +39,7 @@ RUN pip install --no-cache-dir --constraint constraints.txt --requirement requir
 
 # gwm itself: the last and smallest layers.
 FROM dependencies AS wheel
-COPY README.md LICENSE ./
+COPY README.md LICENSE NOTICE ./
 COPY conf ./conf
 COPY gwm_model ./gwm_model
 COPY pipeline ./pipeline
@@ -58,6 +58,11 @@ RUN --mount=from=wheel,source=/wheels,target=/wheels pip install --no-cache-dir 
 USER ray
 
 FROM runtime AS gpu
+# NVIDIA's runtime mounts the driver's libraries for these capabilities; GKE mounts them, and nvidia-smi, in /usr/local/nvidia.
+# NVIDIA_VISIBLE_DEVICES is left to whoever starts the container: `all` would give a pod the GPUs of others.
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility \
+    LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
+    PATH=$PATH:/usr/local/nvidia/bin
 COPY --from=gpu-dependencies /opt/gwm /opt/gwm
 RUN --mount=from=wheel,source=/wheels,target=/wheels pip install --no-cache-dir --no-deps /wheels/*.whl
 USER ray

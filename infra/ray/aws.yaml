@@ -56,6 +56,8 @@ available_node_types:
     resources: {CPU: 8, GPU: 1}
     min_workers: 0
     max_workers: 8
+    # Ray adds only --runtime=nvidia, which by itself shows no GPU.
+    docker: {worker_run_options: ["--env=NVIDIA_VISIBLE_DEVICES=all"]}
     node_config:
       <<: *machine
       InstanceType: g6.2xlarge

@@ -102,6 +102,17 @@ def test_the_cluster_launcher_takes_its_file() -> None:
         check_ray_words(command)
 
 
+def test_gpu_workers_see_their_gpus_and_the_driver() -> None:
+    for node in read(PROJECT / "infra/ray/aws.yaml")["available_node_types"].values():
+        options = node.get("docker", {}).get("worker_run_options", [])
+        assert ("--env=NVIDIA_VISIBLE_DEVICES=all" in options) == ("GPU" in node["resources"])
+    image = (PROJECT / "infra/docker/Dockerfile").read_text().partition("FROM runtime AS gpu")[2]
+    variables = dict(re.findall(r"(\w+)=(\S+)", image))
+    assert variables["NVIDIA_DRIVER_CAPABILITIES"] == "compute,utility"
+    assert "/usr/local/nvidia/lib64" in variables["LD_LIBRARY_PATH"].split(":")
+    assert "NVIDIA_VISIBLE_DEVICES" not in variables
+
+
 def test_compose_starts_ray_and_its_ports_are_on_this_machine() -> None:
     services = read(PROJECT / "infra" / "docker" / "compose.yaml")["services"]
     check_ray_words(shlex.join(services["ray"]["command"]))

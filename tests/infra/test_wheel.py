@@ -31,7 +31,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source, unpacked = folder / "checkout", folder / f"{NAME}-{VERSION}"
     for name in ("gwm_model", "pipeline", "conf", "infra", "tests"):
         shutil.copytree(PROJECT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("README.md", "pyproject.toml", "LICENSE"):
+    for name in ("README.md", "pyproject.toml", "LICENSE", "NOTICE"):
         shutil.copy(PROJECT / name, source)
     build = [sys.executable, "-c", BUILD]  # as pip does, with the setuptools that is here
     subprocess.run([*build, "build_sdist", folder], cwd=source, capture_output=True, check=True)
@@ -53,6 +53,8 @@ def test_the_wheel_holds_the_packages_their_values_and_the_licence_and_nothing_e
     assert packed == {str(path.relative_to(PROJECT)) for path in values}
     about, data = f"{NAME}-{VERSION}.dist-info", f"{NAME}-{VERSION}.data"
     assert f"{about}/licenses/LICENSE" in names
+    notice = ZipFile(wheel).read(f"{about}/licenses/NOTICE").decode()
+    assert all(name in notice for name in names if name.endswith(".safetensors"))
     assert {name.split("/")[0] for name in names} == {"gwm_model", "gwm", "pipeline", about, data}
     inside = {Path(name).suffix for name in names if about not in name}
     assert inside == {".py", ".yaml", ".typed", ".html", ".css", ".js", ".md", ".safetensors"}
