@@ -42,7 +42,7 @@ class AddMasks:
         Args:
             model: as in `gwm.load`; None is the built-in general model.
             column: holds a file's bytes, a path or URL, RGB pixels, or the `bytes` and `path` of Hugging Face datasets.
-            device: as in `gwm.load`.
+            device: as in `gwm.load`: `auto` takes a GPU where `map_batches` has `num_gpus`.
             prefix: goes before the names of the new columns, for rows that have such columns already.
             options: as in `gwm.load`.
         """
@@ -54,7 +54,7 @@ class AddMasks:
         given: Any = batch
         is_arrow = isinstance(given, pa.Table)
         self._check(given.column_names if is_arrow else [*given])
-        images = given[self._column].to_pylist() if is_arrow else [*given[self._column]]
+        images = _values(given[self._column]) if is_arrow else [*given[self._column]]
         rows = [*self._rows(images)]
         result = given if is_arrow else given.copy()
         for name, field in self._fields.items():
@@ -94,3 +94,10 @@ class AddMasks:
         except (UnreadableImageError, TypeError) as error:
             return printable(without_secrets(str(error)))
         return downscaled, (pixels.shape[0], pixels.shape[1])
+
+
+def _values(column: pa.ChunkedArray) -> list[Any]:
+    """A column's values in Python, where Arrow's tensors would be flat lists."""
+    if isinstance(column.type, pa.FixedShapeTensorType):
+        return [each.to_numpy() if each.is_valid else None for each in column]
+    return [*column.to_pylist()]

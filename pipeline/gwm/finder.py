@@ -7,6 +7,7 @@ found.cutout().save("object.png")
 
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from io import BytesIO
@@ -26,7 +27,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, SegmentConfig, TrackingConfig
-from gwm.datasets.model import Model, open_object_finder
+from gwm.datasets.model import Model, builtin_segmenter, open_object_finder
 from gwm.inputs.kinds import is_web
 from gwm.media.cutouts import cutout_file, cutout_picture
 from gwm.media.images import Image, Mask, open_single
@@ -43,7 +44,7 @@ from gwm.runtime.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
 from gwm_model.images import decode_image, encode_downscaled, resize_image
-from gwm_model.networks.segmenter import fetch_segmenter, general_segmenter
+from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
 from gwm_model.postprocessing.postprocess import Prediction
 from gwm_model.released import add_former_names
@@ -159,24 +160,37 @@ class Finder:
 
 
 def load(
-    model: str | Path | None = None, device: Literal["auto", "cpu", "cuda"] = "auto", **options: Any
+    model: str | Path | None = None,
+    device: Literal["auto", "cpu", "cuda"] = "auto",
+    *,
+    revision: str | None = None,
+    **options: Any,
 ) -> Finder:
     """Loads the built-in model, or one that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
 
     Args:
         model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
             on the Hugging Face hub. None or `builtin` is the built-in general model.
-        device: `auto` uses a GPU if there is one.
+        device: `auto` uses a GPU if there is one; in a worker of Ray, only one that Ray has assigned to it.
+        revision: the branch, tag or commit of a repository on the hub.
         options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
             `refine={"colour_cut": False}`.
     """
     if unknown := sorted(options.keys() - {*OPTIONS}):
         raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
     config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
-    where = ("cuda" if usable_gpus() else "cpu") if device == "auto" else device
+    where = ("cuda" if _may_use_gpus() and usable_gpus() else "cpu") if device == "auto" else device
     _survive_fork(where)
-    finder = open_object_finder(config, _open_model(model), where)
+    finder = open_object_finder(config, _open_model(model, revision), where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
+
+
+def _may_use_gpus() -> bool:
+    """False in a worker of Ray that has reserved none: Ray shows it those of other workers."""
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
+        return True
+    return bool(ray.get_gpu_ids())
 
 
 def _survive_fork(device: str) -> None:
@@ -186,17 +200,18 @@ def _survive_fork(device: str) -> None:
         raise GwmError(str(error)) from error
 
 
-def _open_model(model: str | Path | None) -> Model:
-    """Only OWNER/NAME can mean a repository on the hub, and only if there is no folder OWNER here."""
-    name = None if model is None or is_builtin(str(model)) else str(model)
+def _open_model(model: str | Path | None, revision: str | None) -> Model:
+    """OWNER/NAME means a repository on the hub, if it has a revision or there is no folder OWNER here."""
     owner = re.fullmatch(r"(\w[\w.-]*)/\w[\w.-]*", model) if isinstance(model, str) else None
-    if name is not None and (owner is None or Path(owner[1]).exists()):
+    if revision is not None and owner is None:
+        raise GwmError("revision= is for a model on the Hugging Face hub, which is named as OWNER/NAME.")
+    if model is None or is_builtin(str(model)):
+        return Model.of(builtin_segmenter(), "", "")
+    if owner is None or (revision is None and Path(owner[1]).exists()):
         with TemporaryDirectory(prefix="gwm-") as copy:
-            return Model.open(model_folder(name, TrackingConfig(), copy))
+            return Model.open(model_folder(str(model), TrackingConfig(), copy))
     try:
-        return (
-            Model.of(general_segmenter(), "", "") if name is None else Model.open(str(fetch_segmenter(name)))
-        )
+        return Model.open(str(fetch_segmenter(str(model), revision)))
     except ValueError as error:
         raise GwmError(str(error)) from error
 

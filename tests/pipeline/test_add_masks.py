@@ -1,6 +1,7 @@
 """`gwm.AddMasks` on batches as Ray gives them, and on a real Ray."""
 
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -64,6 +65,31 @@ def test_paths_pixels_and_images_of_hugging_face_give_the_same_mask(add_masks: g
     added = add_masks({"image": [*images, str(TESTS / "missing.jpg"), str(TESTS)]})
     assert len({*added["mask_rle"][:4]} - {None}) == 1
     assert [bool(error) for error in added["error"]] == [False] * 4 + [True] * 2
+
+
+def test_tensors_of_arrow_are_pixels(add_masks: gwm.AddMasks) -> None:
+    pixels = np.ascontiguousarray(gwm.read_image(DUCK).permute(1, 2, 0).numpy())
+    tensors = pa.FixedShapeTensorArray.from_numpy_ndarray(np.stack([pixels[::-1], pixels]))
+    column = pa.chunked_array([tensors[1:], pa.nulls(1, tensors.type)])
+    added = add_masks(pa.table({"image": column}))
+    assert added["mask_rle"].to_pylist() == [add_masks({"image": [pixels]})["mask_rle"][0], None]
+
+
+def test_a_worker_takes_no_gpu_that_ray_has_not_assigned_to_it(ray_local: None) -> None:
+    import ray
+
+    def device(*assigned: int) -> str:
+        with (
+            mock.patch("gwm.finder.usable_gpus", return_value=1),
+            mock.patch("gwm.finder.open_object_finder") as opened,
+            mock.patch("ray.get_gpu_ids", return_value=[*assigned] or ray.get_gpu_ids()),
+        ):
+            gwm.AddMasks(MODEL)
+        return opened.call_args.args[-1]
+
+    assert device() == "cuda"  # a driver is assigned none
+    with mock.patch.object(ray.get_runtime_context().worker, "mode", ray.WORKER_MODE):
+        assert (device(), device(3)) == ("cpu", "cuda")
 
 
 def test_columns_have_one_type_whatever_has_failed(add_masks: gwm.AddMasks) -> None:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import cv2
 import numpy as np
@@ -103,6 +104,14 @@ def test_what_is_no_image_gets_a_sentence(image: Any, sentence: str, find: gwm.F
 def test_a_model_that_is_not_there_is_one_sentence() -> None:
     with pytest.raises(gwm.GwmError, match=r"There is no folder .*/nowhere"):
         gwm.load("/nowhere")
+
+
+def test_a_revision_is_asked_of_the_hub(tiny_model: str) -> None:
+    with mock.patch("huggingface_hub.snapshot_download", return_value=tiny_model) as download:
+        gwm.load("owner/name", revision="v2")
+    assert (download.call_args.args, download.call_args.kwargs["revision"]) == (("owner/name",), "v2")
+    with pytest.raises(gwm.GwmError, match="revision= is for a model on the Hugging Face hub"):
+        gwm.load(tiny_model, revision="v2")
 
 
 def test_the_built_in_model_finds_objects_that_it_has_not_seen(dinov2_weights: str, test_data: Path) -> None:
