@@ -168,5 +168,7 @@ def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Itera
         yield run
     except BaseException as error:
         run.close(error)
-        raise unwrap(error) from error
+        if (known := unwrap(error)) is error:
+            raise
+        raise known from error
     run.close()

@@ -19,7 +19,7 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.adapt import adapt
 from gwm.common import local_ray
-from gwm.common.errors import DONE, FAILED, GwmError, missing_package
+from gwm.common.errors import DONE, FAILED, GwmError
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.common.torch_setup import SPIN_COUNT, shorten_spin_waits
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, ReportConfig, SegmentConfig, TrainConfig
@@ -258,9 +258,3 @@ def test_threads_spin_shortly_unless_the_user_says_how_they_wait(
     with mock.patch.dict(os.environ, own, clear=True):
         shorten_spin_waits()
         assert os.environ.get("GOMP_SPINCOUNT") == spin_count
-
-
-def test_an_import_error_that_is_its_own_cause_is_no_endless_chain() -> None:
-    error = ImportError("failed to map segment from shared object")
-    error.__cause__ = error
-    assert missing_package(error) is None

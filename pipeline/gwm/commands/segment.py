@@ -1,6 +1,7 @@
 """gwm segment: images or videos -> mask shards, by a model that is given or that is learned from them first."""
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from gwm.common import storage
@@ -59,6 +60,7 @@ class Checked:
     images: JobInputs
     kept_types: list[tuple[str, str]]
     """As in `Dataset`."""
+    examples_sha256: str | None = None
     plan: "LearningPlan | None" = None
 
 
@@ -66,11 +68,14 @@ def check(config: SegmentConfig, images: JobInputs) -> Checked:
     """Refuses whatever cannot work, with a GwmError, before anything is learned or written."""
     check_finder(config)
     kept_types = images.kept_types()
-    check_examples(config)
+    begun, examples_sha256 = Dataset.found(config.output), digest_of_examples(config)
+    if learns(config):
+        check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
+    checked = partial(Checked, images=images, kept_types=kept_types, examples_sha256=examples_sha256)
     if learns(config) and not storage.exists(storage.join(own_model(config), CONFIG_FILE)):
-        job = masks_job(config, images, None)
-        job.check_output(images.root, unknown=decided_by_learning(job))
-        return Checked(job=job, images=images, kept_types=kept_types, plan=learning_plan(config, images))
+        job = masks_job(config, images, None, examples_sha256)
+        job.check_output(images.root, unknown=decided_by_learning(job, begun))
+        return checked(job=job, plan=learning_plan(config, images))
     if learns(config):
         check_learned(config, images)
     url = (
@@ -78,10 +83,10 @@ def check(config: SegmentConfig, images: JobInputs) -> Checked:
         if learns(config)
         else model_folder(str(config.model), config.tracking, config.output)
     )
-    model = Model.open(url, config.input_scales, has_served=Dataset.found(config.output) is not None)
-    job = masks_job(config, images, model)
+    model = Model.open(url, config.input_scales, has_served=begun is not None)
+    job = masks_job(config, images, model, examples_sha256)
     job.check_output(images.root)
-    return Checked(job=job, images=images, kept_types=kept_types)
+    return checked(job=job)
 
 
 def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[SegmentConfig], dict[str, str]]:
@@ -95,9 +100,8 @@ def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[Segmen
     learned, summary = steps.learn(run, checked.plan)
     if learned.logits:
         write_cached_logits(own_model(config), learned.logits)
-    job = masks_job(
-        config, checked.images, replace(cast("Model", learned.model), scale=max(config.input_scales))
-    )
+    model = replace(cast("Model", learned.model), scale=max(config.input_scales))
+    job = masks_job(config, checked.images, model, checked.examples_sha256)
     run.continue_with(job)
     return job, {key: value for key, value in summary.items() if key == "registration_error"}
 
@@ -155,7 +159,9 @@ def write_lost_files(job: Job[SegmentConfig], images: JobInputs, *, on_ray: bool
                 progress.advance()
 
 
-def masks_job(config: SegmentConfig, images: JobInputs, model: Model | None) -> Job[SegmentConfig]:
+def masks_job(
+    config: SegmentConfig, images: JobInputs, model: Model | None, examples_sha256: str | None = None
+) -> Job[SegmentConfig]:
     """The job with the digests of its model, flow and examples; without a model, as far as it is known."""
     contents: dict[str, Scalar] = {"model_sha256": model.sha256 if model else None, "flow_content": None}
     if config.write_files is None:
@@ -165,7 +171,7 @@ def masks_job(config: SegmentConfig, images: JobInputs, model: Model | None) -> 
         config, contents["flow_content"] = replace(config, flow=flow.dataset.url), flow.content_digest()
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
-        contents["examples_sha256"] = digest_of_examples(config)
+        contents["examples_sha256"] = examples_sha256
     if model is not None and (supervision := read_supervision(model.url)):
         config = replace(config, refine=supervision.applied_to(config.refine))
     config = replace(config, model=model.url if model else own_model(config))
@@ -209,12 +215,11 @@ def learning_plan(config: SegmentConfig, images: JobInputs) -> "LearningPlan":
     return plan_learning(SharedOptions.of(config).applied_to(learning), images)
 
 
-def decided_by_learning(job: Job[SegmentConfig]) -> list[str]:
+def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:
     """The values of a begun output that a model which is yet to be learned may turn out to have.
 
     That is possible only if the output was made by a model of its own, which somebody has deleted since.
     """
-    begun = Dataset.found(job.output.url)
     values = begun.description()["config"] if begun else {}
     if values.get("model") != job.values["model"]:
         return []
@@ -227,12 +232,9 @@ def digest_of_examples(config: SegmentConfig) -> str | None:
     return config.examples and examples_digest(read_example_masks(config.examples, config.decode))
 
 
-def check_examples(config: SegmentConfig) -> None:
-    """GwmError if the command learns, and the output or its model was begun with other examples."""
-    begun = learns(config) and (Dataset.found(config.output) or Dataset.found(own_model(config)))
-    if not begun:
-        return
-    before, now = begun.description()["config"].get("examples_sha256"), digest_of_examples(config)
+def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None) -> None:
+    """GwmError if the output or its model was begun with other examples than those that have the digest `now`."""
+    before = begun.description()["config"].get("examples_sha256") if begun else now
     if before != now:
         made = "without examples" if before is None else "with other examples" if now else "with examples"
         start = (

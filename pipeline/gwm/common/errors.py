@@ -47,8 +47,7 @@ def missing_package(error: BaseException | None) -> str | None:
         name = (error.name or "").partition(".")[0]
         if name in LEFT_OUT:
             return f'{name} is not installed; this line adds it: pip install "{_requirement(name)}"'
-        # `raise unwrap(e) from e` may raise e itself.
-        error = None if error.__cause__ is error else error.__cause__
+        error = error.__cause__
     return None
 
 

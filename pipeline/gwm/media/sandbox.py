@@ -15,14 +15,15 @@ import faulthandler
 import json
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 from threading import Semaphore
@@ -48,6 +49,10 @@ VALUES_VARIABLE = "_GWM_VALUE_RANGE"
 URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
 PIPE_BYTES = 2**20
 """The most that Linux allows every user: large arrays arrive faster."""
+NO_MEMORY = re.compile(
+    r"failed to map segment|cannot map zero-fill pages|cannot allocate memory", re.IGNORECASE
+)
+"""What the system's loader says where a library does not fit within the limit."""
 
 SERVE = "import sys; sys.path[:] = sys.argv[2:]; from gwm.media.sandbox import serve; serve(int(sys.argv[1]))"
 """The child's program. It looks for modules where its parent does, but only once Python itself has started."""
@@ -201,7 +206,8 @@ def serve(max_bytes: int) -> None:
     os.dup2(nowhere, 2)  # codecs complain there, in the words of the file
     is_limited = False
     while calls.peek(1):
-        timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
+        with _ending_without_memory():  # it imports the function's module
+            timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
         if not is_limited:  # what was imported until now does not count
             with suppress(ImportError):  # nor resource
                 _limit_memory(max_bytes)
@@ -209,14 +215,27 @@ def serve(max_bytes: int) -> None:
         _end_in(timeout_s)
         answer: Answer
         try:
-            answer = None, function(*args, **kwargs)
-        except MemoryError:
-            os._exit(errno.ENOMEM)
+            with _ending_without_memory():
+                answer = None, function(*args, **kwargs)
         except Exception as error:
             answer = _portable(error), None
         _end_in(0)
-        _send(answer, answers)
+        with _ending_without_memory():
+            _send(answer, answers)
         del args, kwargs, answer  # an idle child holds no download
+
+
+@contextmanager
+def _ending_without_memory() -> Iterator[None]:
+    """Ends this process, as the child, where it has reached its limit of memory."""
+    try:
+        yield
+    except MemoryError:
+        os._exit(errno.ENOMEM)
+    except (ImportError, OSError) as error:
+        if NO_MEMORY.search(str(error)):
+            os._exit(errno.ENOMEM)
+        raise
 
 
 def _send(answer: Answer, answers: IO[bytes]) -> None:

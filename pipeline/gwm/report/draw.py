@@ -45,7 +45,9 @@ def draw_samples(
                 drawn.append(sample)
                 progress.advance()
     except Exception as error:
-        raise unwrap(error) from error
+        if (known := unwrap(error)) is error:
+            raise
+        raise known from error
     return sorted(drawn, key=lambda sample: (sample.name, sample.frame_index or 0))
 
 

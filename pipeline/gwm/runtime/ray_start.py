@@ -20,7 +20,7 @@ from ray.job_config import JobConfig
 from gwm.common import local_ray, storage
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
-from gwm.common.torch_setup import usable_gpus
+from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
 from gwm.runtime.failures import LOCAL_ENVIRONMENT, set_data_context
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
 from gwm_model.errors import first_line
@@ -121,7 +121,7 @@ def silence(name: str) -> None:
 
 def _join(cluster: str) -> None:
     _check_answers(cluster)
-    variables = {} if JOB_VARIABLE in os.environ else _weights_for_workers()
+    variables = _spin_waits() | ({} if JOB_VARIABLE in os.environ else _weights_for_workers())
     try:
         ray.init(
             address=cluster,
@@ -132,6 +132,14 @@ def _join(cluster: str) -> None:
         )
     except (RayError, ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
         raise GwmError(f"Cannot join the Ray cluster at {cluster}: {first_line(error)}.") from error
+
+
+def _spin_waits() -> dict[str, str]:
+    """How the workers' idle threads wait: as this process says, or else briefly; nothing where the job has said it."""
+    names = ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")
+    if any(f'"{name}"' in os.environ.get(JOB_VARIABLE, "") for name in names):
+        return {}
+    return {name: os.environ[name] for name in names if name in os.environ} or {names[0]: str(SPIN_COUNT)}
 
 
 def _weights_for_workers() -> dict[str, str]:

@@ -45,6 +45,12 @@ def _own_child(monkeypatch, tmp_path):
             r"decoding took longer than decode.timeout_s \(0.5 s\)",
         ),
         (LIMITS, np.ones, (2**27,), r"decoding needed more memory than decode.max_bytes \(67108864\)"),
+        (
+            LIMITS,
+            exec,
+            ("raise ImportError('libavcodec.so: failed to map segment from shared object')",),
+            r"decoding needed more memory than decode.max_bytes",
+        ),
     ],
 )
 def test_a_fault_is_a_failed_unit_after_two_attempts(limits, fault, arguments, reason):
@@ -117,6 +123,13 @@ def test_the_limit_is_what_a_picture_may_need(tmp_path):
     assert sandboxed(DecodeLimits(max_bytes=2**30), read_image, url).shape == (4000, 5000, 3)
     with pytest.raises(UnitError, match=r"more pixels than decode\.max_bytes allows"):
         sandboxed(LIMITS, read_image, url)
+
+
+def test_a_library_that_does_not_fit_within_the_limit_is_no_bug():
+    with pytest.raises(UnitError, match=r"needed more memory than decode\.max_bytes \(1000\)"):
+        sandboxed(DecodeLimits(max_bytes=1000), ctypes.CDLL, cv2._native.__file__)
+    with pytest.raises(ModuleNotFoundError):
+        sandboxed(LIMITS, exec, "import no_such_module")
 
 
 def test_a_forked_process_has_its_own():

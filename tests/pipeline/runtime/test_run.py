@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from gwm.common.errors import GwmError
-from gwm.config import AdaptConfig, PrepareConfig, TrainTrackingConfig
+from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, TrainTrackingConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.units import Outcome, Postponed, Status
 from gwm.job import Job
+from gwm.report import draw
 from gwm.run import SharedOptions, open_run
 from gwm.runtime import job_run as runs
 from gwm.runtime.engine import Workload
@@ -151,3 +152,17 @@ def test_a_little_job_is_recorded_where_somebody_asks_for_it(
     with open_run(job, SharedOptions.of(config), small) as run, run.start(job, small, unit="photographs"):
         pass
     assert bool(started) == records
+
+
+def test_an_error_of_a_command_keeps_its_own_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise ImportError("no library") from OSError("no room")
+
+    config = AdaptConfig(images="in", output=str(tmp_path))
+    job = SimpleNamespace(config=config)
+    with pytest.raises(ImportError) as of_run, open_run(job, SharedOptions.of(config), Workload.of(())):
+        fail()
+    monkeypatch.setattr(draw, "execute", fail)
+    with pytest.raises(ImportError) as of_report:
+        draw.draw_samples([SimpleNamespace()], DecodeLimits(), None)
+    assert str(of_run.value.__cause__) == str(of_report.value.__cause__) == "no room"
