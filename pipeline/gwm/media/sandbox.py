@@ -21,9 +21,9 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
 from threading import Semaphore
@@ -204,10 +204,16 @@ def serve(max_bytes: int) -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 1)
     os.dup2(nowhere, 2)  # codecs complain there, in the words of the file
+    try:
+        _answer_calls(calls, answers, max_bytes)
+    except Exception as error:
+        os._exit(errno.ENOMEM if _lacks_memory(error) else 1)
+
+
+def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> None:
     is_limited = False
     while calls.peek(1):
-        with _ending_without_memory():  # it imports the function's module
-            timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
+        timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
         if not is_limited:  # what was imported until now does not count
             with suppress(ImportError):  # nor resource
                 _limit_memory(max_bytes)
@@ -215,27 +221,19 @@ def serve(max_bytes: int) -> None:
         _end_in(timeout_s)
         answer: Answer
         try:
-            with _ending_without_memory():
-                answer = None, function(*args, **kwargs)
+            answer = None, function(*args, **kwargs)
         except Exception as error:
+            if _lacks_memory(error):
+                raise
             answer = _portable(error), None
         _end_in(0)
-        with _ending_without_memory():
-            _send(answer, answers)
+        _send(answer, answers)
         del args, kwargs, answer  # an idle child holds no download
 
 
-@contextmanager
-def _ending_without_memory() -> Iterator[None]:
-    """Ends this process, as the child, where it has reached its limit of memory."""
-    try:
-        yield
-    except MemoryError:
-        os._exit(errno.ENOMEM)
-    except (ImportError, OSError) as error:
-        if NO_MEMORY.search(str(error)):
-            os._exit(errno.ENOMEM)
-        raise
+def _lacks_memory(error: Exception) -> bool:
+    is_of_system = isinstance(error, ImportError | OSError)
+    return isinstance(error, MemoryError) or (is_of_system and NO_MEMORY.search(str(error)) is not None)
 
 
 def _send(answer: Answer, answers: IO[bytes]) -> None:

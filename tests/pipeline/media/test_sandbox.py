@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 import cv2
@@ -127,7 +128,7 @@ def test_the_limit_is_what_a_picture_may_need(tmp_path):
 
 def test_a_library_that_does_not_fit_within_the_limit_is_no_bug():
     with pytest.raises(UnitError, match=r"needed more memory than decode\.max_bytes \(1000\)"):
-        sandboxed(DecodeLimits(max_bytes=1000), ctypes.CDLL, cv2._native.__file__)
+        sandboxed(DecodeLimits(max_bytes=1000), ctypes.CDLL, find_spec("av._core").origin)
     with pytest.raises(ModuleNotFoundError):
         sandboxed(LIMITS, exec, "import no_such_module")
 
