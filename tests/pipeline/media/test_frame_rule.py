@@ -77,9 +77,7 @@ def _in_this_process_and_eager_to_seek(monkeypatch):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 20))])
 def test_each_unit_has_the_frames_of_a_plain_decode(fault, seed, stages, segment_stages, tmp_path):
     draw = random.Random(f"{fault} {seed}")
     path = recording(fault, draw, tmp_path / "videos")

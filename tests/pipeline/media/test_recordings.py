@@ -233,6 +233,7 @@ def test_earlier_flow_is_done_again_where_its_frames_were_others(stages, tmp_pat
     assert {outcome.source for outcome in stages.plan(config)} == {""}, "no video is opened again"
 
 
+@pytest.mark.slow
 def test_earlier_masks_are_done_again_where_their_frames_were_others(segment_stages, tmp_path, capsys):
     masks = begun("masks", tmp_path)
     export(
