@@ -22,7 +22,7 @@ from xml.sax.saxutils import quoteattr
 import numpy as np
 
 from gwm.common import storage
-from gwm.common.console import without_secrets
+from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.masks import Inputs, MaskRow, decode_mask, readable_mask
@@ -139,7 +139,7 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
         else without_secrets(url)
         if public_url(url) != url
         else url
-        for url in images.urls
+        for _, url in map(split_mark, images.urls)
     ]
 
 

@@ -58,9 +58,11 @@ class LearningPlan:
 
 def plan_learning(config: AdaptConfig, sources: Iterable[Source] | None = None) -> LearningPlan:
     """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
-    given = iter(
-        find_images(config.images, frames=config.frames, archives=True) if sources is None else sources
-    )
+    if sources is None:
+        sources = find_images(
+            config.images, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
+        )
+    given = iter(sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
     job, objective = open_job(config, masks, first)

@@ -132,7 +132,7 @@ def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
 def _given_frames(spec: str, limits: DecodeLimits) -> FindFrames:
     """Frames of `images=`: videos and folders of frames by their last name, single images by their stem."""
     sources: dict[str, Source] = {}
-    for source in find_images(spec):
+    for source in find_images(spec, trust_lists=limits.trust_lists):
         name = sequence_name(source.name)
         sources[name.rsplit(".", 1)[0] if source.kind == "image" else name] = source
 
