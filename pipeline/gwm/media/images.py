@@ -23,7 +23,6 @@ from gwm.inputs.files import open_input, read_input, shown
 from gwm.inputs.files import present as present
 from gwm.inputs.kinds import is_web, member_at
 from gwm.inputs.tiff import Tiff, is_tiff
-from gwm.inputs.tracks import errors_of, open_track, sampled_values
 from gwm.media.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm_model.decoding import (
     AS_STORED,
@@ -262,6 +261,8 @@ def _most_pixels() -> int:
 
 def values_in_video(url: str) -> list[Values]:
     """The values of some frames of a video or a stack with more than 8 bits; UnitError if it cannot be read."""
+    from gwm.inputs.tracks import errors_of, open_track, sampled_values  # FFmpeg; help needs none
+
     with errors_of(url), open_input(url) as file:
         if not is_tiff(file):
             with open_track(url, file) as track:

@@ -69,11 +69,11 @@ class UnitTotals:
     num_bytes: int = 0
     num_errors: int = 0
     """Images without a mask."""
-    num_noai: int = 0
-    """Those of this run whose servers have opted out."""
     num_gone: int = 0
     """Inputs of earlier runs that are there no more."""
     seconds: Counter[str] = field(default_factory=Counter)
+    num_noai: int = 0
+    """Images of this run whose servers have opted out."""
 
     def add(self, outcome: Outcome) -> None:
         """Adds what became of a unit."""

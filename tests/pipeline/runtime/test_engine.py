@@ -209,6 +209,7 @@ def test_workers_of_a_cluster_are_told_of_the_weights_that_the_command_has(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raft.pth").touch()
     weights = {"GWM_RAFT_WEIGHTS": "raft.pth", "GWM_BACKBONE_WEIGHTS": "https://host/dino.pth"}
+    weights["GOMP_SPINCOUNT"] = "2000"
     for name, value in weights.items():
         monkeypatch.setenv(name, value)
     start_ray(ClusterPlacement(address="head:6379"))
