@@ -5,7 +5,7 @@ Pictures are RGB in levels of 0 to 255, all of one size.
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import NamedTuple, Self
 
 import cv2
 import numpy as np
@@ -26,6 +26,21 @@ NOISE_LEVELS = 4
 """Frames that differ by less are of one view, though they may have too little texture to prove it."""
 CLEAR_GAIN = 0.8
 """A camera has moved if an alignment leaves less than this share of the difference. Else it may follow an object."""
+CELL_PX, REACH_CELLS = 4, 1.5
+"""Frames are compared in cells of this size, and over a Gaussian of so many cells."""
+LEAST_SUPPORT = 0.5
+"""A frame takes part in a place's median if it recurs there at least this much, relative to the one that does most."""
+DISTANT, LEAST_LIKENESS = 0.25, 0.4
+"""All frames take part, unless two that are this share of the video apart are so alike; parallax prevents that."""
+FEWEST_VACATED, LEAST_PIECE_PX, SHARPER = 2, 16, 2.0
+"""So many frames must show that a thing of this area has left, by an outline so much sharper with it than without."""
+
+
+class Timed(NamedTuple):
+    """A frame, and its time in any unit."""
+
+    picture: Picture
+    time: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,36 +49,45 @@ class Background:
 
     median: Float[np.ndarray, "h w 3"]
     spread: Float[np.ndarray, "h w 2"]
-    """The median and the 90th percentile of the difference from `median`: high on water, and where things pass."""
+    """The usual difference from `median`, high on water; and its 90th percentile, high also where things pass."""
     is_known: Bool[np.ndarray, "h w"]
 
     @classmethod
-    def of(cls, frames: UInt8[np.ndarray, "N h w 3"], is_seen: Bool[np.ndarray, "N h w"]) -> Self:
+    def of(
+        cls,
+        frames: UInt8[np.ndarray, "N h w 3"],
+        is_seen: Bool[np.ndarray, "N h w"],
+        times: Float[np.ndarray, " N"],
+    ) -> Self:
         """The background of aligned frames, each of which shows only the pixels that are `is_seen`."""
-        count = is_seen.sum(0)
         levels = frames.astype(np.int16)
         for frame, seen in zip(levels, is_seen, strict=True):
             frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
-        (median,) = _quantiles(levels, is_seen[..., None], count[..., None], [0.5])
+        is_used = _recurring(levels, is_seen, times)
+        median = _quantile(levels, is_used[..., None], 0.5)
+        is_vacated = np.stack([_vacated(*each, median) for each in zip(levels, is_seen, strict=True)])
+        if (is_rested_on := is_vacated.sum(0) >= FEWEST_VACATED).any():
+            is_used = np.where(is_rested_on, is_vacated, is_used)
+            median = _quantile(levels, is_used[..., None], 0.5)
         change = largest(abs(levels - median))
-        spread = np.stack(_quantiles(change, is_seen, count, [0.5, 0.9]), -1)
+        spread = np.stack([_quantile(change, is_used, 0.5), _quantile(change, is_seen, 0.9)], -1)
         return cls(
             median.clip(0, 255).astype(np.float32),
             spread.clip(0, 255).astype(np.float32),
-            count >= FEWEST_FRAMES,
+            is_seen.sum(0) >= FEWEST_FRAMES,
         )
 
     @classmethod
-    def around(cls, view: Picture, frames: Sequence[Picture], spare: Sequence[Picture]) -> Self:
+    def around(cls, view: Timed, frames: Sequence[Timed], spare: Sequence[Timed]) -> Self:
         """The background in a view, from frames of all its video; `spare` ones replace those of other views."""
-        aligned = [(view, np.ones(view.shape[:2], np.bool_))]
-        for frame in (*frames, *spare):
-            if sum(seen.mean() for _, seen in aligned) > len(frames):
+        size = view.picture.shape[:2]
+        aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
+        for frame, time in (*frames, *spare):
+            if sum(seen.mean() for _, seen, _ in aligned) > len(frames):
                 break
-            if (homography := alignment(frame, view)) is not None:
-                aligned.append((warped(frame, homography), _covered(view.shape[:2], homography)))
-        pictures, is_seen = zip(*aligned, strict=True)
-        return cls.of(np.stack(pictures), np.stack(is_seen))
+            if (homography := alignment(frame, view.picture)) is not None:
+                aligned.append((warped(frame, homography), _covered(size, homography), time))
+        return cls.of(*map(np.stack, zip(*aligned, strict=True)))
 
     def moved(self, homography: Homography | None) -> "Background":
         """The background in another frame; none of it is known if that could not be aligned."""
@@ -113,6 +137,59 @@ def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
     return np.asarray(
         cv2.warpPerspective(image, homography, image.shape[1::-1], borderMode=cv2.BORDER_REPLICATE)
     )
+
+
+def _recurring(
+    frames: np.ndarray, is_seen: Bool[np.ndarray, "N h w"], times: Float[np.ndarray, " N"]
+) -> Bool[np.ndarray, "N h w"]:
+    """Where each frame shows what frames of distant times show too, as far as any frame does.
+
+    Scenery comes back unchanged, even if visitors hide it most of the time. Who rests stays the same only for a while.
+    """
+    size = frames.shape[2:0:-1]
+    grid = tuple(-(-side // CELL_PX) for side in size)
+    small = np.stack([cv2.resize(frame, grid, interpolation=cv2.INTER_AREA) for frame in frames], 2)
+    seen = np.stack([cv2.resize(each.astype(np.uint8), grid) for each in is_seen], 2)
+    supports, comes_back = [], np.zeros(grid[::-1], np.float32)
+    for number, time in enumerate(times):
+        change = largest(abs(small - small[:, :, number, None])).astype(np.float32) * seen
+        around = cv2.GaussianBlur(change, (0, 0), REACH_CELLS).reshape(seen.shape)
+        likeness = 1 / (1 + (around / NOISE_LEVELS) ** 2)
+        weights = (abs(times - time) * seen).astype(np.float32)
+        supports.append(cv2.resize((likeness * weights).sum(2) / (weights.sum(2) + 1e-6), size))
+        is_distant = (weights > DISTANT * np.ptp(times)) & (seen[:, :, number, None] > 0)
+        comes_back = np.maximum(comes_back, (likeness * is_distant).max(2))
+    support = np.stack(supports) * is_seen
+    least = LEAST_SUPPORT * support.max(0) * (cv2.resize(comes_back, size) > LEAST_LIKENESS)
+    return np.asarray(is_seen & (support >= least))
+
+
+def _vacated(
+    frame: np.ndarray, is_seen: Bool[np.ndarray, "h w"], median: np.ndarray
+) -> Bool[np.ndarray, "h w"]:
+    """Where a frame shows the scenery behind something that rests for so long that it is in the median.
+
+    The region in which the two differ has the outline of a thing, and only the picture with the thing has edges there.
+    """
+    change = largest(abs(frame - median)).astype(np.float32) * is_seen
+    if not is_seen.any() or (noise := np.median(change[is_seen][::7])) > NOISE_LEVELS:
+        return np.zeros_like(is_seen)  # parallax and blur make such regions too
+    differs = cv2.blur(change, (3, 3)) > 2 * NOISE_LEVELS + 3 * noise
+    region = cv2.morphologyEx(differs.astype(np.uint8), cv2.MORPH_CLOSE, np.ones((5, 5), np.uint8))
+    count, pieces = cv2.connectedComponents(cv2.dilate(region, np.ones((5, 5), np.uint8)))
+    normal = _gradient(cv2.blur(region.astype(np.float32), (3, 3)))
+    with_it, without = (
+        np.bincount(pieces.ravel(), largest(abs((_gradient(each) * normal[..., None]).sum(0))).ravel(), count)
+        for each in (median, frame)
+    )
+    has_left = (with_it > SHARPER * without) & (
+        np.bincount(pieces[region > 0], minlength=count) >= LEAST_PIECE_PX
+    )
+    return np.asarray(has_left[pieces] & is_seen)
+
+
+def _gradient(image: np.ndarray) -> np.ndarray:
+    return np.stack([cv2.Sobel(image, cv2.CV_32F, *order) for order in ((1, 0), (0, 1))])
 
 
 def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:
@@ -174,10 +251,8 @@ def _grey(picture: Picture) -> Grey:
     return np.asarray(cv2.cvtColor(picture, cv2.COLOR_RGB2GRAY))
 
 
-def _quantiles(
-    values: np.ndarray, is_seen: np.ndarray, count: np.ndarray, shares: Sequence[float]
-) -> list[np.ndarray]:
-    """Along the first axis, of the `count` values that are seen; numpy's `nanquantile` is far slower."""
+def _quantile(values: np.ndarray, is_seen: np.ndarray, share: float) -> np.ndarray:
+    """Along the first axis, of the values that are seen; numpy's `nanquantile` is far slower."""
     ordered = np.sort(np.where(is_seen, values, np.int16(2**14)), 0)
-    ranks = (np.rint(share * (count - 1)).clip(0).astype(np.intp)[None] for share in shares)
-    return [np.take_along_axis(ordered, rank, 0)[0] for rank in ranks]
+    rank = np.rint(share * (is_seen.sum(0) - 1)).clip(0).astype(np.intp)
+    return np.asarray(np.take_along_axis(ordered, rank[None], 0)[0])

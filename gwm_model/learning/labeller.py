@@ -7,6 +7,7 @@ error. Pixels tell both: scenery equals the background, and slow motion adds up 
 The labeller has learned from composites alone how to weigh these cues: `infra/scripts/labeller` makes its file.
 """
 
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -16,15 +17,22 @@ import numpy as np
 import torch
 from jaxtyping import Bool, Float, Int8
 from safetensors.torch import load_file
+from torch import Tensor
+from torch.nn import functional as F
 
 from gwm_model.learning.background import Background, Map, Picture, brightening, largest
 from gwm_model.learning.pseudo_labels import SURE
+from gwm_model.networks.heads import LinearProbe, joined
 from gwm_model.networks.small_unet import SmallUNet
 
 Flow = Float[np.ndarray, "h w 2"]
 
 WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
+OUTDOORS_FILE = WEIGHTS_FILE.with_stem("labeller_outdoors")
+"""A second network, whose composites had fewer small and resting things. It is better on water, and worse in a dish."""
 NUM_CUES = 16
+CHANGE_CUE, LEAST_CHANGE = 3, 0.9
+"""The cue log(1 + difference from the background / noise); noise alone stays below 0.7 on average."""
 SCALE = 2
 """The cues have so many pixels along each cell of the masks."""
 FLOW_NOISE_PX = 0.15
@@ -32,14 +40,16 @@ BIAS, SHARPNESS, MOST_LOGIT = 0.8, 2.0, 7.0
 """On real videos the labeller misses more than it adds, so its logits are raised."""
 PRIOR_WEIGHT, PRIOR_RANGE = 0.7, (-1.0, 2.0)
 """The general model completes an object of which the labeller is unsure. It is too weak to choose one."""
+NO_OPINION = -1.0
+"""Stands for the general model's logits where the backbone is another."""
 
 
 @cache
-def load_labeller(device: torch.device | str) -> SmallUNet:
-    """The network: cues -> logits of what moves, and of what is burnt into the picture."""
+def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
+    """A network: cues -> logits of what moves, and of what is burnt into the picture."""
     with torch.random.fork_rng([]):  # its first weights draw no numbers from a seeded training
         network = SmallUNet(NUM_CUES, 2)
-    network.load_state_dict(load_file(WEIGHTS_FILE))
+    network.load_state_dict(load_file(file))
     return network.eval().requires_grad_(False).to(device)
 
 
@@ -122,12 +132,33 @@ def label_frame(
     factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
     resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
     given = cues(frame, background, restless, np.stack(resized) * factors, cv2.resize(prior, size))
-    moving, overlay = load_labeller(device)(torch.from_numpy(given)[None].to(device))[0].cpu().numpy()
+    moving, overlay = _logits(given, background.is_known, device)
     completed = moving.clip(-MOST_LOGIT, MOST_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE)
     is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
     return Labelled(
         np.rint(SURE / (1 + np.exp(-SHARPNESS * completed))).astype(np.int8), is_overlay & (completed < 0)
     )
+
+
+def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.device | str) -> np.ndarray:
+    """Of the surer network, for each misses what is unlike its composites.
+
+    The first expects resting things in the background. So it has no say where the frame equals that, as a table does.
+    """
+    maps = torch.from_numpy(given)[None].to(device)
+    first, outdoors = (
+        load_labeller(device, file)(maps)[0].cpu().numpy() for file in (WEIGHTS_FILE, OUTDOORS_FILE)
+    )
+    differs = (cv2.blur(given[CHANGE_CUE], (5, 5)) > LEAST_CHANGE) | ~is_known
+    return np.where(differs[::SCALE, ::SCALE], np.maximum(first, outdoors), outdoors)
+
+
+def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int]) -> Map:
+    """The general model's logits on the grid of the masks, from one frame's feature maps."""
+    if probe is None or not maps:
+        return np.full(size, NO_OPINION, np.float32)
+    logits = probe.linear(joined([each.float() for each in maps]))
+    return np.asarray(F.interpolate(logits, size, mode="bicubic")[0, 0].detach().cpu().numpy())
 
 
 def without_overlays(

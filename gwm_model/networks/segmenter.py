@@ -145,6 +145,13 @@ class Segmenter(nn.Module):
         """The head, if it is one that corrects the general model."""
         return self.head if isinstance(self.head, ResidualHead) else None
 
+    def general_probe(self) -> LinearProbe | None:
+        """The general model's probe on this segmenter's device; None if it does not fit the backbone."""
+        if self.residual_head is not None:
+            return self.residual_head.prior
+        probe = general_probe(self.backbone)
+        return probe and probe.to(next(self.parameters()).device)
+
     def logits(self, features: list[Tensor], images: Float[Tensor, "B 3 h w"]) -> Float[Tensor, "B K H W"]:
         """Region logits from the backbone's features and the images at the input size."""
         logits: Tensor = self.head(images)[0] if isinstance(self.head, UNet) else self.head(features, images)

@@ -39,6 +39,8 @@ class Thing:
     """How sure the general model is of it, 0 to 1."""
     softness: float
     """By how many pixels it bends."""
+    shimmer: float
+    """By which fraction its brightness varies from place to place and from frame to frame, as in a living cell."""
 
 
 class Scene:
@@ -48,7 +50,7 @@ class Scene:
         self.photographs, self.random = photographs, generator
         self.stride = self.between(1, 20)
         """Frames of the video between two that are drawn."""
-        self.camera_moves = self.chance(0.45)
+        self.camera_moves = self.chance(0.4)
         self.pan = self.direction() * self.between(0.2, 8) * self.camera_moves
         """The camera's flow."""
         self.travel = self.pan * min(self.stride, 12 / (np.hypot(*self.pan) + 1e-6))
@@ -115,15 +117,17 @@ class Scene:
         )
         if self.chance(0.25):
             image = image.mean((0, 1)) + (image - image.mean((0, 1))) * self.random.uniform(0, 0.4)
+        if self.chance(0.1):  # a dark field
+            image = image * self.random.uniform(0, 0.3)
         return image, (logits / 5 + 0.5).clip(0, 1) * self.random.uniform(0, 1.1)
 
     def cast(self) -> list[Thing]:
         """None, a few, or a crowd of small things that are alike."""
-        if self.chance(0.2):
-            photograph, size, salience = self.photograph(), self.between(4, 20), self.sometimes(0.6, 0, 1)
-            count = self.random.integers(4, 14)
+        if self.chance(0.3):
+            photograph, size, salience = self.photograph(), self.between(4, 40), self.sometimes(0.6, 0, 1)
+            count = self.random.integers(3, 4 + int(60 // size))
             return [
-                self.thing(photograph, size * self.between(0.7, 1.4), salience, 0.9) for _ in range(count)
+                self.thing(photograph, size * self.between(0.7, 1.4), salience, 0.95) for _ in range(count)
             ]
         return [
             self.thing(
@@ -142,16 +146,18 @@ class Scene:
         rgba = np.dstack(
             [photograph.image[box] * self.random.choice([1, 1, 1, 0.5, 0.2]), photograph.logits[box] > 0]
         )
-        scale = size / max(rgba.shape[:2])
+        if self.chance(0.2):  # of one colour, so that it differs from itself only at its ends
+            rgba[..., :3] = 0.8 * rgba[rgba[..., 3] > 0, :3].mean(0) + 0.2 * rgba[..., :3]
+        scale, slimness = size / max(rgba.shape[:2]), self.between(0.12, 0.4) if self.chance(0.2) else None
         shape = (
-            max(2, round(rgba.shape[1] * scale * self.random.uniform(0.4, 1))),
+            max(2, round(rgba.shape[1] * scale * (slimness or self.random.uniform(0.4, 1)))),
             max(2, round(rgba.shape[0] * scale)),
         )
         rgba = cv2.resize(rgba.astype(np.float32), shape, interpolation=cv2.INTER_AREA)
         moves, travels = self.chance(share_moving), self.chance(0.8)
         if not moves and self.parallax and self.chance(0.7):
             salience *= 0.5  # a camera that travels follows what stands out
-        is_going = (self.random.random(FRAMES) > self.sometimes(0.3, 0.3, 0.9)) | (
+        is_going = (self.random.random(FRAMES) > self.sometimes(0.35, 0.3, 1.2)) | (
             np.arange(FRAMES) == self.random.integers(1, FRAMES)
         )
         along = np.cumsum(is_going) / is_going.sum()
@@ -163,7 +169,7 @@ class Scene:
         )
         sway = 0 if moves else self.sometimes(0.3, 0, 0.006)
         nearness = self.parallax * self.random.normal(0, 0.7)
-        centre, angle = self.random.uniform(8, SIDE - 8, 2), self.sometimes(0.3, 0, 6.3)
+        centre, angle = self.random.uniform(8, SIDE - 8, 2), self.sometimes(0.9 if slimness else 0.3, 0, 6.3)
         pivot = np.array(shape) * (0.5, self.random.uniform(0.5, 1))
 
         def pose(done: float, camera: np.ndarray) -> np.ndarray:
@@ -179,7 +185,8 @@ class Scene:
             later[..., 2] += (self.direction() * self.between(0.1, 1) - self.pan - way * step) * is_going[
                 :, None
             ]
-        return Thing(rgba, poses, later, moves, salience, size * self.sometimes(0.6, 0.005, 0.04) * moves)
+        softness, shimmer = size * self.sometimes(0.6, 0.005, 0.04), self.sometimes(0.25, 0.03, 0.25)
+        return Thing(rgba, poses, later, moves, salience, softness * moves, shimmer * moves)
 
     def overlay(self) -> tuple[np.ndarray, np.ndarray, bool, float, float]:
         """A logo, a caption or a clock: its place, its colour, whether it runs, its size, and its box."""
@@ -242,6 +249,7 @@ class Scene:
         bend = thing.softness * self.smooth(max(4, len(thing.rgba) / 2), 2)
         placed = cv2.remap(thing.rgba, own[0] + bend[..., 0], own[1] + bend[..., 1], cv2.INTER_LINEAR)
         alpha, size = placed[..., 3], len(thing.rgba)
+        placed[..., :3] *= (1 + thing.shimmer * self.smooth(max(4, size / 3)))[..., None]
         shadow = cv2.blur(_shifted(alpha, self.sun * size), (3, 3)) if self.shade else 0 * alpha
         image = image * (1 - self.shade * shadow)[..., None]
         plume = 0 * alpha
@@ -256,7 +264,7 @@ class Scene:
             )
             flow += bend * (np.abs(moved).max() > 1e-4) / self.stride
             flow *= 1 - self.sometimes(
-                0.5 if size < 12 else 0.15, 0.6, 1
+                0.6 if size < 16 else 0.2, 0.6, 1
             )  # estimators miss things, above all small ones
             maps["flow"] = _over(maps["flow"], flow, shadow * self.sometimes(0.6, 0.3, 1))
             maps["flow"] = _over(
@@ -289,7 +297,7 @@ class Scene:
         )
 
     def samples(self) -> list[np.ndarray]:
-        """Two of its frames, each as float16 [cues, what moves, overlays]."""
+        """Some of its frames, each as float16 [cues, what moves, overlays]."""
         self.jitter, self.ripple = (
             self.between(0.03, 0.6 if self.camera_moves or self.chance(0.25) else 0.06),
             self.between(2, 10),
@@ -298,14 +306,14 @@ class Scene:
             self.sometimes(0.3, 0, 0.06),
             self.direction() * self.random.uniform(0.3, 0.9),
         )
-        self.fog, self.noise = 1 - self.sometimes(0.3, 0.3, 0.88), self.between(0.5, 10)
+        self.fog, self.noise = 1 - self.sometimes(0.35, 0.3, 0.93), self.between(0.15, 10)
         self.blur, self.is_grey, self.opacity = (
             self.between(0.4, 1.1),
             self.chance(0.3),
             1 - self.sometimes(0.15, 0.3, 0.8),
         )
         labelled = self.random.choice(
-            FRAMES, 1 if self.overlays and self.camera_moves else 2, replace=False
+            FRAMES, 1 if self.overlays and self.camera_moves else 3, replace=False
         ).tolist()
         drawn = [self.frame(t, is_labelled=t in labelled, origin=labelled[0]) for t in range(FRAMES)]
         frames = np.stack([frame for frame, _ in drawn])
@@ -314,7 +322,7 @@ class Scene:
         is_seen &= (self.random.random(FRAMES) >= self.camera_moves * self.sometimes(0.4, 0, 1.1))[
             :, None, None
         ]
-        background = Background.of(frames, is_seen)
+        background = Background.of(frames, is_seen, np.arange(FRAMES))
         restless = restlessness(
             np.stack(
                 [
@@ -331,18 +339,22 @@ class Scene:
         """Cues and targets of one frame."""
         flow = cv2.GaussianBlur(maps["flow"].astype(np.float32), (0, 0), self.between(0.5, 3)) + self.pan
         flow += (
-            self.between(0.01, 0.15) * (1 + 0.3 * np.hypot(*self.pan)) * self.smooth(self.between(8, 50), 2)
+            self.between(0.003, 0.15) * (1 + 0.3 * np.hypot(*self.pan)) * self.smooth(self.between(8, 50), 2)
         )
         if self.chance(0.2):  # where there is no texture, an estimator may find anything
             flow += (self.smooth(30) - 1).clip(0)[..., None] * self.direction() * self.between(0.2, 4)
-        if self.chance(0.06):
-            flow += self.between(0.5, 5) * self.smooth(self.between(10, 40), 2)
+        if self.chance(0.06 if self.camera_moves else 0.2):
+            flow += self.between(0.3, 8) * self.smooth(self.between(8, 40), 2)
         patches = cv2.resize(
             maps["salient"].astype(np.float32), (SIDE // PATCH,) * 2, interpolation=cv2.INTER_AREA
         )
         patches = (patches * self.between(1, 2)).clip(0, 1)
         prior = cv2.resize(patches, (SIDE, SIDE), interpolation=cv2.INTER_CUBIC) * self.random.uniform(4, 6.5)
         prior += self.random.uniform(-3.2, -1.8) + self.between(0.2, 0.7) * self.smooth(self.between(8, 30))
+        if self.chance(
+            0.12
+        ):  # in a laboratory, the general model may take a dish or a pattern for the object
+            prior = self.random.uniform(-1, 2.5) + self.between(0.3, 1.2) * self.smooth(self.between(8, 60))
         given = cues(frame, background, restless, flow[None].astype(np.float32), prior)
         return np.concatenate([given, [maps["moving"], maps["overlay"]]]).astype(np.float16)
 

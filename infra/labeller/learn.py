@@ -15,7 +15,7 @@ import gwm
 from gwm_model.learning.labeller import NUM_CUES, SCALE, WEIGHTS_FILE
 from gwm_model.networks.small_unet import SmallUNet
 
-PHOTOGRAPHS, SCENES, STEPS, BATCH_SIZE, LEARNING_RATE = 240, 4000, 4000, 12, 4e-3
+PHOTOGRAPHS, SCENES, STEPS, BATCH_SIZE, LEARNING_RATE = 240, 3400, 4500, 12, 4e-3
 
 
 def cut_out(files: Sequence[Path]) -> list[Photograph]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common import storage
@@ -216,6 +217,20 @@ class FrameReader:
 
     def read(self, frame_id: int) -> Frame:
         """The frame with this id."""
+        row = self._row(frame_id, self.columns)
+        flow = [stored_integers(row, gap)[0] for gap in self.flow.gaps]
+        return Frame(
+            image=decode_image(row["image"][0].as_py()),
+            flow=decode_flow(np.stack(flow)),
+            has_flow=np.array([row[has_flow_column(gap)][0].as_py() for gap in self.flow.gaps]),
+        )
+
+    def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
+        """Only the frame's image, and its number in its video."""
+        row = self._row(frame_id, ["image", "frame_index"])
+        return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
+
+    def _row(self, frame_id: int, columns: Sequence[str]) -> pa.Table:
         shard = self.shard_of(frame_id)
         url = self.flow.dataset.shard_url(self.flow.shards[shard].unit)
         number = int(frame_id - self.first_ids[shard])  # of the row, which is a row group
@@ -223,13 +238,7 @@ class FrameReader:
         group = footer.row_group(number)
         start, stop = _start(group.column(0)), _stop(group.column(group.num_columns - 1))
         file = pq.ParquetFile(_Part(storage.read_bytes(url, start, stop), start), metadata=footer)
-        row = file.read_row_group(number, columns=self.columns, use_threads=False)
-        flow = [stored_integers(row, gap)[0] for gap in self.flow.gaps]
-        return Frame(
-            image=decode_image(row["image"][0].as_py()),
-            flow=decode_flow(np.stack(flow)),
-            has_flow=np.array([row[has_flow_column(gap)][0].as_py() for gap in self.flow.gaps]),
-        )
+        return file.read_row_group(number, columns=columns, use_threads=False)
 
 
 def _footer(url: str) -> bytes:

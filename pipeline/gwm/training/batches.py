@@ -21,7 +21,7 @@ from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import ObjectiveConfig
 from gwm_model.images import Image, anchor_positions
-from gwm_model.learning.labeller import without_overlays
+from gwm_model.learning.labeller import prior_of, without_overlays
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.precision import autocast
@@ -30,7 +30,6 @@ from gwm_model.networks.segmenter import Segmenter
 READERS = 16
 """Threads that read frames ahead: as many requests to a bucket are under way at once."""
 SHAPES_COMPARED = 15
-NO_OPINION = -1.0
 
 T = TypeVar("T")
 
@@ -73,6 +72,7 @@ class BatchLoader:
         )
         self.mask_size = output_size(segmenter, self.input_size)
         self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device)
+        self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
         """Frames for validation; a batch has the frame before instead."""
 
@@ -187,7 +187,9 @@ class BatchLoader:
             flow = flow_for_loss(stored, self.mask_size, self.config.objective)
             label = np.full(self.mask_size, NO_LABEL, np.int8)
             if frame_id is not None and frame.has_flow.any() and (is_residual or frame_id in self.held_out):
-                prior = self._prior([each[place : place + 1] for each in maps])
+                prior = prior_of(
+                    self.general_probe, [each[place : place + 1] for each in maps], self.mask_size
+                )
                 label, is_overlay = self.pseudo_labels.label(
                     frame_id, pictures[place], stored.numpy()[frame.has_flow], prior
                 )
@@ -203,12 +205,6 @@ class BatchLoader:
         """[1, 3, h, w] at the input size, in whole levels."""
         pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
         return self.segmenter.resize(pixels, self.input_size).mul(255.0).round().clamp(0, 255)
-
-    def _prior(self, maps: list[Tensor]) -> np.ndarray:
-        """The general model's logits of a frame. Other heads, which pseudo-labels only check, have no opinion."""
-        if (head := self.segmenter.residual_head) is None:
-            return np.full(self.mask_size, NO_OPINION, np.float32)
-        return head.prior_logits([each.float() for each in maps])[0, 0].cpu().numpy()
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:

@@ -9,11 +9,13 @@ import torch
 from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
 from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, resize_image
-from gwm_model.learning.background import Background, Map, alignment, restlessness
+from gwm_model.learning.background import Background, Map, Timed, alignment, restlessness
 from gwm_model.learning.labeller import SCALE, Labelled, label_frame
 
 VIDEO_FRAMES, CLIP_FRAMES = 16, 8
 """Frames of one background, from all of the video; and spare ones from the clip, for a camera that has moved on."""
+MOST_VIDEO_FRAMES = 24
+"""A long video gives a frame of each clip, up to so many: the few that show an empty scene must be among them."""
 KNOWN_VIDEOS = 128
 
 
@@ -39,20 +41,21 @@ class PseudoLabels:
         frames, restless = self.of_video(int(self.reader.flow.index.videos[shard]))
         own = self._pictures(np.array([shard]), CLIP_FRAMES)
         view = own[len(own) // 2]
-        return view, Background.around(view, frames, own), restless
+        return view.picture, Background.around(view, frames, own), restless
 
-    def _of_video(self, video: int) -> tuple[list[Image], Map]:
+    def _of_video(self, video: int) -> tuple[list[Timed], Map]:
         shards = np.flatnonzero(self.reader.flow.index.videos == video)
-        frames = self._pictures(shards[anchor_positions(len(shards), VIDEO_FRAMES)], VIDEO_FRAMES)
-        return frames, restlessness(np.stack(frames))
+        some = shards[anchor_positions(len(shards), MOST_VIDEO_FRAMES)]
+        frames = self._pictures(some, max(len(some), VIDEO_FRAMES))
+        return frames, restlessness(np.stack([frame.picture for frame in frames]))
 
-    def _pictures(self, shards: np.ndarray, count: int) -> list[Image]:
+    def _pictures(self, shards: np.ndarray, count: int) -> list[Timed]:
         """So many frames, spread over these shards."""
         first_ids, num_rows = self.reader.first_ids, self.reader.flow.index.num_rows
         ids = np.concatenate([first_ids[shard] + np.arange(num_rows[shard]) for shard in shards])
         with ThreadPoolExecutor(count) as threads:
             return [*threads.map(self._picture, ids[anchor_positions(len(ids), count)])]
 
-    def _picture(self, frame_id: int) -> Image:
-        image = self.reader.read(frame_id).image
-        return resize_image(find_content(image).crop(image), *self.size)
+    def _picture(self, frame_id: int) -> Timed:
+        image, number = self.reader.read_image(frame_id)
+        return Timed(resize_image(find_content(image).crop(image), *self.size), number)

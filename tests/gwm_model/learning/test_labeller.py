@@ -8,8 +8,15 @@ import numpy as np
 import pytest
 import torch
 
-from gwm_model.learning.background import Background, alignment, restlessness
-from gwm_model.learning.labeller import SCALE, WEIGHTS_FILE, Labelled, label_frame, without_overlays
+from gwm_model.learning.background import Background, Timed, alignment, restlessness
+from gwm_model.learning.labeller import (
+    OUTDOORS_FILE,
+    SCALE,
+    WEIGHTS_FILE,
+    Labelled,
+    label_frame,
+    without_overlays,
+)
 from gwm_model.learning.motion_agreement import motion_agreement
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE, pseudo_label_loss
 
@@ -64,8 +71,9 @@ def filmed(boxes: Boxes, view: Camera = CAMERAS["stands"]) -> tuple[np.ndarray, 
 
 
 def labelled(frames: np.ndarray, flows: np.ndarray, t: int, prior: np.ndarray = NO_OPINION) -> Labelled:
-    view = frames[NUM_FRAMES // 2]
-    background = Background.around(view, [*frames], []).moved(alignment(view, frames[t]))
+    timed = [*map(Timed, frames, range(NUM_FRAMES))]
+    view = timed[NUM_FRAMES // 2]
+    background = Background.around(view, timed, []).moved(alignment(view.picture, frames[t]))
     return label_frame(frames[t], background, restlessness(frames), flows[t : t + 1], prior)
 
 
@@ -114,10 +122,26 @@ def test_an_empty_view_is_empty_and_a_change_of_exposure_is_no_object() -> None:
     assert not moving(frames, flows, 5).any()
 
 
-def test_what_pauses_is_still_the_object() -> None:
-    frames, masks, flows = filmed(lambda t: [(30, 10 + 8 * min(t, 10), 14, 10)])
+@pytest.mark.parametrize("stops_at", [10, 3])
+def test_what_pauses_is_still_the_object_even_for_most_of_the_time(stops_at: int) -> None:
+    frames, masks, flows = filmed(lambda t: [(30, 10 + 110 // (stops_at + 3) * min(t, stops_at), 14, 10)])
     assert not flows[13].any()
     assert overlap(moving(frames, flows, 13), masks[13]) > 0.7
+
+
+def test_what_visitors_hide_most_of_the_time_is_scenery_though_it_stands_out() -> None:
+    frames, _, flows = filmed(lambda _: [])
+    frames[:, 60:100, 110:140] = 240
+    prior, visitor = NO_OPINION.copy(), np.zeros((HEIGHT, WIDTH), np.bool_)
+    prior[30:50, 55:70], visitor[20:60, 50:75] = 2.5, True
+    for visit, colour in (
+        ([1, 2, 3, 4], (20, 20, 20)),
+        ([6, 7, 8], (70, 20, 10)),
+        ([10, 11, 12, 13], (10, 40, 70)),
+    ):
+        frames[visit, 40:120, 100:150] = colour
+    assert not moving(frames, flows, 5, prior).any()
+    assert overlap(moving(frames, flows, 7, prior), visitor) > 0.8
 
 
 def test_a_clock_before_a_panning_camera_is_no_object_and_leaves_the_flow() -> None:
@@ -133,7 +157,7 @@ def test_a_clock_before_a_panning_camera_is_no_object_and_leaves_the_flow() -> N
 
 
 def test_its_weights_are_small() -> None:
-    assert WEIGHTS_FILE.stat().st_size < 2e6
+    assert WEIGHTS_FILE.stat().st_size + OUTDOORS_FILE.stat().st_size < 2e6
 
 
 def test_the_loss_follows_sure_labels_and_yields_where_the_flow_is_decisive() -> None:
