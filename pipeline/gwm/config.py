@@ -46,7 +46,7 @@ class PrepareConfig:
     """gwm prepare: videos -> flow shards."""
 
     videos: str
-    """A file, a folder, a glob or a prefix, also of archives or lists; a folder of numbered frames is a video."""
+    """A file, a folder, a glob or a prefix, also of archives or lists; a folder of frames is a video."""
     output: str
     """Folder or bucket prefix of the flow dataset."""
     device: Device = "auto"
@@ -60,7 +60,7 @@ class PrepareConfig:
     skip_motionless: bool = True
     """Estimate no flow for clips in which nothing moves."""
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
     part: str | None = None
     """3/8 takes the third of eight parts of the videos: so eight jobs share the work."""
     prune: bool = False
@@ -137,13 +137,13 @@ class AdaptConfig:
     examples: str | None = None
     """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file."""
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
     device: Device = "auto"
     """Where it learns: auto takes GPUs where there are any; or cpu, or cuda."""
     max_photographs: int = 400
     """The most photographs to learn from, sampled evenly; twice as many gain half a point of J."""
     max_frames: int = 320
-    """The most video frames to learn from, in short clips that are sampled evenly."""
+    """The most video frames to learn from, in short clips: three quarters with motion, the others without."""
     num_steps: int = 200
     """Training steps on the videos' motion. Videos of up to 64 frames in all take three fifths of them, in smaller
     batches."""
@@ -213,7 +213,7 @@ class SegmentConfig:
     names: Literal["stem"] | None = None
     """stem calls the mask of DSC_1.JPG DSC_1.png, and not DSC_1.JPG.png. Another DSC_1 keeps its whole name."""
     frames: bool | None = None
-    """Whether folders of numbered pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
     part: str | None = None
     """3/8 takes the third of eight parts of the images and videos: so eight jobs share the work."""
     prune: bool = False

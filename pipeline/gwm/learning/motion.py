@@ -12,7 +12,7 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
-from gwm.datasets.dataset import Dataset
+from gwm.datasets.dataset import SKIPPED, Dataset
 from gwm.datasets.flow_reader import FlowDataset, open_flow_dataset
 from gwm.datasets.model import Model, read_validation, write_segmenter, write_validation
 from gwm.datasets.to_do import JobInputs
@@ -39,6 +39,9 @@ FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
 """So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
 the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
+MOVING_SHARE = 0.75
+CANDIDATES = 16
+"""So many times the clips that are needed may be decoded, to find those in which something moves."""
 CHECKPOINTS = 10
 """In the course of training: what a kill may cost is a tenth of it."""
 FRAMES_COMPARED = 32
@@ -61,23 +64,39 @@ def learn_from_motion(
 
 
 def flow_of_videos(run: Run, config: AdaptConfig, videos: Sequence[Source], work: str) -> FlowDataset:
-    """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any."""
-    clips_each = max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
+    """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
+
+    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is.
+    """
+    clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
     prepare = run.options.applied_to(
         PrepareConfig(
             videos=storage.join(work, "videos.txt"),
             output=storage.join(work, "flow"),
             decode=DecodeConfig(clip_frames=CLIP_FRAMES, max_clips=clips_each),
             estimate_flow=flow_estimator(config),
-            skip_motionless=False,  # they are few, and a model must come of them in any case
+            max_frames=config.max_frames,
         )
     )
     if is_useless(prepare):
         storage.delete_folder(work)
+    if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
+        return open_flow_dataset(prepare.output)
+    if (begun := Dataset.found(prepare.output)) and begun.description()["config"][
+        "decode.max_clips"
+    ] != clips_each:
+        # An earlier version has begun it, which took all of its candidates.
+        prepare = replace(prepare, decode=replace(prepare.decode, max_clips=clips_each // CANDIDATES))
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
-    inputs = JobInputs(prepare, [video.url for video in videos])  # with the signatures that no file may hold
-    job = flow_job(prepare, inputs).begin(inputs.root)
-    if not compute_flow(run, job, inputs, Workload.left_of(job, inputs))["dataset"]["num_shards"]:
+    moving = replace(prepare, max_frames=max(1, round(MOVING_SHARE * config.max_frames)))
+    for part in (moving, replace(prepare, skip_motionless=False)):
+        inputs = JobInputs(part, [video.url for video in videos])  # with the signatures that no file may hold
+        job = flow_job(part, inputs).begin(inputs.root)
+        if part is not moving:  # the clips that were skipped come first now
+            storage.delete_folder(storage.join(job.output.url, SKIPPED))
+        if part is moving or inputs.clips_allowed(job.output.take_up()):
+            summary = compute_flow(run, job, inputs, Workload.left_of(job, inputs))
+    if not summary["dataset"]["num_shards"]:
         first = "".join(f" ({record['reason']})" for record in job.output.quarantined()[:1])
         raise GwmError(
             f"None of the videos gave optical flow{first}: {prepare.output}/quarantine has the reasons."
