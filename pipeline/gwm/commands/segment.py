@@ -121,12 +121,17 @@ def predict(
         overlays["overlays"] = write_overlays(running, images, is_asked=draws_all)
     if job.config.cutouts:
         overlays["cutouts"] = write_overlays(running, images, is_asked=True, cut_out=True)
+    sums = running.sum_up()
+    if running.totals.units["done"] and any(entry.is_video for entry in running.entries):
+        from gwm.learning.check import check_videos
+
+        check_videos(job, running.entries, images)
     return running.write_summary(
         images=running.totals.num_rows,
         errors=running.totals.num_errors,
-        **running.sum_up(),
+        **sums,
         **overlays,
-        **read_validation(str(job.config.model)),
+        **read_validation(str(job.config.model)) | read_validation(job.output.url),
         **registration,
     )
 

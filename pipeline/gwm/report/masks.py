@@ -11,7 +11,7 @@ from gwm.common.fingerprint import digest
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry, content_digest
-from gwm.datasets.masks import Inputs
+from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.model import expectation, read_labelled
 from gwm.datasets.names import file_url
 from gwm.datasets.samples import Sample
@@ -78,10 +78,7 @@ def _segment_report(
     labelled = {*read_labelled(str(config.model))}
     suggested = rows_to_label(dataset, str(config.model), NUM_TO_LABEL + len(labelled), rows)
     to_label = [row for row in suggested if (row.source, row.frame_index) not in labelled][:NUM_TO_LABEL]
-    names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
-    inputs = Inputs(
-        config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
-    )
+    inputs = inputs_of(config, dataset, rows, sources)
     samples = [mask_to_draw(row, inputs) for row in rows]
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     return Report(
@@ -109,6 +106,16 @@ def _segment_report(
         links=links,
         to_label=[Sample(name=row.source, frame_index=row.frame_index).title for row in to_label],
         review=shlex.join(["gwm", "review", dataset.url]),
+    )
+
+
+def inputs_of(
+    config: SegmentConfig, dataset: Dataset, rows: Sequence[MaskRow], sources: Iterable[Source] | None
+) -> Inputs:
+    """Where the images of these rows are; `sources` are the job's inputs, where somebody has listed them."""
+    names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
+    return Inputs(
+        config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
     )
 
 

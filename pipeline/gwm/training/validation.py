@@ -75,16 +75,21 @@ def verdict(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
             "warning": "No moving object was seen in the frames that were checked, so the masks may show anything: "
             "look at them, and for very slow objects run gwm prepare with decode.stride=5, then gwm train."
         }
+    advice = (
+        "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a "
+        "new output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
+        if is_residual
+        else "learn anew with the default segmenter, and without a model to start from"
+    )
+    return judged(scores, advice)
+
+
+def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
+    """The agreements of at least one video, with a warning that ends in this advice if too many are low."""
     failed = sorted((video for video in scores if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__)
     result = {"motion_agreement": round(mean(scores.values()), 3), "disagreeing_videos": failed}
     result["video_agreements"] = {video: round(score, 3) for video, score in sorted(scores.items())}
     if len(failed) >= MOST_FAILED * len(scores):
-        advice = (
-            "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a "
-            "new output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
-            if is_residual
-            else "learn anew with the default segmenter, and without a model to start from"
-        )
         names = ", ".join(video.rpartition("/")[2] for video in failed[:VIDEOS_NAMED])
         result["warning"] = (
             f"The masks disagree with the motion in {len(failed)} of {len(scores)} checked videos "

@@ -1,0 +1,76 @@
+"""Checks the masks of videos against their motion, where a model is used on videos that it was not checked on."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from statistics import mean
+from typing import cast
+
+import cv2
+import numpy as np
+import torch
+
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import SegmentConfig
+from gwm.datasets.ledger import ShardEntry
+from gwm.datasets.masks import Inputs, MaskRow, decode_mask
+from gwm.datasets.model import Model, read_validation, write_validation
+from gwm.job import Job
+from gwm.learning.sampled_motion import sample_motion
+from gwm.media.frames import probed_frames
+from gwm.media.sources import Source
+from gwm.report.masks import inputs_of
+from gwm.report.samples import chosen_masks
+from gwm.training.validation import judged
+from gwm_model.images import anchor_positions
+from gwm_model.learning.motion_agreement import motion_agreement
+
+VIDEOS_CHECKED, FRAMES_CHECKED = 8, 4
+"""By one run, spread over the videos that have no result yet; and of each."""
+ADVICE = (
+    "look at them, and correct a few with gwm review; or leave model= out, so that gwm learns from these videos, or "
+    "teach them to the model with gwm adapt"
+)
+
+
+def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources: Iterable[Source]) -> None:
+    """Adds some videos to the output's validation; a model that was fitted to examples need not follow motion."""
+    of_model = read_validation(str(job.config.model))
+    scores: dict[str, float] = read_validation(job.output.url).get("video_agreements", {})
+    known = {name.rpartition("/")[2] for name in of_model.get("video_agreements", ())}
+    videos = defaultdict[str, list[ShardEntry]](list)
+    for entry in entries:
+        if entry.is_video and entry.source not in scores and entry.source.rpartition("/")[2] not in known:
+            videos[entry.source].append(entry)
+    if not videos or "examples" in of_model:
+        return
+    names = sorted(videos)
+    rows = {  # every second one is evenly spread
+        names[place]: chosen_masks(job.output, 2 * FRAMES_CHECKED, videos[names[place]])[::2]
+        for place in anchor_positions(len(names), VIDEOS_CHECKED)
+    }
+    inputs = inputs_of(job.config, job.output, [row for own in rows.values() for row in own], sources)
+    for name, own in rows.items():
+        try:
+            found = [*agreements(job, [row for row in own if row.mask_rle is not None], inputs)]
+        except (UnitError, GwmError):  # the video has gone or is damaged, which its masks' rows tell
+            continue
+        scores |= {name: mean(found)} if found else {}
+    if scores:
+        write_validation(job.output.url, judged(scores, ADVICE))
+
+
+def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> Iterator[float]:
+    """The `motion_agreement` of those of a video's rows in whose frames something moves."""
+    if not rows:
+        return
+    by_number = {row.frame_index or 0: row for row in rows}
+    size, limits = (rows[0].height_px or 0, rows[0].width_px or 0), job.config.decode
+    frames, segmenter = probed_frames(inputs.video(rows[0]), limits), cast("Model", job.model).segmenter()
+    for motion in sample_motion(frames, [*by_number], size, segmenter, limits):
+        whole = decode_mask(by_number[motion.position].mask_rle or b"", *size).astype(np.float32)
+        mask = cv2.resize(
+            motion.content.crop_maps(whole), motion.label.shape[::-1], interpolation=cv2.INTER_AREA
+        )
+        given = map(torch.from_numpy, (mask > 0.5, motion.flow, motion.label))
+        if (score := motion_agreement(*given)) is not None:
+            yield score

@@ -1,0 +1,65 @@
+"""What moves in a few frames of a video, by the labeller and OpenCV's flow: seconds of work, and no flow dataset."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from jaxtyping import Float, Int8
+
+from gwm.config import DecodeLimits
+from gwm.media.frames import FrameList
+from gwm_model.bars import Content, find_content
+from gwm_model.flow.estimator import DisFlow
+from gwm_model.flow.shots import find_cuts
+from gwm_model.images import InputSize, anchor_positions, resize_image
+from gwm_model.learning.background import Background, Timed, restlessness
+from gwm_model.learning.labeller import SCALE, label_frame, prior_of
+from gwm_model.networks.segmenter import Segmenter
+
+BACKGROUND_FRAMES = 12
+PATCH_PX, CELLS = 14, 4
+INPUTS = InputSize((252, 448), PATCH_PX)
+"""Those of the default head, whose masks have CELLS along a patch: the labeller was tuned at this size."""
+
+
+class SampledMotion(NamedTuple):
+    """The motion in one frame without its bars."""
+
+    position: int
+    content: Content
+    label: Int8[np.ndarray, "i j"]
+    flow: Float[np.ndarray, "1 2 h w"]
+
+
+@torch.no_grad()
+def sample_motion(
+    frames: FrameList,
+    wanted: Sequence[int],
+    size_px: tuple[int, int],
+    segmenter: Segmenter,
+    limits: DecodeLimits,
+) -> Iterator[SampledMotion]:
+    """The motion at the wanted positions of a video of this height and width; UnitError if it cannot be read."""
+    if not (chosen := [at for at in wanted if at + 1 < len(frames)]):
+        return
+    spread = anchor_positions(len(frames), BACKGROUND_FRAMES)
+    positions = sorted({*spread, *chosen, *(at + 1 for at in chosen)})
+    read = frames.pick(positions).read(*INPUTS.for_image(*size_px), limits).transpose(0, 2, 3, 1)
+    content = find_content(read[len(read) // 2])
+    height, width = INPUTS.for_image(*content.crop(read[0]).shape[:2])
+    grid = CELLS * height // PATCH_PX, CELLS * width // PATCH_PX
+    images = {
+        at: resize_image(content.crop(each), height, width) for at, each in zip(positions, read, strict=True)
+    }
+    small = {at: Timed(resize_image(images[at], SCALE * grid[0], SCALE * grid[1]), at) for at in positions}
+    restless, probe = restlessness(np.stack([small[at].picture for at in spread])), segmenter.general_probe()
+    for at in chosen:
+        if any(find_cuts([images[at], images[at + 1]])):
+            continue
+        pair = torch.from_numpy(np.stack([images[at], images[at + 1]])).permute(0, 3, 1, 2)
+        flow = next(DisFlow()(pair, [(0, 1)])).numpy()[None]
+        maps = [] if probe is None else segmenter.features(pair[:1] / 255.0)
+        background = Background.around(small[at], [small[other] for other in spread if other != at], [])
+        label, _ = label_frame(small[at].picture, background, restless, flow, prior_of(probe, maps, grid))
+        yield SampledMotion(at, content, label, flow)
