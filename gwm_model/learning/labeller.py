@@ -150,7 +150,7 @@ def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.
         load_labeller(device, file)(maps)[0].cpu().numpy() for file in (WEIGHTS_FILE, OUTDOORS_FILE)
     )
     differs = (cv2.blur(given[CHANGE_CUE], (5, 5)) > LEAST_CHANGE) | ~is_known
-    return np.where(differs[::SCALE, ::SCALE], np.maximum(first, outdoors), outdoors)
+    return np.asarray(np.where(differs[::SCALE, ::SCALE], np.maximum(first, outdoors), outdoors))
 
 
 def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int]) -> Map:

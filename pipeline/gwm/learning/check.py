@@ -22,7 +22,9 @@ from gwm.report.masks import inputs_of
 from gwm.report.samples import chosen_masks
 from gwm.training.validation import judged
 from gwm_model.images import anchor_positions
-from gwm_model.learning.motion_agreement import motion_agreement
+from gwm_model.learning.linear_probe import overlap
+from gwm_model.learning.motion_agreement import LEAST_AREA
+from gwm_model.learning.pseudo_labels import SURE
 
 VIDEOS_CHECKED, FRAMES_CHECKED = 8, 4
 """By one run, spread over the videos that have no result yet; and of each."""
@@ -60,7 +62,10 @@ def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources
 
 
 def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> Iterator[float]:
-    """The `motion_agreement` of those of a video's rows in whose frames something moves."""
+    """The overlap with what moves, of those of a video's rows in whose frames something does.
+
+    DIS flow is too coarse to judge a mask's outline, as `motion_agreement` does.
+    """
     if not rows:
         return
     by_number = {row.frame_index or 0: row for row in rows}
@@ -71,6 +76,5 @@ def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs)
         mask = cv2.resize(
             motion.content.crop_maps(whole), motion.label.shape[::-1], interpolation=cv2.INTER_AREA
         )
-        given = map(torch.from_numpy, (mask > 0.5, motion.flow, motion.label))
-        if (score := motion_agreement(*given)) is not None:
-            yield score
+        if (moving := motion.label > SURE / 2).mean() > LEAST_AREA:
+            yield overlap(torch.from_numpy(mask > 0.5), torch.from_numpy(moving))

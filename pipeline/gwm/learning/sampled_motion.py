@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from jaxtyping import Float, Int8
+from jaxtyping import Int8
 
 from gwm.config import DecodeLimits
 from gwm.media.frames import FrameList
@@ -29,7 +29,6 @@ class SampledMotion(NamedTuple):
     position: int
     content: Content
     label: Int8[np.ndarray, "i j"]
-    flow: Float[np.ndarray, "1 2 h w"]
 
 
 @torch.no_grad()
@@ -62,4 +61,4 @@ def sample_motion(
         maps = [] if probe is None else segmenter.features(pair[:1] / 255.0)
         background = Background.around(small[at], [small[other] for other in spread if other != at], [])
         label, _ = label_frame(small[at].picture, background, restless, flow, prior_of(probe, maps, grid))
-        yield SampledMotion(at, content, label, flow)
+        yield SampledMotion(at, content, label)
