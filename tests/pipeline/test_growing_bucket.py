@@ -41,7 +41,7 @@ LOCKED = "locked.png"
 NUM_FRAMES = 6
 PATIENCE_S = 300.0
 ALLOWED = re.compile(
-    r"masks(/(dataset\.json|ledger/.*|summary\.json|progress\.json|report\.html)?)?|album/(dataset|segmenter)\.json"
+    r"masks(/((dataset|summary|progress|validation)\.json|ledger/.*|report\.html)?)?|album/(dataset|segmenter)\.json"
 )
 """What a job asks for where nothing is missing; the last two would say that the album is a dataset or a model."""
 

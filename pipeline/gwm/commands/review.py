@@ -32,7 +32,7 @@ from gwm.media.images import Mask, encode_image
 from gwm.media.pictures import encode_cutout, encode_jpeg, opaque_part, overlay
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import find_images
-from gwm.runtime.job_run import read_as_begun, with_value_range
+from gwm.runtime.job_run import read_as_begun
 from gwm.scoring.example_files import has_only_masks, read_example_masks
 from gwm_model.config import require
 
@@ -78,9 +78,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
     made_with = masks.description()["config"]
     images = storage.absolute(config.images or made_with["images"])
     used = storage.absolute(given) if (given := config.examples or made_with.get("examples")) else None
-    learning = with_value_range(
-        read_as_begun(AdaptConfig(images=images, output=masks.url, decode=config.decode)), ()
-    )
+    learning = read_as_begun(AdaptConfig(images=images, output=masks.url, decode=config.decode), ())
     is_foreign = used is not None and storage.exists(used) and not has_only_masks(used, learning.decode)
     folder = f"{masks.url}-examples" if used is None or is_foreign else used
     device = ("cuda" if usable_gpus() else "cpu") if config.device == "auto" else config.device

@@ -50,7 +50,7 @@ def resolve(
     `contents` are digests of what the configuration names by its path, and decides the result too. GwmError where the
     devices that a stage with a network asks for are not there.
     """
-    config = with_architecture(with_value_range(read_as_begun(config), sources))
+    config = with_architecture(read_as_begun(config, sources))
     values = {**result_values(config), **(contents or {})}
     if values.get("decode.tar_field") == ALL_FIELDS and is_before_samples(Dataset.found(config.output)):
         del values["decode.tar_field"]
@@ -93,15 +93,16 @@ def with_architecture(config: Config) -> Config:
     return config
 
 
-def read_as_begun(config: Config) -> Config:
-    """The configuration with its output's decode.tar_field and decode.skip_noai, where it does not state them."""
-    if isinstance(config, TrainConfig) or (begun := Dataset.found(config.output)) is None:
-        return config
-    tar_field, skip_noai = begun.description()["config"].get("decode.tar_field"), config.decode.skip_noai
-    if is_before_samples(begun):
+def read_as_begun(config: Config, sources: Iterable[Source]) -> Config:
+    """The configuration with its output's tar_field, skip_noai and value_range of `decode`, where it states none."""
+    if isinstance(config, TrainConfig) or not storage.exists(storage.join(config.output, "dataset.json")):
+        return with_value_range(config, sources)
+    described = Dataset(url=storage.absolute(config.output)).description()  # once: each reading is a request
+    tar_field, skip_noai = described["config"].get("decode.tar_field"), config.decode.skip_noai
+    if "samples" not in described:
         tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
     decode = replace(config.decode, tar_field=config.decode.tar_field or tar_field, skip_noai=skip_noai)
-    return replace(config, decode=decode)
+    return with_value_range(replace(config, decode=decode), sources, described["config"])
 
 
 def is_before_samples(output: Dataset | None) -> bool:
@@ -109,12 +110,15 @@ def is_before_samples(output: Dataset | None) -> bool:
     return output is not None and "samples" not in output.description()
 
 
-def with_value_range(config: Config, sources: Iterable[Source]) -> Config:
+def with_value_range(
+    config: Config, sources: Iterable[Source], values: dict[str, Any] | None = None
+) -> Config:
     """The configuration with what is black and white in images with more than 8 bits: as in the output's first run."""
     if isinstance(config, TrainConfig) or config.decode.value_range:
         return config
-    if storage.exists(storage.join(config.output, "dataset.json")):
+    if values is None and storage.exists(storage.join(config.output, "dataset.json")):
         values = Dataset(url=storage.absolute(config.output)).description()["config"]
+    if values is not None:
         found = json.loads(values.get("decode.value_range", "null"))
     else:
         found = value_range(sources, config.decode)
