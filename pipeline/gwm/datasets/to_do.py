@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain, islice
@@ -13,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gwm.common import storage
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, UnitError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import (
@@ -30,11 +31,12 @@ from gwm.datasets.ledger import (
 from gwm.datasets.names import delete_files, file_url
 from gwm.datasets.units import Input, Outcome, Settled, Status
 from gwm.inputs.columns import type_of
+from gwm.inputs.files import present
 from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.web import is_signed, public_url
 from gwm.media.lists import ListedSources, name_today
 from gwm.media.runs import WINDOW_CHUNKS
-from gwm.media.sources import find_images, find_videos, input_root, matched_by, unpacked
+from gwm.media.sources import find_images, find_videos, frame_urls, input_root, matched_by, unpacked
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
@@ -362,8 +364,10 @@ class _Known:
                 begun.append(unit.entry)
             else:
                 self._outdated[unit.entry.unit] = None
+        if source.kind == "frames" and not begun and self._dataset.has_old_frames:
+            self._take_out_frames(source)
         entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
-        has_videos = source.kind == "video" or (source.kind == "archive" and any(e.is_video for e in begun))
+        has_videos = source.kind != "archive" or any(entry.is_video for entry in begun)
         is_unchecked = self._dataset.has_old_frames and (
             checked_url(self._dataset.url, source.name) not in self._checked
         )
@@ -384,6 +388,14 @@ class _Known:
         hashes = self._outdated.setdefault(entry.unit, set())
         if hashes is not None:
             hashes.add(name_hash(photograph.name))
+
+    def _take_out_frames(self, folder: Source) -> None:
+        """Earlier versions took the frames of some folders for photographs, in spite of `frames=true`."""
+        with suppress(UnitError), present(folder.url):  # a stage says that it is missing
+            for url in frame_urls(folder):
+                frame = Source(url=url, name=storage.path_from(url, self._dataset.root), kind="image")
+                for unit in self._find(frame):
+                    self._take_out(frame, unit.entry)
 
     def _find(self, source: Source) -> list[Held]:
         held = self._ledger.find(source.name, source.size_bytes)

@@ -36,6 +36,14 @@ def frames_among(urls: Iterable[str]) -> list[str]:
     return frames
 
 
+def is_reordered(urls: Sequence[str]) -> bool:
+    """Whether earlier versions took other frames of a folder's files: all that end in a number, sorted by that."""
+    numbered = [
+        url for url in urls if suffix_of(url) in FRAME_SUFFIXES and re.match(r"(?!\.).*\d$", _stem(url))
+    ]
+    return bool(numbered) and sorted(numbered, key=lambda url: (_numbers(url)[-1], url)) != frames_among(urls)
+
+
 def pattern_of(url: str) -> str:
     """A picture's name with a 0 for each of its numbers: `0-capture` of `00012-capture.jpg`."""
     return NUMBER.sub("0", _stem(url))

@@ -22,7 +22,7 @@ from gwm.config import DecodeLimits
 from gwm.inputs.files import open_input, read_input, shown
 from gwm.inputs.files import present as present
 from gwm.inputs.kinds import is_web, member_at
-from gwm.inputs.tiff import Tiff, is_tiff
+from gwm.inputs.tiff import Tiff, is_stack, is_tiff
 from gwm.media.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm_model.decoding import (
     AS_STORED,
@@ -99,7 +99,12 @@ def downscale_fetched(
     url, content = image
     if isinstance(content, UnitError):
         raise content
-    return decode_downscaled(url, _bytes_of(url, skip_noai) if content is None else content)
+    encoded = _bytes_of(url, skip_noai) if content is None else content
+    if is_stack(io.BytesIO(encoded)):  # no listing looks into what is on the web or in a Parquet file
+        raise UnitError(
+            f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
+        )
+    return decode_downscaled(url, encoded)
 
 
 def decode_downscaled(name: str, encoded: bytes, *, is_single: bool = False) -> tuple[bytes, tuple[int, int]]:

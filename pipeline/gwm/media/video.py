@@ -24,13 +24,14 @@ from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.inputs import tracks
 from gwm.inputs.files import open_input, present
+from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.mp4 import Tables
 from gwm.inputs.tiff import Tiff, is_tiff
 from gwm.inputs.tracks import Listed, Numbers, Place, Reader, errors_of, open_track
 from gwm.inputs.video_frames import is_deep, quarter_turns, upright
 from gwm.media.images import decode_photograph, look_at_image, value_range_here
 from gwm.media.sandbox import allow_more_time
-from gwm.media.sources import Source, frame_urls
+from gwm.media.sources import Source
 from gwm_model.released import add_former_names
 
 Frames = npt.NDArray[np.uint8]
@@ -253,12 +254,12 @@ def _probe_stack(source: Source, file: BinaryIO) -> VideoIndex:
 
 def _probe_folder(source: Source) -> VideoIndex:
     with present(source.url):
-        urls = frame_urls(source)
-    if not urls:
+        files = [*storage.list_folder(source.url)]
+    if not (urls := frames_among(files)):
         raise UnitError(
             f"{source.name} is no video or image that gwm reads, and no folder of numbered images"
         )
-    return _numbered(len(urls), *look_at_image(urls[0])[0])
+    return replace(_numbered(len(urls), *look_at_image(urls[0])[0]), is_revised=is_reordered(files))
 
 
 def kept_frames(pts_s: npt.NDArray[np.float64], *, stride: int, fps: float | None) -> npt.NDArray[np.int64]:

@@ -13,11 +13,13 @@ import pytest
 from av.stream import Disposition
 from PIL import Image
 
+from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Chunk, Failure
 from gwm.export.export import export
 from gwm.media.frames import all_frames
+from gwm.media.images import downscale_fetched
 from gwm.media.sources import Source, find_images, unpacked, value_range
 from gwm.media.video import probe
 from gwm.media.video_writer import VideoWriter
@@ -182,6 +184,13 @@ def test_a_stack_is_a_video_and_a_pyramid_a_photograph(videos, saving):
     assert [numbers(stack, [1, 4]) for stack in stacks] == [[1, 4]] * 2
 
 
+def test_a_stack_that_was_fetched_as_a_photograph_does_not_lose_its_pages_silently(videos):
+    first, second = (Image.fromarray(picture(number)) for number in range(2))
+    first.save(videos / "stack.tif", save_all=True, append_images=[second])
+    with pytest.raises(UnitError, match="is a TIFF stack"):
+        downscale_fetched(("https://example.org/stack.tif", (videos / "stack.tif").read_bytes()))
+
+
 def test_a_stack_of_16_bits_that_imagej_describes_once(videos):
     pages = [(3000 + picture(number)[..., 0].astype("<u2")) for number in range(1, 4)]
     Image.fromarray(pages[0]).save(videos / "a.tif", description="ImageJ=1.54f\nimages=4\n")
@@ -231,6 +240,29 @@ def test_earlier_flow_is_done_again_where_its_frames_were_others(stages, tmp_pat
         (name, n) for name in counts for n in range(counts[name])
     ]
     assert {outcome.source for outcome in stages.plan(config)} == {""}, "no video is opened again"
+
+
+@pytest.mark.parametrize(
+    ("stems", "is_revised"), [(["f9", "f10", "f11"], False), (["a1", "a2", "b1", "b2"], True)]
+)
+def test_a_folder_whose_frames_had_another_order_is_done_again(videos, stems, is_revised):
+    for stem in stems:
+        Image.fromarray(picture(0)).save(videos / f"{stem}.png")
+    assert probe(Source(url=str(videos), name="videos", kind="frames")).is_revised == is_revised
+
+
+def test_frames_that_an_earlier_version_took_for_photographs_lose_these_rows(videos, segment_stages):
+    (videos / "walk").mkdir()
+    for name in ("walk/1-capture.png", "walk/2-capture.png", "photo.png"):
+        Image.fromarray(picture(0)).save(videos / name)
+    config = segment_stages.config(frames=False)
+    segment_stages.run(config)
+    description = Path(config.output, "dataset.json")
+    earlier = json.loads(description.read_text()) | {"frames_as_shown": False}
+    earlier["config"]["frames"] = True
+    description.write_text(json.dumps(earlier))
+    segment_stages.run(config := replace(config, frames=True))
+    assert segment_stages.masks(config).keys() == {("photo.png", None), ("walk", 0), ("walk", 1)}
 
 
 @pytest.mark.slow
