@@ -37,7 +37,7 @@ SCALE = 2
 """The cues have so many pixels along each cell of the masks."""
 FLOW_NOISE_PX = 0.15
 BIAS, SHARPNESS, MOST_LOGIT = 0.8, 2.0, 7.0
-"""On real videos the labeller misses more than it adds, so its logits are raised."""
+"""On real videos the labeller misses more than it adds, so its logits are raised. With 1.2, waves become objects."""
 PRIOR_WEIGHT, PRIOR_RANGE = 0.7, (-1.0, 2.0)
 """The general model completes an object of which the labeller is unsure. It is too weak to choose one."""
 NO_OPINION = -1.0

@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
+import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
@@ -11,10 +12,13 @@ import pytest
 from gwm.cli.main import main
 from gwm.commands.adapt import adapt
 from gwm.common.errors import DONE
-from gwm.config import AdaptConfig
+from gwm.config import AdaptConfig, DecodeLimits, TrainConfig
+from gwm.datasets.model import Model
 from gwm.datasets.verify import verify
-from gwm.learning import motion
+from gwm.learning import motion, plan
+from gwm.learning.sampled_motion import has_small_objects
 from gwm.media.scenes import render_scene, write_video
+from gwm.media.sources import find_videos
 from gwm_model.postprocessing import postprocess
 
 
@@ -44,6 +48,44 @@ def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
     assert 16 in taken[0]
     assert len(taken[0]) == 4
     assert taken[0][-1] > 32  # long after the visit
+
+
+@pytest.mark.parametrize(
+    ("size_px", "side_px", "is_small"),
+    [((720, 1280), 50, True), ((720, 1280), 300, False), ((360, 640), 25, False)],
+)
+def test_a_larger_input_is_for_small_things_in_large_frames(
+    size_px: tuple[int, int], side_px: int, is_small: bool, tiny_model: str
+) -> None:
+    frames = np.stack([cv2.resize(render_scene(5, num_frames=2).frames[0], size_px[::-1])] * 8)
+    for number, frame in enumerate(frames):
+        frame[100 : 100 + side_px, 100 + number * side_px // 3 :][:, :side_px] = 255, 0, 255
+    write_video("my.mp4", frames)
+    assert (
+        has_small_objects([*find_videos("my.mp4")], Model.open(tiny_model).segmenter(), DecodeLimits())
+        == is_small
+    )
+
+
+def test_a_larger_input_is_announced_and_outlasts_an_interruption(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tiny_model: str
+) -> None:
+    write_video("my.mp4", render_scene(5, num_frames=3, height_px=48, width_px=64).frames)
+    trained = []
+
+    def interrupt(config: TrainConfig) -> None:
+        trained.append((config.segmenter.height_px, config.segmenter.width_px))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(motion, "begin_training", interrupt)
+    for module in (motion, plan):
+        monkeypatch.setattr(module, "fresh_segmenter", lambda _: Model.open(tiny_model).segmenter())
+    for is_small in (True, False):
+        monkeypatch.setattr(motion, "has_small_objects", lambda *_, found=is_small: found)
+        with pytest.raises(KeyboardInterrupt):
+            adapt(AdaptConfig(images="my.mp4", output="model", estimator="dis"))
+    assert trained == [(378, 672)] * 2
+    assert capsys.readouterr().err.count("three times as long") == 1
 
 
 @pytest.mark.parametrize("is_right", [True, False])

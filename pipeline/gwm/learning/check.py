@@ -1,4 +1,4 @@
-"""Checks the masks of videos against their motion, where a model is used on videos that it was not checked on."""
+"""Checks the masks of videos against their motion, by other frames, flow and backgrounds than have taught the model."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,6 +9,7 @@ import cv2
 import numpy as np
 import torch
 
+from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import SegmentConfig
 from gwm.datasets.ledger import ShardEntry
@@ -20,7 +21,7 @@ from gwm.media.frames import probed_frames
 from gwm.media.sources import Source
 from gwm.report.masks import inputs_of
 from gwm.report.samples import chosen_masks
-from gwm.training.validation import judged
+from gwm.training.validation import ADVICE, judged
 from gwm_model.images import anchor_positions
 from gwm_model.learning.linear_probe import overlap
 from gwm_model.learning.motion_agreement import LEAST_AREA
@@ -28,7 +29,7 @@ from gwm_model.learning.pseudo_labels import SURE
 
 VIDEOS_CHECKED, FRAMES_CHECKED = 8, 4
 """By one run, spread over the videos that have no result yet; and of each."""
-ADVICE = (
+ADVICE_FOR_OTHER_VIDEOS = (
     "look at them, and correct a few with gwm review; or leave model= out, so that gwm learns from these videos, or "
     "teach them to the model with gwm adapt"
 )
@@ -38,10 +39,12 @@ def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources
     """Adds some videos to the output's validation; a model that was fitted to examples need not follow motion."""
     of_model = read_validation(str(job.config.model))
     scores: dict[str, float] = read_validation(job.output.url).get("video_agreements", {})
-    known = {name.rpartition("/")[2] for name in of_model.get("video_agreements", ())}
+    in_training = {
+        name.rpartition("/")[2]: score for name, score in of_model.get("video_agreements", {}).items()
+    }
     videos = defaultdict[str, list[ShardEntry]](list)
     for entry in entries:
-        if entry.is_video and entry.source not in scores and entry.source.rpartition("/")[2] not in known:
+        if entry.is_video and entry.source not in scores:
             videos[entry.source].append(entry)
     if not videos or "examples" in of_model:
         return
@@ -56,9 +59,12 @@ def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources
             found = [*agreements(job, [row for row in own if row.mask_rle is not None], inputs)]
         except (UnitError, GwmError):  # the video has gone or is damaged, which its masks' rows tell
             continue
-        scores |= {name: mean(found)} if found else {}
+        if found:
+            scores[name] = min(mean(found), in_training.get(name.rpartition("/")[2], 1.0))
     if scores:
-        write_validation(job.output.url, judged(scores, ADVICE))
+        is_own = job.config.model == storage.join(job.output.url, "model")
+        is_taught = is_own or all(name.rpartition("/")[2] in in_training for name in scores)
+        write_validation(job.output.url, judged(scores, ADVICE if is_taught else ADVICE_FOR_OTHER_VIDEOS))
 
 
 def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> Iterator[float]:

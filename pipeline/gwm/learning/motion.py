@@ -9,18 +9,20 @@ import numpy as np
 import torch
 
 from gwm.common import storage
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
 from gwm.datasets.flow_reader import FlowDataset, open_flow_dataset
-from gwm.datasets.model import Model, read_validation, write_segmenter, write_validation
+from gwm.datasets.model import Model, fresh_segmenter, read_validation, write_segmenter, write_validation
 from gwm.datasets.to_do import JobInputs
 from gwm.inputs.web import public_url
 from gwm.job import Job
 from gwm.learning.flow import compute_flow, flow_job
 from gwm.learning.photographs import Measured
-from gwm.learning.plan import CLIP_FRAMES, flow_estimator
+from gwm.learning.plan import CLIP_FRAMES, LearningPlan, flow_estimator
+from gwm.learning.sampled_motion import LARGER_SCALE, has_small_objects
 from gwm.media.sources import Source
 from gwm.run import Run
 from gwm.runtime.engine import Workload
@@ -39,6 +41,7 @@ FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
 """So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
 the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
+FLOW_SIDE_PX = 240
 MOVING_SHARE = 0.75
 CANDIDATES = 16
 """So many times the clips that are needed may be decoded, to find those in which something moves."""
@@ -51,11 +54,13 @@ CLEAR_GAIN = 0.1
 
 
 def learn_from_motion(
-    run: Run, job: Job[AdaptConfig], objective: ObjectiveConfig, videos: Sequence[Source]
+    run: Run, job: Job[AdaptConfig], objective: ObjectiveConfig, videos: Sequence[Source], scale: float = 1.0
 ) -> tuple[Model, Measured]:
-    """A model that was trained by the videos' motion, or the job's own where that is better."""
-    work = storage.join(job.output.url, "work")
-    flow = flow_of_videos(run, job.config, videos, work)
+    """A model that was trained by the videos' motion, or the job's own where that is better; `scale` is its input's."""
+    work, usual = storage.join(job.output.url, "work"), job.config.segmenter
+    flow = flow_of_videos(run, job.config, videos, work, scale)
+    larger = replace(usual, height_px=round(scale * usual.height_px), width_px=round(scale * usual.width_px))
+    job = replace(job, config=replace(job.config, segmenter=larger))
     config = run.options.applied_to(train_config(job, objective, flow, work))
     training = begin_training(in_small_steps(config) if is_short(flow.num_frames, config.output) else config)
     if not training.is_finished:
@@ -63,17 +68,38 @@ def learn_from_motion(
     return better_model(job, Model.open(config.output), flow, objective)
 
 
-def flow_of_videos(run: Run, config: AdaptConfig, videos: Sequence[Source], work: str) -> FlowDataset:
+def input_scale(plan: LearningPlan) -> float:
+    """The scale of the input: larger where all that moves is small, unless the user has chosen a model or a size."""
+    config = plan.job.config
+    if begun := Dataset.found(storage.join(plan.job.output.url, "work", "flow")):
+        return float(begun.description()["config"]["decode.short_side_px"] / FLOW_SIDE_PX)
+    if config.model or plan.photographs or config.segmenter != SegmenterConfig():
+        return 1.0
+    if not has_small_objects(plan.videos, fresh_segmenter(config.segmenter), config.decode):
+        return 1.0
+    say(
+        f"gwm: what moves is small, so the network's input is {LARGER_SCALE:g} times as large. Learning and the full "
+        "model then take about three times as long; gwm adapt with segmenter.architecture=residual keeps the size."
+    )
+    return LARGER_SCALE
+
+
+def flow_of_videos(
+    run: Run, config: AdaptConfig, videos: Sequence[Source], work: str, scale: float = 1.0
+) -> FlowDataset:
     """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
 
     In most clips something moves, however rare these are. The others show the scene at rest, if it ever is.
     """
     clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
+    decode = DecodeConfig(
+        clip_frames=CLIP_FRAMES, max_clips=clips_each, short_side_px=round(scale * FLOW_SIDE_PX)
+    )
     prepare = run.options.applied_to(
         PrepareConfig(
             videos=storage.join(work, "videos.txt"),
             output=storage.join(work, "flow"),
-            decode=DecodeConfig(clip_frames=CLIP_FRAMES, max_clips=clips_each),
+            decode=decode,
             estimate_flow=flow_estimator(config),
             max_frames=config.max_frames,
         )
@@ -82,26 +108,30 @@ def flow_of_videos(run: Run, config: AdaptConfig, videos: Sequence[Source], work
         storage.delete_folder(work)
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
-    if (begun := Dataset.found(prepare.output)) and begun.description()["config"][
-        "decode.max_clips"
-    ] != clips_each:
-        # An earlier version has begun it, which took all of its candidates.
-        prepare = replace(prepare, decode=replace(prepare.decode, max_clips=clips_each // CANDIDATES))
+    if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates
+        max_clips = begun.description()["config"]["decode.max_clips"]
+        prepare = replace(prepare, decode=replace(prepare.decode, max_clips=max_clips))
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
-    moving = replace(prepare, max_frames=max(1, round(MOVING_SHARE * config.max_frames)))
-    for part in (moving, replace(prepare, skip_motionless=False)):
-        inputs = JobInputs(part, [video.url for video in videos])  # with the signatures that no file may hold
-        job = flow_job(part, inputs).begin(inputs.root)
-        if part is not moving:  # the clips that were skipped come first now
-            storage.delete_folder(storage.join(job.output.url, SKIPPED))
-        if part is moving or inputs.clips_allowed(job.output.take_up()):
-            summary = compute_flow(run, job, inputs, Workload.left_of(job, inputs))
-    if not summary["dataset"]["num_shards"]:
-        first = "".join(f" ({record['reason']})" for record in job.output.quarantined()[:1])
+
+    urls = [video.url for video in videos]  # with the signatures that no file may hold
+    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * config.max_frames))), urls)
+    storage.delete_folder(storage.join(prepare.output, SKIPPED))  # these clips come first now
+    output = add_flow(run, replace(prepare, skip_motionless=False), urls)
+    if next(output.shards(), None) is None:
+        first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
         raise GwmError(
             f"None of the videos gave optical flow{first}: {prepare.output}/quarantine has the reasons."
         )
     return open_flow_dataset(prepare.output)
+
+
+def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:
+    """Computes the flow of more clips of these videos, if `max_frames` allows any."""
+    inputs = JobInputs(config, urls)
+    job = flow_job(config, inputs).begin(inputs.root)
+    if inputs.clips_allowed(job.output.take_up()):
+        compute_flow(run, job, inputs, Workload.left_of(job, inputs))
+    return job.output
 
 
 def is_useless(prepare: PrepareConfig) -> bool:

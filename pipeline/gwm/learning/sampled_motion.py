@@ -1,5 +1,6 @@
 """What moves in a few frames of a video, by the labeller and OpenCV's flow: seconds of work, and no flow dataset."""
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -7,20 +8,31 @@ import numpy as np
 import torch
 from jaxtyping import Int8
 
+from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
-from gwm.media.frames import FrameList
+from gwm.media.frames import FrameList, all_frames
+from gwm.media.sandbox import sandboxed
+from gwm.media.sources import Source
+from gwm.media.video import probe
 from gwm_model.bars import Content, find_content
 from gwm_model.flow.estimator import DisFlow
 from gwm_model.flow.shots import find_cuts
 from gwm_model.images import InputSize, anchor_positions, resize_image
 from gwm_model.learning.background import Background, Timed, restlessness
 from gwm_model.learning.labeller import SCALE, label_frame, prior_of
+from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing.components import split_components
 
 BACKGROUND_FRAMES = 12
 PATCH_PX, CELLS = 14, 4
 INPUTS = InputSize((252, 448), PATCH_PX)
 """Those of the default head, whose masks have CELLS along a patch: the labeller was tuned at this size."""
+VIDEOS_MEASURED, FRAMES_MEASURED = 3, 6
+SMALL_CELLS = 8 * CELLS**2
+"""What seems to cover no more than eight patches is small: the labeller takes in some of its surroundings."""
+LEAST_PIXELS, LARGER_SCALE = 1280 * 720, 1.5
+"""Videos of so many pixels may get a larger input. Smaller ones have gained nothing by it."""
 
 
 class SampledMotion(NamedTuple):
@@ -29,6 +41,29 @@ class SampledMotion(NamedTuple):
     position: int
     content: Content
     label: Int8[np.ndarray, "i j"]
+
+
+def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, limits: DecodeLimits) -> bool:
+    """Whether all that moves is small in each of some videos, and these have the pixels for a larger input."""
+    for video in (videos[place] for place in anchor_positions(len(videos), VIDEOS_MEASURED)):
+        try:
+            index = sandboxed(limits, probe, video)
+            size_px, frames = (index.height_px, index.width_px), all_frames(video, index)
+            if math.prod(size_px) < LEAST_PIXELS:
+                return False
+            wanted = anchor_positions(len(frames) - 1, FRAMES_MEASURED)
+            largest = [
+                _largest(each.label) for each in sample_motion(frames, wanted, size_px, segmenter, limits)
+            ]
+        except UnitError:  # a stage reports it
+            return False
+        if not any(largest) or np.median([*filter(None, largest)]) > SMALL_CELLS:
+            return False
+    return True
+
+
+def _largest(label: Int8[np.ndarray, "i j"]) -> int:
+    return int(np.count_nonzero(split_components(label > SURE / 2, min_area=0.0) == 1))
 
 
 @torch.no_grad()
@@ -52,13 +87,16 @@ def sample_motion(
         at: resize_image(content.crop(each), height, width) for at, each in zip(positions, read, strict=True)
     }
     small = {at: Timed(resize_image(images[at], SCALE * grid[0], SCALE * grid[1]), at) for at in positions}
-    restless, probe = restlessness(np.stack([small[at].picture for at in spread])), segmenter.general_probe()
+    restless, general = (
+        restlessness(np.stack([small[at].picture for at in spread])),
+        segmenter.general_probe(),
+    )
     for at in chosen:
         if any(find_cuts([images[at], images[at + 1]])):
             continue
         pair = torch.from_numpy(np.stack([images[at], images[at + 1]])).permute(0, 3, 1, 2)
         flow = next(DisFlow()(pair, [(0, 1)])).numpy()[None]
-        maps = [] if probe is None else segmenter.features(pair[:1] / 255.0)
+        maps = [] if general is None else segmenter.features(pair[:1] / 255.0)
         background = Background.around(small[at], [small[other] for other in spread if other != at], [])
-        label, _ = label_frame(small[at].picture, background, restless, flow, prior_of(probe, maps, grid))
+        label, _ = label_frame(small[at].picture, background, restless, flow, prior_of(general, maps, grid))
         yield SampledMotion(at, content, label)

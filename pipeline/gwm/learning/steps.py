@@ -16,7 +16,7 @@ from gwm.common import storage
 from gwm.common.console import say
 from gwm.datasets.model import Model, describe_backbone, read_validation, write_segmenter
 from gwm.learning.examples import fit_to_examples, without_examples
-from gwm.learning.motion import learn_from_motion
+from gwm.learning.motion import input_scale, learn_from_motion
 from gwm.learning.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.learning.plan import LearningPlan, forecast
 from gwm.report.adaptation import write_adaptation_report
@@ -89,7 +89,7 @@ def learn(run: Run, plan: LearningPlan) -> tuple[Learned, dict[str, Any]]:
 def from_motion(run: Run, plan: LearningPlan, before: Learned) -> Learned:
     """Trains the head on the videos' flow."""
     model, measured = learn_from_motion(
-        run, replace(plan.job, model=before.model), plan.objective, plan.videos
+        run, replace(plan.job, model=before.model), plan.objective, plan.videos, input_scale(plan)
     )
     return Learned(model=model, measured={**before.measured, "unexplained_flow": measured})
 
