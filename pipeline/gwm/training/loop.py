@@ -56,10 +56,9 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
     rows = []
     for frame_id in np.linspace(0, loader.flow.num_frames - 1, NUM_PICTURES).astype(int):
         frame = loader.reader.read(int(frame_id))
-        pixels = torch.from_numpy(np.ascontiguousarray(frame.image.transpose(2, 0, 1)))[None].to(
-            loader.device
-        )
-        regions = segmenter(pixels).softmax(1)[0].cpu().numpy()
+        batch = loader.batch([int(frame_id)], 0, Share()).to(loader.device)  # its features are in the cache
+        logits = segmenter.logits(batch.features, batch.images) if batch.features else segmenter(batch.images)
+        regions = logits.softmax(1)[0].cpu().numpy()
         pictures = [frame.image, colour_flow(frame.flow[0]), colour_regions(regions)]
         rows.append(side_by_side([resize(picture, height_px=HEIGHT_PX) for picture in pictures]))
     segmenter.train(was_training)
