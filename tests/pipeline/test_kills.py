@@ -137,7 +137,7 @@ def references(cluster: Cluster, tiny_model: str, tmp_path_factory: pytest.TempP
     for number in range(6):
         write_video(folder / f"{number}.mp4", generator.integers(0, 255, (24, 48, 64, 3)).astype(np.uint8))
     for number in range(40):
-        image = generator.integers(0, 255, (30, 40, 3)).astype(np.uint8)
+        image = generator.integers(0, 255, (30, 40 + number, 3)).astype(np.uint8)  # or they would be frames
         cv2.imwrite(str(folder / f"{number}-photo.png"), image)
     words = {
         "prepare": [f"videos={folder}", "estimate_flow.estimator=dis", "decode.clip_frames=4"],

@@ -106,8 +106,9 @@ def run(words: list[str]) -> None:
     """Prints the units of gwm prepare with a faulty GPU, those that a lost one did, and what a job says without any."""
     from gwm.commands import prepare
     from gwm.common.load_config import load_config
+    from gwm.learning import flow
 
-    prepare.EstimateFlow = FlowOnFaultyGpu  # type: ignore[misc]
+    flow.EstimateFlow = FlowOnFaultyGpu  # type: ignore[misc]
     workers._NetworkWorker = HurriedWorker  # type: ignore[misc]
     config = load_config(prepare.PrepareConfig, None, words)
     print(json.dumps(prepare.prepare(config)["units"]))
