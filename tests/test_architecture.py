@@ -26,7 +26,7 @@ COMMANDS = {
 MAX_MODULE_LINES = 500
 MAX_MODULES_OF_A_FOLDER = 12
 """More than that, and a folder is an alphabetical list that nobody can take in."""
-MAX_FOLDERS = 13
+MAX_FOLDERS = 14
 MAX_FUNCTION_LINES = 60
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef

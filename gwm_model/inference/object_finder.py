@@ -196,6 +196,13 @@ class ObjectFinder:
         outputs = zip(self.predict(images), sizes_px, images, strict=True)
         return [*on_all_cores(lambda each: postprocess(*each, self.refine, device=str(self.device)), outputs)]
 
+    def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
+        """The same for frames of a video, by a segmenter that needs no anchors."""
+        outputs = zip(
+            self.predict(images, decision=VideoDecision.second_region(self.device)), images, strict=True
+        )
+        return [*on_all_cores(lambda each: postprocess(each[0], size_px, each[1], self.refine), outputs)]
+
     def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
         """The mask of the object in an upright RGB image: what `gwm segment` writes for a PNG of it.
 

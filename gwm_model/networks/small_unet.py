@@ -1,5 +1,7 @@
 """A U-Net of some 100,000 parameters, for tasks on maps that are not worth a backbone."""
 
+from collections.abc import Sequence
+
 from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -19,18 +21,18 @@ def _convolution(inputs: int, outputs: int, stride: int = 1, dilation: int = 1) 
 class SmallUNet(nn.Module):
     """Maps of any size -> logits of half that size."""
 
-    def __init__(self, inputs: int, outputs: int):
+    def __init__(self, inputs: int, outputs: int, widths: Sequence[int] = WIDTHS):
         super().__init__()
         self.down = nn.ModuleList(
             nn.Sequential(
-                _convolution(wide, wider, 2), _convolution(wider, wider, dilation=1 + (wider == WIDTHS[-1]))
+                _convolution(wide, wider, 2), _convolution(wider, wider, dilation=1 + (wider == widths[-1]))
             )
-            for wide, wider in zip((inputs, *WIDTHS), WIDTHS, strict=False)
+            for wide, wider in zip((inputs, *widths), widths, strict=False)
         )
-        rising = WIDTHS[-2::-1]
-        self.narrow = nn.ModuleList(nn.Conv2d(a, b, 1) for a, b in zip(WIDTHS[::-1], rising, strict=False))
+        rising = widths[-2::-1]
+        self.narrow = nn.ModuleList(nn.Conv2d(a, b, 1) for a, b in zip(widths[::-1], rising, strict=False))
         self.up = nn.ModuleList(_convolution(width, width) for width in rising)
-        self.output = nn.Conv2d(WIDTHS[0], outputs, 3, padding=1)
+        self.output = nn.Conv2d(widths[0], outputs, 3, padding=1)
 
     def forward(self, maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B K h w"]:
         """Logits at half of the input's size."""

@@ -48,11 +48,24 @@ def spread_labels(labels: Labels, mask: Bool[np.ndarray, "H W"]) -> Int32[np.nda
 
     A component that no label touches keeps none.
     """
-    resized = cv2.resize(labels, mask.shape[::-1], interpolation=cv2.INTER_NEAREST)
-    seeds = np.where(mask, resized, 0)
-    _, components = cv2.connectedComponents(mask.astype(np.uint8), connectivity=8)
-    touched = np.isin(components, np.unique(components[seeds > 0]))
-    return np.asarray(np.where(mask & touched, nearest_label(seeds), 0), np.int32)
+    spread, box = np.zeros(mask.shape, np.int32), around(mask)
+    if (inside := mask[box]).size:
+        seeds = np.where(
+            inside, cv2.resize(labels, mask.shape[::-1], interpolation=cv2.INTER_NEAREST)[box], 0
+        )
+        _, components = cv2.connectedComponents(inside.astype(np.uint8), connectivity=8)
+        touched = np.isin(components, np.unique(components[seeds > 0]))
+        spread[box] = np.where(inside & touched, nearest_label(seeds), 0)
+    return spread
+
+
+def around(mask: Bool[np.ndarray, "H W"], margin_px: int = 0) -> tuple[slice, slice]:
+    """The rows and columns of a mask's box, with a margin."""
+    left, top, width, height = cv2.boundingRect(np.ascontiguousarray(mask).view(np.uint8))
+    return (
+        slice(max(0, top - margin_px), top + height + margin_px),
+        slice(max(0, left - margin_px), left + width + margin_px),
+    )
 
 
 def nearest_label(seeds: Int32[np.ndarray, "H W"]) -> Int32[np.ndarray, "H W"]:
@@ -81,6 +94,7 @@ def divide_component(
     nearest: Labels,
     colours: Colours,
     models: dict[int, Float64[np.ndarray, " N"]],
+    min_area: float = MIN_AREA,
 ) -> Labels:
     """The object at each pixel of the component `inside`, by optical flow and by the colours around the pixel.
 
@@ -89,6 +103,7 @@ def divide_component(
         nearest: the object that the flow carried to each pixel, or to the nearest pixel with one.
         colours: each pixel's cell of colour space.
         models: each object's fraction of pixels in every cell.
+        min_area: the smallest part, as a fraction of the image.
     """
     size = 2 * round(inside.shape[0] * WINDOW / 2) + 1
     weight = _blurred(inside.astype(np.float32), size).clip(1e-6)
@@ -103,7 +118,7 @@ def divide_component(
         owner = np.where(inside, numbers[np.argmax(list(scores.values()), axis=0)], 0).astype(np.int32)
         area = {number: np.count_nonzero(owner == number) for number in scores}
         smallest = min(area, key=area.__getitem__)
-        if len(scores) == 1 or area[smallest] >= MIN_AREA * inside.size:
+        if len(scores) == 1 or area[smallest] >= min_area * inside.size:
             return owner
         del scores[smallest]
 
@@ -114,7 +129,7 @@ def _blurred(values: Float32[np.ndarray, "h w"], size: int) -> Float32[np.ndarra
 
 def colour_cells(frame: UInt8[np.ndarray, "3 h w"]) -> Colours:
     """Each pixel's cell of colour space."""
-    steps = frame.astype(np.int64) * COLOURS_PER_CHANNEL // 256
+    steps = (frame.astype(np.uint16) * COLOURS_PER_CHANNEL) >> 8
     cells = (steps[0] * COLOURS_PER_CHANNEL + steps[1]) * COLOURS_PER_CHANNEL + steps[2]
     return np.asarray(cells, np.int64)
 

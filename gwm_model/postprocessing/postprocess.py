@@ -8,6 +8,7 @@
 `RefineConfig` has a switch for each step.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -80,6 +81,7 @@ def postprocess(
     *,
     with_regions: bool = False,
     device: str = "cpu",
+    within: Bool[np.ndarray, "H W"] | None = None,
 ) -> Prediction:
     """Turns the network's coarse probabilities into a mask at the image's size.
 
@@ -90,9 +92,13 @@ def postprocess(
         config: the steps to run.
         with_regions: also upsample the K regions.
         device: where SAM 2 computes, with `config.method` sam2.
+        within: where the object may be; None for anywhere.
     """
     pixels = as_pixels(image) if image is not None and config.needs_image else None
     coarse = output.probability.cpu()
+    if within is not None:  # already here, or what lies outside could make specks of what lies inside
+        near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
+        coarse = coarse * torch.from_numpy(near)
     sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
     refined = upsample(torch.stack(sides), pixels, config)[-1].numpy()
     if pixels is not None:
@@ -100,6 +106,8 @@ def postprocess(
         if config.method == "sam2":
             refined = load_sam(device).redraw(refined, pixels)
     probability, regions = _enlarged(refined, size_px), None
+    if within is not None:
+        probability, refined = probability * within, refined * _covered(within, refined.shape)
     if with_regions:
         regions = np.stack(
             [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
@@ -115,6 +123,10 @@ def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
     sure, possible = (int(np.count_nonzero(probability > least)) for least in (SURE, POSSIBLE))
     border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
     return sure / max(1, possible) * min(1.0, 2 * float(1 - border.mean()))
+
+
+def _covered(mask: Bool[np.ndarray, "H W"], size: Sequence[int]) -> Float[np.ndarray, "h w"]:
+    return np.asarray(cv2.resize(mask.astype(np.float32), (size[1], size[0]), interpolation=cv2.INTER_AREA))
 
 
 def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:

@@ -7,6 +7,8 @@ overlap and by appearance is that of UnOVOST (Luiten et al., WACV 2020); here it
 instead of proposals.
 """
 
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import cv2
@@ -19,6 +21,7 @@ from gwm_model.postprocessing.components import (
     MIN_AREA,
     Colours,
     Labels,
+    around,
     carry_labels,
     colour_cells,
     colour_histogram,
@@ -37,6 +40,11 @@ REACH = 1.5
 """How far from its expected place a hidden object may reappear, in its own diameters; the distance grows with time."""
 GAP = 0.5
 """Largest distance between the parts of an object, in its own diameters."""
+LIMB, LIMB_GAP = 0.2, 0.2
+"""A new piece of at most this fraction of an object, and so near to it, is a part of it whatever it looks like."""
+FPS = 24
+"""The numbers of frames below are for this rate or a higher one; at a lower rate, they mean the same times."""
+FLOW_MARGIN_PX = 32
 MAX_HIDDEN_FRAMES = 48
 """An object that is hidden for longer is forgotten, and gets a new number if it reappears."""
 MIN_FRAMES = 8
@@ -62,6 +70,8 @@ class _Track:
     num_seen: int = 0
     num_hidden: int = 0
     """Frames since it was seen last."""
+    is_at_border: bool = False
+    """Whether it touched the image's border then: it has left, and whoever comes in there is another."""
 
     @property
     def expected(self) -> Float64[np.ndarray, " 2"]:
@@ -94,13 +104,16 @@ class _Piece:
 class ObjectTracker:
     """Follows the objects of one video, frame by frame; keeps the last frame, and a few kB for each object."""
 
-    def __init__(self, estimator: FlowEstimator) -> None:
-        self._estimator = estimator
+    def __init__(
+        self, estimator: FlowEstimator, frames_per_s: float = FPS, min_area: float = MIN_AREA
+    ) -> None:
+        self._estimator, self._min_area = estimator, min_area
+        pace = min(1.0, frames_per_s / FPS)
+        self._min_frames, self._max_hidden = math.ceil(pace * MIN_FRAMES), math.ceil(pace * MAX_HIDDEN_FRAMES)
         self._tracks: dict[int, _Track] = {}
-        """Objects that are seen or may reappear, by their numbers."""
-        self._num_tracks = 0
-        self._forgotten: dict[int, tuple[int, int]] = {}
-        """The other objects' parents, and the number of frames in which each was seen."""
+        """Objects that are seen or may reappear, by their labels."""
+        self._parents, self._numbers = [0], [0]
+        """Of every label so far; its number is 0 until it has been seen in enough frames."""
         self._frame: UInt8[np.ndarray, "3 h w"] | None = None
         self._labels: Labels | None = None
         self._num_frames = 0
@@ -109,62 +122,106 @@ class ObjectTracker:
         self,
         frame: UInt8[np.ndarray, "3 h w"],
         mask: Bool[np.ndarray, "h w"],
-        features: Float[np.ndarray, "C i j"],
+        features: Float[np.ndarray, "C i j"] | None = None,
     ) -> Labels:
-        """Labels of the next frame's foreground, to be renumbered by `numbers` when the video has ended.
+        """Labels of the next frame's foreground, to be renumbered by `numbers` some frames later.
 
         Args:
             frame: RGB.
             mask: the frame's foreground.
-            features: appearance features on any grid over the same image.
+            features: appearance features on any grid over the same image; without them, colours alone tell.
         """
-        flow, carried = np.zeros((2, *mask.shape), np.float32), np.zeros(mask.shape, np.int32)
-        if self._frame is not None and self._labels is not None:
-            pair = torch.from_numpy(np.stack([self._frame, frame]))
-            flow = self._estimator(pair, gaps=(-1,), start=1)[-1][0].numpy()
-            carried = carry_labels(self._labels, flow)
+        flow, carried = self._carried(frame, mask)
         colours = colour_cells(frame)
-        labels, claims = self._cut(split_components(mask), carried, colours)
+        labels, claims = self._cut(split_components(mask, self._min_area), carried, colours)
         pieces = _pieces(labels, claims, carried, colours, features, flow)
         owners = self._continue(pieces, carried)
         owners |= self._recover(pieces, owners)
-        joined = _join(pieces, owners)
         for track in self._tracks.values():
             track.num_hidden += 1
-        begun = {
-            row: self._begin(piece)
-            for row, piece in enumerate(pieces)
-            if row not in owners and row not in joined
-        }
+        begun, joined = dict[int, _Track](), dict[int, _Track]()
+        for row in sorted(set(range(len(pieces))) - set(owners)):
+            piece, known = pieces[row], owners | begun
+            # What comes in together is one object only if the parts are as a limb to its body.
+            wholes = {n: pieces[n] for n in known if n in owners or piece.area <= LIMB * pieces[n].area}
+            if (whole := _whole_of(piece, wholes) if wholes else None) is None:
+                begun[row] = self._begin(piece)
+            else:
+                joined[row] = known[whole]
         parents = {track.parent for track in begun.values()}
         result = np.zeros(mask.shape, np.int32)
         for row, track in (owners | begun).items():
             _update(track, pieces[row], memory=0.0 if track.number in parents else MEMORY)
         for row, track in (owners | begun | joined).items():
             result[pieces[row].mask] = track.number
-        for track in [track for track in self._tracks.values() if track.num_hidden > MAX_HIDDEN_FRAMES]:
-            del self._tracks[track.number]
-            self._forgotten[track.number] = track.parent, track.num_seen
-        self._frame, self._labels = frame, result
-        self._num_frames += 1
+        self._end_frame(frame, result)
         return result
 
+    def skip(self) -> None:
+        """Takes a frame without foreground."""
+        for track in self._tracks.values():
+            track.num_hidden += 1
+        self._end_frame(None, None)
+
     def numbers(self) -> dict[int, int]:
-        """The final number of each label, from 1 by first appearance, and 0 for no object.
+        """The number of each label, from 1 in the order in which they prove to be objects, and 0 for no object.
 
         A part of an object that was seen in too few frames gets the object's number.
         """
-        enough = min(MIN_FRAMES, self._num_frames)
-        numbers: dict[int, int] = {0: 0}
-        count = 0
-        known = {number: (track.parent, track.num_seen) for number, track in self._tracks.items()}
-        for number, (parent, num_seen) in sorted((known | self._forgotten).items()):
-            if num_seen >= enough:
-                count += 1
-                numbers[number] = count
-            else:
-                numbers[number] = numbers[parent]  # the parent is older, and so it has its number already
+        numbers = dict(enumerate(self._numbers))
+        for label, track in self._tracks.items():
+            if track.num_seen == self._num_frames and not numbers[label]:  # through all of a very short video
+                numbers[label] = 1 + max(numbers.values())
+        for label, parent in enumerate(self._parents):
+            numbers[label] = numbers[label] or numbers[parent]  # the parent is older, and so has its number
         return numbers
+
+    def state(self) -> dict[str, np.ndarray]:
+        """All that it remembers, for `restore`."""
+        state = {
+            name: np.array([getattr(each, name) for each in self._tracks.values()])
+            for name in _Track.__slots__
+        }
+        state |= {"parents": np.array(self._parents), "numbers": np.array(self._numbers)}
+        if self._frame is not None and self._labels is not None:
+            state |= {"frame": self._frame, "labels": self._labels}
+        return state | {"num_frames": np.array(self._num_frames)}
+
+    def restore(self, state: Mapping[str, np.ndarray]) -> None:
+        """Goes on from a `state`; an empty one changes nothing."""
+        if state:
+            columns = (
+                state[name].tolist() if state[name].ndim == 1 else state[name] for name in _Track.__slots__
+            )
+            self._tracks = {track.number: track for track in map(_Track, *columns)}
+            self._parents, self._numbers = state["parents"].tolist(), state["numbers"].tolist()
+            self._frame, self._labels = state.get("frame"), state.get("labels")
+            self._num_frames = int(state["num_frames"])
+
+    @property
+    def _num_tracks(self) -> int:
+        return len(self._parents) - 1
+
+    def _carried(
+        self, frame: UInt8[np.ndarray, "3 h w"], mask: Bool[np.ndarray, "h w"]
+    ) -> tuple[Float[np.ndarray, "2 h w"], Labels]:
+        """The flow to the last frame, and its labels in this one; both only around the foreground of the two."""
+        flow, carried = np.zeros((2, *mask.shape), np.float32), np.zeros(mask.shape, np.int32)
+        if self._frame is not None and self._labels is not None and mask.any():
+            rows, columns = around(mask | (self._labels > 0), FLOW_MARGIN_PX)
+            pair = torch.from_numpy(np.stack([self._frame[:, rows, columns], frame[:, rows, columns]]))
+            flow[:, rows, columns] = self._estimator(pair, gaps=(-1,), start=1)[-1][0].numpy()
+            carried[rows, columns] = carry_labels(self._labels[rows, columns], flow[:, rows, columns])
+        return flow, carried
+
+    def _end_frame(self, frame: UInt8[np.ndarray, "3 h w"] | None, labels: Labels | None) -> None:
+        for label, track in [*self._tracks.items()]:
+            if track.num_seen >= self._min_frames and not self._numbers[label]:
+                self._numbers[label] = 1 + max(self._numbers)
+            if track.num_hidden > (self._min_frames if track.is_at_border else self._max_hidden):
+                del self._tracks[label]
+        self._frame, self._labels = frame, labels
+        self._num_frames += 1
 
     def _cut(self, components: Labels, carried: Labels, colours: Colours) -> tuple[Labels, dict[int, int]]:
         """Labels of pieces, and the object for which each piece was cut.
@@ -179,7 +236,9 @@ class ObjectTracker:
             seeds = self._with_parents(np.where(inside, carried, 0))
             area = np.bincount(seeds.ravel(), minlength=len(carried_area))
             area[0] = 0
-            heirs = np.flatnonzero((area >= HEIR_SHARE * carried_area) & (area >= MIN_AREA * inside.size))
+            heirs = np.flatnonzero(
+                (area >= HEIR_SHARE * carried_area) & (area >= self._min_area * inside.size)
+            )
             if not len(heirs):
                 continue
             candidates = [*heirs.tolist(), *self._hidden_near(inside)]
@@ -187,7 +246,7 @@ class ObjectTracker:
                 continue
             nearest = nearest_label(np.where(np.isin(seeds, heirs), seeds, 0))
             owner = divide_component(
-                inside, nearest, colours, {n: self._tracks[n].colours for n in candidates}
+                inside, nearest, colours, {n: self._tracks[n].colours for n in candidates}, self._min_area
             )
             first, *others = np.unique(owner[inside]).tolist()
             claims[component] = first
@@ -205,7 +264,7 @@ class ObjectTracker:
             track.number
             for track in self._tracks.values()
             if track.num_hidden > 0
-            and track.num_seen >= MIN_FRAMES
+            and track.num_seen >= self._min_frames
             and float(np.linalg.norm(indices - track.expected, axis=1).min()) < track.reach
         ]
 
@@ -215,7 +274,7 @@ class ObjectTracker:
         number_of = np.arange(self._num_tracks + 1, dtype=np.int32)
         for number in present[present > 0]:
             track = self._tracks[number]
-            is_short = track.num_seen < MIN_FRAMES and track.parent > 0 and track.parent in present
+            is_short = track.num_seen < self._min_frames and track.parent > 0 and track.parent in present
             if is_short and track.look @ self._tracks[track.parent].look >= ALIKE:
                 number_of[number] = number_of[track.parent]
         return np.asarray(number_of[labels], np.int32)
@@ -269,10 +328,11 @@ class ObjectTracker:
 
     def _begin(self, piece: _Piece) -> _Track:
         origin = self._origin(piece)
-        self._num_tracks += 1
+        self._parents.append(0 if origin is None else origin.number)
+        self._numbers.append(0)
         track = _Track(
             number=self._num_tracks,
-            parent=0 if origin is None else origin.number,
+            parent=self._parents[-1],
             look=piece.look,
             colours=piece.colours,
             centre=piece.centre,
@@ -283,21 +343,15 @@ class ObjectTracker:
         return track
 
 
-def _join(pieces: list[_Piece], owners: dict[int, _Track]) -> dict[int, _Track]:
-    """The object of which each other piece is a part, cut off by something in front: it looks alike and is near."""
-    joined = {}
-    for row in sorted(set(range(len(pieces))) - set(owners)):
-        piece = pieces[row]
-        distance = cv2.distanceTransform((~piece.mask).astype(np.uint8), cv2.DIST_L2, cv2.DIST_MASK_5)
-        alike = {
-            other: float(piece.look @ pieces[other].look)
-            for other in owners
-            if distance[pieces[other].mask].min() <= GAP * np.sqrt(pieces[other].area)
-        }
-        best = max(alike, key=alike.__getitem__, default=-1)
-        if best >= 0 and alike[best] >= ALIKE:
-            joined[row] = owners[best]
-    return joined
+def _whole_of(piece: _Piece, others: Mapping[int, _Piece]) -> int | None:
+    """The other piece of which one is a part: it looks alike and is near, or it is far larger and all but touches."""
+    distance = cv2.distanceTransform((~piece.mask).astype(np.uint8), cv2.DIST_L2, cv2.DIST_MASK_5)
+    alike = {}
+    for row, other in others.items():
+        gap, likeness = distance[other.mask].min() / np.sqrt(other.area), float(piece.look @ other.look)
+        if (gap <= GAP and likeness >= ALIKE) or (gap <= LIMB_GAP and piece.area <= LIMB * other.area):
+            alike[row] = likeness
+    return max(alike, key=alike.__getitem__, default=None)
 
 
 def _pieces(
@@ -305,11 +359,13 @@ def _pieces(
     claims: dict[int, int],
     carried: Labels,
     colours: Colours,
-    features: Float[np.ndarray, "C i j"],
+    features: Float[np.ndarray, "C i j"] | None,
     flow: Float[np.ndarray, "2 h w"],
 ) -> list[_Piece]:
     """The pieces of a frame, in the order of their labels."""
-    centred = (features - features.mean((1, 2), keepdims=True)).astype(np.float64)
+    centred = (
+        None if features is None else (features - features.mean((1, 2), keepdims=True)).astype(np.float64)
+    )
     pieces = []
     for number in np.unique(labels[labels > 0]):
         mask = labels == number
@@ -331,13 +387,15 @@ def _pieces(
 
 
 def _look(
-    mask: Bool[np.ndarray, "h w"], colours: Colours, features: Float64[np.ndarray, "C i j"]
+    mask: Bool[np.ndarray, "h w"], colours: Colours, features: Float64[np.ndarray, "C i j"] | None
 ) -> Float64[np.ndarray, " D"]:
     """A unit vector: the colours' histogram and the mean feature, each of the same weight.
 
     The product of two is the mean of the histograms' Bhattacharyya coefficient and the features' cosine.
     """
     histogram = np.sqrt(colour_histogram(colours[mask]))
+    if features is None:
+        return _unit(histogram)
     weights = cv2.resize(mask.astype(np.float32), features.shape[:0:-1], interpolation=cv2.INTER_AREA)
     mean = features.reshape(len(features), -1) @ weights.ravel()
     return _unit(np.concatenate([_unit(histogram), _unit(mean)]))
@@ -355,3 +413,4 @@ def _update(track: _Track, piece: _Piece, *, memory: float) -> None:
     track.velocity = (track.velocity + piece.velocity) / 2
     track.num_seen += 1
     track.num_hidden = 0
+    track.is_at_border = bool(piece.mask[[0, -1]].any() or piece.mask[:, [0, -1]].any())

@@ -18,6 +18,8 @@ from gwm.config_sections import CacheConfig as CacheConfig
 from gwm.config_sections import DecodeConfig as DecodeConfig
 from gwm.config_sections import DecodeLimits as DecodeLimits
 from gwm.config_sections import EstimateFlowConfig as EstimateFlowConfig
+from gwm.config_sections import EventsConfig as EventsConfig
+from gwm.config_sections import FrameSelection as FrameSelection
 from gwm.config_sections import ReportConfig as ReportConfig
 from gwm.config_sections import SamplingConfig as SamplingConfig
 from gwm.config_sections import StoreConfig as StoreConfig
@@ -154,12 +156,13 @@ class AdaptConfig:
     """The network to train, without `model`."""
     precision: InferencePrecision = "auto"
     """The precision in which photographs pass the network, as in segment."""
-    decode: DecodeLimits = DecodeLimits()
+    decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()
     placement: AdaptPlacement = AdaptPlacement()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "decode", FrameSelection.of(self.decode))
         at_least(
             1, max_photographs=self.max_photographs, max_frames=self.max_frames, num_steps=self.num_steps
         )
@@ -195,14 +198,19 @@ class SegmentConfig:
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
-    decode: DecodeLimits = DecodeLimits()
+    fast_path: bool | None = None
+    """In long videos of a fixed camera, a small network that was distilled from the model stands in for it. None does
+    so in new outputs, unless an option needs the full model."""
+    decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig()
+    events: EventsConfig = EventsConfig()
+    """Those of the report's timelines."""
     keep_columns: tuple[str, ...] = ()
     """Columns of lists and Parquet files, or fields of a tar's samples, that are copied to the masks' rows."""
     write_segments: bool = False
     """Also write the K regions (column segments_rle)."""
     write_objects: bool = False
-    """Also write separate objects (columns object_ids, objects_rle); a video is then one unit, for their numbers."""
+    """Also write separate objects (columns object_ids, objects_rle), each with one number through a video."""
     write_alpha: bool = False
     """Also write soft edges for cut-outs, as of hair and fur (column alpha_png)."""
     write_files: bool | None = None
@@ -225,7 +233,12 @@ class SegmentConfig:
     placement: SegmentPlacement = SegmentPlacement()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "decode", FrameSelection.of(self.decode))
         at_least(1, batch_size=self.batch_size, chunk_images=self.chunk_images)
+        needs = self.needs_full_model
+        require(
+            not (self.fast_path and needs), f"fast_path=true and {needs} exclude each other: give one of them"
+        )
         at_least(1, anchor_frames=self.anchor_frames)
         _check_scales(self.input_scales)
         _check_part(self.part)
@@ -233,6 +246,17 @@ class SegmentConfig:
         require(self.part is None or not learns, "part needs a model: every job would learn its own")
         has_flow = (self.flow is not None) == self.refine.use_flow
         require(has_flow, "refine.use_flow=true and flow=DATASET belong together: give both or neither")
+
+    @property
+    def needs_full_model(self) -> str:
+        """The first option that asks for more than a student gives; empty if none does."""
+        asked = {
+            "write_segments=true": self.write_segments,
+            "write_alpha=true": self.write_alpha,
+            "refine.use_flow=true": self.refine.use_flow,
+            f"refine.method={self.refine.method}": self.refine.method in ("crf", "sam2"),
+        }
+        return next(filter(asked.get, asked), "")
 
     @property
     def loads_pictures(self) -> bool:
@@ -292,7 +316,7 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    label_studio, cvat; for flow: flo, kitti; for models: torch_export, onnx."""
+    label_studio, cvat, events, tracks, mot; for flow: flo, kitti; for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
     flow: str | None = None
@@ -302,8 +326,8 @@ class ExportConfig:
     images: str | None = None
     """The images or videos of the masks, where they are elsewhere than when gwm segment read them."""
     output: str
-    """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx; a folder or bucket prefix
-    for the others."""
+    """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx, and a .csv or .parquet file for
+    events and tracks; a folder or bucket prefix for the others."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     crop: bool = False
@@ -312,6 +336,7 @@ class ExportConfig:
     """The background of cut-outs: a colour, as white or #ffd700, or an image file; none is transparent."""
     polygons: bool = False
     """Write polygons instead of run lengths in coco and youtube_vis; holes are lost."""
+    events: EventsConfig = EventsConfig()
     decode: DecodeLimits = DecodeLimits()
 
     def __post_init__(self) -> None:

@@ -1,6 +1,6 @@
 """The sections of the commands' configurations, as `decode` and `tracking`; `config.py` has their names too."""
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Literal
 
 from gwm_model.config import FlowEstimatorConfig, at_least, require
@@ -75,13 +75,42 @@ class DecodeLimits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DecodeConfig(DecodeLimits):
-    """Which frames of a video, and at what size flow is estimated."""
+class FrameSelection(DecodeLimits):
+    """How inputs are read, which frames of a video are taken, and where in them gwm looks."""
 
     stride: int = 1
     """Keep every n-th frame in presentation order; gaps count kept frames."""
     fps: float | None = None
     """Keep frames at this rate by presentation time instead (exclusive with stride > 1)."""
+    start_s: float = 0.0
+    """Keep frames from this time on, in seconds as a player shows them."""
+    end_s: float | None = None
+    """Keep frames before this time; none goes to the end."""
+    roi: str | None = None
+    """The region of interest: a mask image that is white there, a LabelMe file, or polygons in pixels, as
+    10,20,300,20,300,200 or in a .txt file. Or a folder of such files, each named like a video or a folder of videos."""
+    ignore: str | None = None
+    """Where not to look, given like `roi`."""
+
+    def __post_init__(self) -> None:
+        DecodeLimits.__post_init__(self)
+        at_least(1, stride=self.stride)
+        at_least(0, start_s=self.start_s)
+        require(self.fps is None or self.fps > 0, f"fps must be positive, not {self.fps}")
+        require(self.fps is None or self.stride == 1, "stride and fps exclude each other: give one of them")
+        is_later = self.end_s is None or self.end_s > self.start_s
+        require(is_later, f"end_s must be after start_s={self.start_s:g}, not {self.end_s}")
+
+    @staticmethod
+    def of(limits: DecodeLimits) -> "FrameSelection":
+        """Limits as a selection; plain ones select everything."""
+        return limits if isinstance(limits, FrameSelection) else FrameSelection(**asdict(limits))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DecodeConfig(FrameSelection):
+    """Which frames of a video, and at what size flow is estimated."""
+
     short_side_px: int | None = 240
     """The frames' shorter side for flow estimation, where neither height nor width is given; none keeps the source's
     size. RAFT is best at about 400, but costs grow with the area, and masks are learned on a coarser grid than this."""
@@ -94,11 +123,24 @@ class DecodeConfig(DecodeLimits):
     """The most clips taken from one video, spread evenly over it; none takes them all."""
 
     def __post_init__(self) -> None:
-        DecodeLimits.__post_init__(self)
-        at_least(1, stride=self.stride, clip_frames=self.clip_frames, max_clips=self.max_clips)
+        FrameSelection.__post_init__(self)
+        at_least(1, clip_frames=self.clip_frames, max_clips=self.max_clips)
         at_least(1, short_side_px=self.short_side_px, height_px=self.height_px, width_px=self.width_px)
-        require(self.fps is None or self.fps > 0, f"fps must be positive, not {self.fps}")
-        require(self.fps is None or self.stride == 1, "stride and fps exclude each other: give one of them")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventsConfig:
+    """What counts as an event in a video."""
+
+    min_length_s: float = 0.5
+    """The shortest event: something must be seen for so long in all."""
+    max_pause_s: float = 1.0
+    """The longest pause within an event."""
+    min_area: float = 0.0002
+    """The fraction of a frame that a mask must cover."""
+
+    def __post_init__(self) -> None:
+        at_least(0, min_length_s=self.min_length_s, max_pause_s=self.max_pause_s, min_area=self.min_area)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

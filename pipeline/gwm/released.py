@@ -11,9 +11,10 @@ from gwm.common.placement import ClusterPlacement
 from gwm.config import AdaptConfig, PrepareConfig, SegmentConfig
 from gwm.datasets.model import Model, write_cached_logits
 from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Settled, Unit
+from gwm.datasets.units import Chunk, Settled, Unit
 from gwm.job import Job
 from gwm.media.sources import Source
+from gwm.recordings.tracks import Labelled, labelled, numbered
 from gwm.run import SharedOptions, open_run, uses_ray
 from gwm.runtime.engine import Stages, Workload, execute
 from gwm.runtime.job_run import JobRun
@@ -109,3 +110,29 @@ def learn_from_videos(
     untracked = replace(job, config=replace(job.config, tracking=replace(job.config.tracking, uri="none")))
     with open_run(untracked, SharedOptions.of(untracked.config), Workload.of(videos)) as run:
         return learn_from_motion(run, job, objective, videos)
+
+
+def is_followed(chunk: Chunk, config: SegmentConfig) -> bool:
+    """Whether the chunk's objects are numbered through a video."""
+    return config.write_objects and chunk.is_video
+
+
+class VideoObjects:
+    """The separate objects of one video, kept as run lengths until its end, when their numbers are known."""
+
+    def __init__(self) -> None:
+        from gwm_model.flow.estimator import load_flow_estimator
+        from gwm_model.postprocessing.tracking import ObjectTracker
+
+        self._tracker = ObjectTracker(load_flow_estimator("dis"))
+        self._frames: list[tuple[Labelled, Sequence[int]]] = []
+
+    def add(self, frame: Any, features: Any, mask: Any) -> None:
+        """Takes the next frame [3, h, w], its features [C, i, j] and its mask at the source's size [H, W]."""
+        self._frames.append((labelled(self._tracker, frame, mask, features), mask.shape))
+
+    def columns(self) -> Iterator[dict[str, Any]]:
+        """The object columns of each frame, in order, once the last frame was added."""
+        numbers = self._tracker.numbers()
+        for objects in (numbered(frame, numbers, size) for frame, size in self._frames):
+            yield {"object_ids": [*objects], "objects_rle": [*objects.values()]}

@@ -15,7 +15,7 @@ from typing import Any
 
 from gwm.common.local_ray import is_one_machine, is_running
 from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlacement
-from gwm.config import AdaptConfig, DecodeLimits, Device, TrainTrackingConfig
+from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
 from gwm.datasets.model import Model
 from gwm.job import Job
 from gwm.runtime.engine import Workload
@@ -43,7 +43,7 @@ class SharedOptions:
     """The options that hold for every job of a command, as the user gave them."""
 
     device: Device
-    decode: DecodeLimits
+    decode: FrameSelection
     frames: bool | None
     cluster: ClusterPlacement
     workers: StagePlacement
@@ -56,7 +56,7 @@ class SharedOptions:
         decode = learning.config.decode if learning else getattr(config, "decode", DecodeLimits())
         return SharedOptions(
             device=config.device,
-            decode=_overridden(DecodeLimits(), decode),
+            decode=_overridden(FrameSelection(), decode),
             frames=getattr(config, "frames", None),
             cluster=_overridden(ClusterPlacement(), config.placement),
             workers=_overridden(StagePlacement(), network_stage(config)[1]),

@@ -36,6 +36,8 @@ from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Chunk, Clip, Failure, Input, Outcome
 from gwm.job import Job
 from gwm.media.scenes import render_scene, write_video
+from gwm.recordings.tracks import TrackObjects, untracked
+from gwm.report.overlays import videos_of
 from gwm.runtime.job_run import resolve
 from gwm.stage import Stage
 from gwm.stages.decode_clip import DecodeClip
@@ -267,7 +269,11 @@ class StagesOfSegment(StagesOfCommand):
     ) -> list[Outcome]:
         """The outcomes of a whole run, or of what another one has planned."""
         refine = [RefineMasks] if config.refines_apart else []
-        return self.pass_on(config, LoadChunk, SegmentImages, *refine, WriteMaskShard, planned=planned)
+        outcomes = self.pass_on(config, LoadChunk, SegmentImages, *refine, WriteMaskShard, planned=planned)
+        if config.write_objects:
+            job = self.job(config)
+            pass_stages([TrackObjects(job)], untracked(job.output, videos_of(JobInputs(config), job.output)))
+        return outcomes
 
     def masks(self, config: SegmentConfig) -> dict[tuple[str, int | None], MaskRow]:
         """The rows of all shards, by source and frame."""

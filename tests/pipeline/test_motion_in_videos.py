@@ -12,7 +12,7 @@ import pytest
 from gwm.cli.main import main
 from gwm.commands.adapt import adapt
 from gwm.common.errors import DONE
-from gwm.config import AdaptConfig, DecodeLimits, TrainConfig
+from gwm.config import AdaptConfig, FrameSelection, TrainConfig
 from gwm.datasets.model import Model
 from gwm.datasets.verify import verify
 from gwm.learning import motion, plan
@@ -62,7 +62,7 @@ def test_a_larger_input_is_for_small_things_in_large_frames(
         frame[100 : 100 + side_px, 100 + number * side_px // 3 :][:, :side_px] = 255, 0, 255
     write_video("my.mp4", frames)
     assert (
-        has_small_objects([*find_videos("my.mp4")], Model.open(tiny_model).segmenter(), DecodeLimits())
+        has_small_objects([*find_videos("my.mp4")], Model.open(tiny_model).segmenter(), FrameSelection())
         == is_small
     )
 

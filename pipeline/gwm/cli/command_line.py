@@ -62,9 +62,11 @@ def _ending(command: str, values: dict[str, Any]) -> str:
 
 
 def _format_of(output: str, *, has_masks: bool) -> str:
-    """The format that belongs to a file's suffix; a folder made of masks has cut-outs."""
-    suffix = posixpath.splitext(output)[1].lower()
+    """The format that a file's suffix or a table's name tells; a folder made of masks has cut-outs."""
+    stem, suffix = posixpath.splitext(output.lower())
     found = next((name for name, ending in FORMATS.items() if ending == suffix), None)
+    if suffix in (".csv", ".parquet"):
+        found = next(filter(stem.endswith, ("events", "tracks")), None)
     if found is None and has_masks and not suffix:
         return "cutouts"
     if found is None:

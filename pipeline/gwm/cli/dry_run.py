@@ -27,7 +27,7 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import MAX_STEPS, fraction_read, open_flow_dataset, steps_for
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
-from gwm.media.video import kept_frames, probe
+from gwm.media.video import probe
 from gwm.runtime.progress import units_in_all
 from gwm.runtime.registered_model import is_builtin, is_registered, lasting_name
 from gwm_model.images import anchor_positions
@@ -84,9 +84,7 @@ def _num_frames(source: Source, decode: DecodeConfig) -> float:
         some = [videos[place] for place in anchor_positions(len(videos), VIDEOS_OPENED)]
         return sum(_num_frames(video, decode) for video in some) * len(videos) / max(1, len(some))
     with suppress(UnitError):
-        num_kept = len(
-            kept_frames(sandboxed(decode, probe, source).pts_s, stride=decode.stride, fps=decode.fps)
-        )
+        num_kept = len(sandboxed(decode, probe, source).selected(decode))
         return min(num_kept, (decode.max_clips or num_kept) * decode.clip_frames)
     return 0
 

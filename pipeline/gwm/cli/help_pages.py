@@ -66,7 +66,9 @@ Common options:
   examples=FOLDER         masks of a few images, if gwm picks the wrong thing
   device=cpu              use CPUs even if there is a GPU
   cutouts=true            also the objects without their background
-  write_objects=true      also separate the objects
+  write_objects=true      also separate the objects, and track them
+  decode.fps=5            only so many frames a second; decode.roi=MASK.png
+                          only a part of the picture
   precision=float32       not int8 or bfloat16, which are used where faster
   retry_quarantined=true  retry the inputs that failed
 """
@@ -148,6 +150,7 @@ Masks, optical flow or a model -> files for other tools.
 
   gwm export masks/ cutouts/      each object on a transparent background
   gwm export masks/ masks.json    for COCO's tools
+  gwm export masks/ events.csv    when something was there; tracks.csv: where
   gwm export model/ model.onnx
 
 IN   the output of gwm segment, prepare, train or adapt, or builtin for the
@@ -157,8 +160,9 @@ OUT  a file or a folder; default: beside IN
 Common options:
   format=FORMAT           of masks cutouts, web_cutouts, coco (.json), cvat
                           (.xml), label_studio, yolo, youtube_vis, png, prompts
-                          (.jsonl, for SAM 2), webdataset, davis or youtube_vos;
-                          of flow flo or kitti; of a model onnx or torch_export
+                          (.jsonl, for SAM 2), webdataset, davis, youtube_vos,
+                          events, tracks or mot; of flow flo or kitti; of a
+                          model onnx or torch_export
   background=white        a colour or a picture behind cut-outs
   images=PHOTOS           the images of the masks, for formats that need both
   polygons=true           outlines in COCO and YouTube-VIS files

@@ -82,7 +82,9 @@ def _what_was_done(summary: Summary, source: str) -> str:
             skipped = f", without {_counted(still, 'motionless clip')}" if still else ""
             return f"Optical flow of {_things(**summary['dataset'])}{skipped}"
         case "segment":
-            return f"Masks of {_things(**summary['dataset'], without=summary['errors'])}"
+            share = summary.get("fast_path", {}).get("student")
+            fast = f", {100 * share:.0f} % of the frames by the fast path" if share else ""
+            return f"Masks of {_things(**summary['dataset'], without=summary['errors'])}{fast}"
         case "train" | "adapt":
             return f"A model that has learned from {source}"
         case "export":
@@ -121,7 +123,10 @@ def _problems(summary: Summary, output: str) -> list[str]:
 
 def _failures(summary: Summary, output: str) -> str:
     """The number of failures with the place of their reasons, or of inputs that are gone; empty if there are none."""
-    units, overlays = summary.get("units", {}), [summary.get(name, {}) for name in ("overlays", "cutouts")]
+    units, overlays = (
+        summary.get("units", {}),
+        [summary.get(name, {}) for name in ("overlays", "cutouts", "tracks")],
+    )
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
     failed += sum(each.get("failed", 0) for each in overlays)
     if summary["command"] == "export" and (failed or summary.get("low_quality")):

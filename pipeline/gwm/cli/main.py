@@ -342,7 +342,7 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
 
 
 def _exit_code(summary: Mapping[str, Any]) -> int:
-    undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0)
+    undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
     return PARTIAL if undone or summary.get("registration_error") else DONE
 
 

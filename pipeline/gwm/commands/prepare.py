@@ -9,6 +9,7 @@ from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
 from gwm.datasets.to_do import JobInputs
 from gwm.learning.flow import compute_flow, flow_job
+from gwm.recordings.regions import RegionsOfInterest
 from gwm.run import SharedOptions, open_run
 from gwm.runtime.engine import Workload
 from gwm.stages.estimate_flow import open_flow_source
@@ -23,7 +24,9 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     config = with_short_clips(config)
     videos = JobInputs(config)
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
+    roi = RegionsOfInterest.given(config.decode)
     job = flow_job(config, videos).begin(videos.root)
+    roi.keep_in(job.output)
     if not config.skip_motionless:
         storage.delete_folder(storage.join(job.output.url, SKIPPED))
 

@@ -22,7 +22,7 @@ from gwm.common import storage
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.torch_setup import usable_gpus
-from gwm.config import AdaptConfig, DecodeLimits, Device
+from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import sam_obstacle
 from gwm.learning.example_images import ExampleSearch
@@ -78,7 +78,9 @@ def open_session(config: ReviewConfig) -> ReviewSession:
     made_with = masks.description()["config"]
     images = storage.absolute(config.images or made_with["images"])
     used = storage.absolute(given) if (given := config.examples or made_with.get("examples")) else None
-    learning = read_as_begun(AdaptConfig(images=images, output=masks.url, decode=config.decode), ())
+    learning = read_as_begun(
+        AdaptConfig(images=images, output=masks.url, decode=FrameSelection.of(config.decode)), ()
+    )
     is_foreign = used is not None and storage.exists(used) and not has_only_masks(used, learning.decode)
     folder = f"{masks.url}-examples" if used is None or is_foreign else used
     device = ("cuda" if usable_gpus() else "cpu") if config.device == "auto" else config.device

@@ -5,18 +5,22 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from gwm.common import storage
-from gwm.common.console import Progress
+from gwm.common.console import Progress, say
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
+from gwm.datasets.ledger import PartWriter
 from gwm.datasets.model import Model, check_finder, read_supervision, read_validation, write_cached_logits
 from gwm.datasets.names import CUTOUTS
 from gwm.datasets.to_do import JobInputs, lost_files
 from gwm.job import Job
+from gwm.recordings.regions import RegionsOfInterest
+from gwm.recordings.students import fast_path_summary
+from gwm.recordings.tracks import TrackObjects, untracked
 from gwm.report.masks import write_segment_report
-from gwm.report.overlays import write_overlays
+from gwm.report.overlays import videos_of, write_overlays
 from gwm.run import Run, SharedOptions, open_run
 from gwm.runtime.engine import Workload, execute
 from gwm.runtime.job_run import JobRun, for_workers, resolve
@@ -40,11 +44,15 @@ def segment(config: SegmentConfig) -> dict[str, Any]:
     with open_run(checked.job, options, workload) as run:
         job, registration = learn(run, config, checked)
         job = job.begin(images.root, checked.kept_types)
+        checked.roi.keep_in(job.output)
         with run.start(job, workload, unit="chunks") as running:
             summary = predict(running, images, registration, draws_all=config.write_files is True)
         if not running.entries and not summary["units"]["quarantined"] and config.part is None:
-            # It has only archives of something else.
-            raise GwmError(f"There is no image or video in {config.images}.")
+            # It has only archives of something else, or videos that end too soon.
+            late = f" from decode.start_s={config.decode.start_s:g} on" * bool(config.decode.start_s)
+            raise GwmError(f"There is no image or video in {config.images}{late}.")
+        if config.part is None and not summary["dataset"]["num_photographs"]:
+            checked.roi.say_unused({entry.source for entry in running.entries})
         write_segment_report(job, summary, running.entries, images, on_ray=running.on_ray)
     if learns(config):
         storage.delete_folder(storage.join(own_model(config), "work"))
@@ -60,6 +68,7 @@ class Checked:
     images: JobInputs
     kept_types: list[tuple[str, str]]
     """As in `Dataset`."""
+    roi: RegionsOfInterest
     examples_sha256: str | None = None
     plan: "LearningPlan | None" = None
 
@@ -67,11 +76,11 @@ class Checked:
 def check(config: SegmentConfig, images: JobInputs) -> Checked:
     """Refuses whatever cannot work, with a GwmError, before anything is learned or written."""
     check_finder(config)
-    kept_types = images.kept_types()
+    kept_types, roi = images.kept_types(), RegionsOfInterest.given(config.decode)
     begun, examples_sha256 = Dataset.found(config.output), digest_of_examples(config)
     if learns(config):
         check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
-    checked = partial(Checked, images=images, kept_types=kept_types, examples_sha256=examples_sha256)
+    checked = partial(Checked, images=images, kept_types=kept_types, roi=roi, examples_sha256=examples_sha256)
     if learns(config) and not storage.exists(storage.join(own_model(config), CONFIG_FILE)):
         job = masks_job(config, images, None, examples_sha256)
         job.check_output(images.root, unknown=decided_by_learning(job, begun))
@@ -109,13 +118,14 @@ def learn(run: Run, config: SegmentConfig, checked: Checked) -> tuple[Job[Segmen
 def predict(
     running: JobRun, images: JobInputs, registration: dict[str, Any], *, draws_all: bool
 ) -> dict[str, Any]:
-    """Writes the missing masks, files and overlays, and the summary. Only `draws_all` draws many hours of video."""
+    """Writes the missing masks, files, tracks and overlays, and the summary. Only `draws_all` draws hours of video."""
     job: Job[SegmentConfig] = running.job
     running.tracker.use_model(cast("Model", job.model).sha256)
     for _ in running.units(lambda: stages_of(for_workers(job)), images):
         pass
     if running.totals.units["skipped"]:
         write_lost_files(job, images, on_ray=running.on_ray)
+    failed_tracks = write_tracks(running, images) if job.config.write_objects else {}
     overlays: dict[str, Any] = {"overlays": {}}
     if job.config.write_files:
         overlays["overlays"] = write_overlays(running, images, is_asked=draws_all)
@@ -130,6 +140,8 @@ def predict(
         images=running.totals.num_rows,
         errors=running.totals.num_errors,
         **sums,
+        **fast_path_summary(job.output, running.entries),
+        **failed_tracks,
         **overlays,
         **read_validation(str(job.config.model)) | read_validation(job.output.url),
         **registration,
@@ -150,6 +162,28 @@ def stages_of(job: Job[SegmentConfig]) -> list[Stage[Any, Any]]:
         *refine,  # postprocessing: bound by CPUs, and spread over all of them
         WriteMaskShard(job),  # bound by storage
     ]
+
+
+def write_tracks(running: JobRun, images: JobInputs) -> dict[str, Any]:
+    """Numbers the objects of the videos that lack that; returns the summary's `tracks` if any has failed."""
+    output = running.job.output
+    videos = untracked(output, videos_of(images, output))
+    if not videos:
+        return {}
+    total, reasons = sum(entry.num_rows for video in videos for entry in video.entries), []
+    ledger = PartWriter(output.url)
+    with Progress("tracks", unit="frames", total=total) as progress:
+        for tracked in running.execute([TrackObjects(running.job)], videos):
+            progress.advance(tracked.num_frames)
+            running.progress.advance(0)
+            running.totals.seconds.update(tracked.seconds)
+            if tracked.entry is not None:
+                ledger.add(tracked.entry)
+            if tracked.reason:
+                say(f"gwm: no tracks of {tracked.reason}.")
+                reasons.append(tracked.reason)
+    ledger.write()
+    return {"tracks": {"failed": len(reasons), "reason": reasons[0]}} if reasons else {}
 
 
 def write_lost_files(job: Job[SegmentConfig], images: JobInputs, *, on_ray: bool = False) -> None:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import cache
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
+from threading import Event, Thread
 from types import TracebackType
 from typing import TYPE_CHECKING, TextIO, cast
 
@@ -60,7 +61,7 @@ def with_mark(mark: str, url: str) -> str:
     return mark + url if mark == REFUSED else url.replace("://", f"://{mark}", 1)
 
 
-SECONDS_BETWEEN_LINES = 5.0
+SECONDS_BETWEEN_LINES, LONGEST_SILENCE_S = 5.0, 8.0
 SECONDS_OF_RATE = 300.0
 """A rate is that of the last few minutes: what earlier runs had done passes faster, and is forgotten soon."""
 
@@ -77,7 +78,7 @@ def say(sentence: str) -> None:
 
 @cache
 def say_once(sentence: str) -> None:
-    """As `say`, the first time: commands call each other."""
+    """As `say`, the first time only."""
     say(sentence)
 
 
@@ -136,6 +137,9 @@ class Progress:
     Progresses may be nested: a terminal then shows one bar below the other.
     """
 
+    _any_line = time.monotonic()
+    """When the last line of any progress was printed."""
+
     def __init__(self, stage: str, *, unit: str, total: int | None = None) -> None:
         self._stage = stage
         self._total = total
@@ -147,6 +151,7 @@ class Progress:
         self._printed = -1
         self._rate = Rate()
         self._bar: RichProgress | None = None
+        self._is_over = Event()
 
     def __enter__(self) -> "Progress":
         end_waiting()
@@ -155,11 +160,14 @@ class Progress:
         if self._bar is not None:
             self._task = self._bar.add_task(self._stage, total=self._total, words="")
             self._bar.start()
+        else:
+            Thread(target=self._keep_printing, name="gwm-progress", daemon=True).start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._is_over.set()
         if self._bar is not None:
             self._bar.stop()
         elif self._done != self._printed:
@@ -178,6 +186,12 @@ class Progress:
             self._bar.update(self._task, completed=done, total=self._total, words=self._words())
         elif time.monotonic() - self._last_line >= SECONDS_BETWEEN_LINES:
             self._print_line()
+
+    def _keep_printing(self) -> None:
+        """Repeats the line while a unit takes long, so that nobody takes the command for dead."""
+        while not self._is_over.wait(1.0):
+            if time.monotonic() - Progress._any_line >= LONGEST_SILENCE_S:
+                self._print_line()
 
     def _pace(self) -> dict[str, Field]:
         """The rate and the seconds left, rounded for people."""
@@ -211,7 +225,7 @@ class Progress:
         seconds = time.monotonic() - self._began
         line = {"stage": self._stage, "unit": self._unit, "done": self._done, "total": self._total}
         say(json.dumps(line | {"seconds": round(seconds, 1)} | self._pace() | self._fields))
-        self._last_line = time.monotonic()
+        self._last_line = Progress._any_line = time.monotonic()
         self._printed = self._done
 
 

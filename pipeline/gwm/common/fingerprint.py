@@ -18,6 +18,7 @@ NOT_PART_OF_A_RESULT = (
     "placement",
     "tracking",
     "report",
+    "events",
     "frames",
     "part",
     "prune",
@@ -29,6 +30,8 @@ NOT_PART_OF_A_RESULT = (
     "decode.url_timeout_s",
     "decode.trust_lists",
     "decode.skip_noai",
+    "decode.roi",
+    "decode.ignore",
     "skip_motionless",
     "cache",
     "num_workers",
@@ -44,6 +47,9 @@ WORK_SIZES = ("chunk_images", "batch_size")
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "decode.tar_field": None,
+    "decode.start_s": 0.0,
+    "decode.end_s": None,
+    "fast_path": None,
     "names": None,
     "keep_columns": "[]",
     "max_frames": None,
@@ -54,6 +60,8 @@ ADDED: Mapping[str, Scalar] = {
     **{f"refine.{step}": None for step in get_args(RefineStep)},
 }
 """Values that older outputs do not know. They are left out where they change nothing, so that these outputs go on."""
+ADDED_BESIDE_FLOW: Mapping[str, Scalar] = {"decode.stride": 1, "decode.fps": None}
+"""The same of values that only outputs of `gwm prepare` have always had."""
 
 
 def flatten(config: Any) -> dict[str, Scalar]:
@@ -79,7 +87,10 @@ def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESU
 
 def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:
     """The flattened values without the excluded keys and sections."""
-    kept = flatten(config).items() - ADDED.items()
+    values = flatten(config)
+    kept = values.items() - {**ADDED, **({} if "videos" in values else ADDED_BESIDE_FLOW)}.items()
+    if values.get("decode.roi") or values.get("decode.ignore"):
+        kept.add(("regions", True))  # their content is compared input by input
     return {
         key: value for key, value in sorted(kept) if key not in exclude and key.split(".")[0] not in exclude
     }

@@ -94,6 +94,7 @@ class SegmentPlacement(ClusterPlacement):
     refine_masks: TaskPlacement = TaskPlacement(num_cpus=0.5)
     """Postprocessing, beside GPUs and with refine.method=crf."""
     write_mask_shard: TaskPlacement = TaskPlacement(num_cpus=0.25)
+    track_objects: TaskPlacement = TaskPlacement()
     write_overlay: TaskPlacement = TaskPlacement()
 
 

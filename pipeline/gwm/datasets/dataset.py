@@ -18,7 +18,7 @@ import uuid
 from array import array
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Literal, cast
 
@@ -50,6 +50,7 @@ IN_WORDS = {
     "model_sha256": "with another model",
     "initial_model_sha256": "from another model",
     "flow_content": "with other flow",
+    "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }
 """How values differ that are no numbers to look up."""
@@ -103,6 +104,10 @@ class Dataset:
     """The masks' `keep_columns`, each with its Arrow type."""
     has_old_frames: bool = False
     """Whether it was begun by a version that numbered the frames of some videos otherwise."""
+    has_times: bool = True
+    """Whether masks have the columns `pts_s` and `box`. Those that were begun without go on so."""
+    has_regions: bool = False
+    """Whether it was made with `decode.roi` or `decode.ignore`."""
 
     @staticmethod
     def found(url: str) -> "Dataset | None":
@@ -133,11 +138,11 @@ class Dataset:
         description = _described(kind, values, schema_version, root) | {"names": naming, "samples": True}
         description |= {} if kind == "model" else {"frames_as_shown": True}
         if kind == "masks":
-            description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True}
+            description |= {"method": MASK_METHOD, "auto_int8": True, "keys": True, "times": True}
             description |= {"kept_types": [*kept_types]} if kept_types else {}
         text = json.dumps(description, indent=1, sort_keys=True) + "\n"
         if storage.create_bytes(dataset._description_url, text.encode()):
-            return dataset
+            return replace(dataset, has_regions="regions" in values)
         found = dataset.description()
         _check_same(found, description, url)
         if found.get("method", 1) != description.get("method", 1):
@@ -185,6 +190,8 @@ class Dataset:
             has_keys=bool(found.get("keys", found["kind"] != "masks")),
             kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
             has_old_frames=not found.get("frames_as_shown"),
+            has_times=bool(found.get("times", found["kind"] != "masks")),
+            has_regions="regions" in found["config"],
         )
 
     def description(self) -> dict[str, Any]:

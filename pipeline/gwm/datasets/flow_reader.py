@@ -230,6 +230,11 @@ class FrameReader:
         row = self._row(frame_id, ["image", "frame_index"])
         return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
 
+    def source_size(self, frame_id: int) -> tuple[int, int]:
+        """Height and width of the frame's video."""
+        row = self._row(frame_id, ["source_height_px", "source_width_px"])
+        return row["source_height_px"][0].as_py(), row["source_width_px"][0].as_py()
+
     def _row(self, frame_id: int, columns: Sequence[str]) -> pa.Table:
         shard = self.shard_of(frame_id)
         url = self.flow.dataset.shard_url(self.flow.shards[shard].unit)

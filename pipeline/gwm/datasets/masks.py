@@ -1,6 +1,6 @@
 """The mask record: one row for each image or video frame, masks as COCO run lengths at the source's size."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -29,6 +29,7 @@ from gwm.media.sources import LIST_SUFFIXES, find_images, frame_urls, input_root
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"
 """Schema metadata: rows of the shard without a mask."""
+BOX = pa.list_(pa.int32())
 MAX_INDEX = 255
 """An indexed PNG has no room for more objects."""
 
@@ -121,6 +122,54 @@ def with_input_columns(
     for name, column in columns.items():
         table = table.append_column(name, column)
     return table
+
+
+def own_column(output: Dataset, name: str) -> str:
+    """What one of the columns `pts_s`, `box` and `object_boxes` is called: a kept column of its name keeps that."""
+    return f"gwm_{name}" if name in dict(output.kept_types) else name
+
+
+def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Dataset) -> pa.Table:
+    """A shard's table with the times of its frames, if they have any, and the boxes of its masks and objects."""
+    if not output.has_times:
+        return table
+    rows = table.select(["mask_rle", "height_px", "width_px"]).to_pylist()
+    columns = {
+        "pts_s": pa.array(pts_s, pa.float64()) if pts_s else pa.nulls(len(rows), pa.float64()),
+        "box": pa.array([row["mask_rle"] and box_of(*row.values()) for row in rows], BOX),
+    }
+    if "objects_rle" in table.schema.names:
+        columns["object_boxes"] = _object_boxes(table)
+    for name, column in columns.items():
+        table = table.append_column(own_column(output, name), column)
+    return table
+
+
+def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None], output: Dataset) -> pa.Table:
+    """A shard's table with other objects: of each row their run lengths by number."""
+
+    def replaced(table: pa.Table, name: str, column: pa.Array) -> pa.Table:
+        return table.set_column(table.schema.get_field_index(name), name, column)
+
+    for name, part in (("object_ids", Mapping.keys), ("objects_rle", Mapping.values)):
+        values = [None if own is None else [*part(own)] for own in objects]
+        table = replaced(table, name, pa.array(values, table.schema.field(name).type))
+    return (
+        replaced(table, own_column(output, "object_boxes"), _object_boxes(table))
+        if output.has_times
+        else table
+    )
+
+
+def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
+    """Left, top, right and bottom of a mask, all of them pixels of it; None if it is empty."""
+    left, top, width, height = map(int, coco.toBbox({"size": [height_px, width_px], "counts": rle}))
+    return [left, top, left + width - 1, top + height - 1] if width else None
+
+
+def _object_boxes(table: pa.Table) -> pa.Array:
+    rows = (row.values() for row in table.select(["objects_rle", "height_px", "width_px"]).to_pylist())
+    return pa.array([rles and [box_of(rle, *size) for rle in rles] for rles, *size in rows], pa.list_(BOX))
 
 
 def mask_rows(table: pa.Table) -> list[MaskRow]:

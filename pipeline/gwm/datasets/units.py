@@ -16,7 +16,7 @@ from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.masks import MaskRow
 from gwm.media.frames import FrameList
 from gwm.media.sources import Source
-from gwm.media.video import Frames
+from gwm.media.video import Clock, Frames
 
 T = TypeVar("T")
 
@@ -152,7 +152,16 @@ class Chunk(Unit):
     video: str = ""
     """Stands for the video's content, by name and size."""
     window_start: int = 0
-    """Number of the window's first frame."""
+    """Position of the window's first frame, among those that are segmented."""
+    start: int = 0
+    """That of its own first frame."""
+    pts_s: Sequence[float] = ()
+    """The times of its frames; none in a folder of frames."""
+    clock: Clock | None = None
+    student: str | None = None
+    """The lesson whose student stands in for the model (`recordings/students.py`)."""
+    lessons: Sequence[Any] = ()
+    """While a video is planned, in its first chunk: those that it has yet to be given."""
     chunk_images: int | None = None
     """The size at which the window is cut into chunks; None is the config's."""
     height_px: int = 0
@@ -261,6 +270,8 @@ class Outcome(Timed):
     """Pairs of frames with flow."""
     num_noai: int = 0
     """Those images without a mask whose servers have opted out."""
+    is_lesson: bool = False
+    """Whether it is that of a lesson, after which its video is planned again."""
     notes: Sequence[str] = ()
     """Sentences for the user, whom a worker's own messages do not reach."""
 

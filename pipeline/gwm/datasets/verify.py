@@ -23,7 +23,7 @@ COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 OURS = re.compile(
     r"ledger/checked/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
-    r"|chunk-sizes/\d+|validation\.json"
+    r"|chunk-sizes/\d+|(validation|regions)\.json|students/[-\w]+\.(json|safetensors)|tracks/[-0-9a-f]+(\.npz)?"
 )
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0

@@ -124,6 +124,10 @@ def read_masks(
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
     ]
     found = [row for row in rows if row.mask_rle is not None]
+    if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
+        raise GwmError(
+            f"{untracked[0].source} has no tracks yet: run the command again that made {config.masks}."
+        )
     if config.min_quality and any(row.quality is None for row in found):
         raise GwmError(
             f"min_quality={config.min_quality:g} needs masks that say their quality, and an earlier version of gwm "

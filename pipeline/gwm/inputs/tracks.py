@@ -5,16 +5,18 @@ tell this without decoding (`listed_frames`). Any other track is decoded once (`
 """
 
 import errno
+import json
 import re
 import zlib
 from array import array
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime, timedelta
 from fractions import Fraction
 from functools import partial
 from itertools import chain, dropwhile, islice
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, Self
 
 import av.error
 import numpy as np
@@ -47,6 +49,8 @@ MPEG_SIZE = re.compile(rb"\0\0\x01\xb3(...)", re.DOTALL)
 """In a keyframe of MPEG-1 or MPEG-2. Where it changes, FFmpeg drops a frame."""
 PLACEHOLDER_BYTES = 19
 """A packet of MPEG-4 that is no larger may only say that the picture stays."""
+DATE_TAGS = ("com.apple.quicktime.creationdate", "creation_time", "date")
+UNSET_YEAR = 1970
 CHECKED_ROWS = 64
 """Rows of a picture that make its checksum."""
 
@@ -138,6 +142,50 @@ def counted_rate(stream: VideoStream) -> Fraction:
     """The frames a second of a track without times; a raw stream has them in its pictures alone."""
     is_raw = stream.container.format.name in ("h264", "hevc")
     return (is_raw and stream.codec_context.framerate) or stream.average_rate or Fraction(25)
+
+
+class Clock(NamedTuple):
+    """How the time stamps of a video's masks become the times that people know; it is in their shards' metadata."""
+
+    start_s: float
+    """The time stamp at which a player shows 0:00."""
+    step_s: float
+    """The usual time from one mask to the next."""
+    began: str
+    """The time of day at 0:00 in ISO 8601, if the file states it."""
+
+    @classmethod
+    def of_metadata(cls, metadata: Mapping[bytes, bytes]) -> Self:
+        """That of a shard."""
+        return cls(**json.loads(metadata[b"clock"]))
+
+    def as_metadata(self) -> dict[bytes, bytes]:
+        """For a shard."""
+        return {b"clock": json.dumps(self._asdict()).encode()}
+
+    def time_of_day(self, time_s: float) -> str | None:
+        """That of a player's time, in ISO 8601."""
+        with suppress(ValueError, OverflowError):
+            return (datetime.fromisoformat(self.began) + timedelta(seconds=time_s)).isoformat(
+                timespec="milliseconds"
+            )
+        return None
+
+
+def stated_start(container: InputContainer) -> tuple[float, str]:
+    """The time stamp at which a file begins, and the time of day if it states one."""
+    start_s, tags = (
+        (container.start_time or 0) / av.time_base,
+        {k.lower(): v for k, v in container.metadata.items()},
+    )
+    stated = [tags.get(name, "") for name in DATE_TAGS]
+    if container.format.name == "dhav":  # its time stamps are the recorder's clock, which has no time zone
+        stated.append((datetime(1970, 1, 1) + timedelta(seconds=start_s)).isoformat())
+    for text in stated:
+        with suppress(ValueError):
+            if ":" in text and (began := datetime.fromisoformat(text)).year > UNSET_YEAR:
+                return start_s, began.isoformat()
+    return start_s, ""
 
 
 def sampled_values(container: InputContainer, stream: VideoStream, count: int) -> Iterator[npt.NDArray[Any]]:

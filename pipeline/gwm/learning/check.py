@@ -1,6 +1,5 @@
 """Checks the masks of videos against their motion, by other frames, flow and backgrounds than have taught the model."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import mean
 from typing import cast
@@ -16,12 +15,15 @@ from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.masks import Inputs, MaskRow, decode_mask
 from gwm.datasets.model import Model, read_validation, write_validation
 from gwm.job import Job
-from gwm.learning.sampled_motion import sample_motion
+from gwm.learning.sampled_motion import SampledMotion, sample_motion
 from gwm.media.frames import probed_frames
+from gwm.media.images import Mask
 from gwm.media.sources import Source
+from gwm.recordings.regions import RegionsOfInterest
+from gwm.recordings.videos import shards_by_video
 from gwm.report.masks import inputs_of
 from gwm.report.samples import chosen_masks
-from gwm.training.validation import ADVICE, judged
+from gwm.training.validation import advice_for, judged
 from gwm_model.images import anchor_positions
 from gwm_model.learning.linear_probe import overlap
 from gwm_model.learning.motion_agreement import LEAST_AREA
@@ -42,13 +44,10 @@ def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources
     in_training = {
         name.rpartition("/")[2]: score for name, score in of_model.get("video_agreements", {}).items()
     }
-    videos = defaultdict[str, list[ShardEntry]](list)
-    for entry in entries:
-        if entry.is_video and entry.source not in scores:
-            videos[entry.source].append(entry)
+    videos = shards_by_video(entry for entry in entries if entry.source not in scores)
     if not videos or "examples" in of_model:
         return
-    names = sorted(videos)
+    names = [*videos]
     rows = {  # every second one is evenly spread
         names[place]: chosen_masks(job.output, 2 * FRAMES_CHECKED, videos[names[place]])[::2]
         for place in anchor_positions(len(names), VIDEOS_CHECKED)
@@ -64,7 +63,9 @@ def check_videos(job: Job[SegmentConfig], entries: Sequence[ShardEntry], sources
     if scores:
         is_own = job.config.model == storage.join(job.output.url, "model")
         is_taught = is_own or all(name.rpartition("/")[2] in in_training for name in scores)
-        write_validation(job.output.url, judged(scores, ADVICE if is_taught else ADVICE_FOR_OTHER_VIDEOS))
+        is_residual = cast("Model", job.model).segmenter().residual_head is not None
+        advice = advice_for(is_residual=is_residual) if is_taught else ADVICE_FOR_OTHER_VIDEOS
+        write_validation(job.output.url, judged(scores, advice))
 
 
 def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> Iterator[float]:
@@ -77,10 +78,17 @@ def agreements(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs)
     by_number = {row.frame_index or 0: row for row in rows}
     size, limits = (rows[0].height_px or 0, rows[0].width_px or 0), job.config.decode
     frames, segmenter = probed_frames(inputs.video(rows[0]), limits), cast("Model", job.model).segmenter()
+    watched = RegionsOfInterest.of(job.output).watched(rows[0].source, size)
     for motion in sample_motion(frames, [*by_number], size, segmenter, limits):
-        whole = decode_mask(by_number[motion.position].mask_rle or b"", *size).astype(np.float32)
-        mask = cv2.resize(
-            motion.content.crop_maps(whole), motion.label.shape[::-1], interpolation=cv2.INTER_AREA
-        )
-        if (moving := motion.label > SURE / 2).mean() > LEAST_AREA:
-            yield overlap(torch.from_numpy(mask > 0.5), torch.from_numpy(moving))
+        mask = on_grid(decode_mask(by_number[motion.position].mask_rle or b"", *size), motion)
+        moving = motion.label > SURE / 2
+        if watched is not None:
+            moving &= on_grid(watched, motion)
+        if moving.mean() > LEAST_AREA:
+            yield overlap(torch.from_numpy(mask), torch.from_numpy(moving))
+
+
+def on_grid(mask: Mask, motion: SampledMotion) -> Mask:
+    """A frame's mask on the grid of its motion."""
+    inside = motion.content.crop_maps(mask.astype(np.float32))
+    return np.asarray(cv2.resize(inside, motion.label.shape[::-1], interpolation=cv2.INTER_AREA) > 0.5)

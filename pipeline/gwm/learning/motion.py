@@ -24,6 +24,7 @@ from gwm.learning.photographs import Measured
 from gwm.learning.plan import CLIP_FRAMES, LearningPlan, flow_estimator
 from gwm.learning.sampled_motion import LARGER_SCALE, has_small_objects
 from gwm.media.sources import Source
+from gwm.recordings.regions import RegionsOfInterest
 from gwm.run import Run
 from gwm.runtime.engine import Workload
 from gwm.training.batches import BatchLoader, Share
@@ -129,6 +130,7 @@ def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:
     """Computes the flow of more clips of these videos, if `max_frames` allows any."""
     inputs = JobInputs(config, urls)
     job = flow_job(config, inputs).begin(inputs.root)
+    RegionsOfInterest.given(config.decode).keep_in(job.output)
     if inputs.clips_allowed(job.output.take_up()):
         compute_flow(run, job, inputs, Workload.left_of(job, inputs))
     return job.output

@@ -14,6 +14,7 @@ from gwm.datasets.model import Model, check_precision, fresh_segmenter
 from gwm.job import Job
 from gwm.learning.example_images import ExampleSearch, Picture, read_example
 from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images, unpacked
+from gwm.recordings.regions import RegionsOfInterest
 from gwm.runtime.engine import Workload
 from gwm.runtime.job_run import resolve
 from gwm.runtime.registered_model import model_folder
@@ -128,6 +129,7 @@ def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence
             "one that can."
         )
     if videos:
+        RegionsOfInterest.given(job.config.decode)
         load_estimator(flow_estimator(job.config), "cpu", section="")
 
 

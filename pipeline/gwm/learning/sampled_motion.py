@@ -9,7 +9,7 @@ import torch
 from jaxtyping import Int8
 
 from gwm.common.errors import UnitError
-from gwm.config import DecodeLimits
+from gwm.config import DecodeLimits, FrameSelection
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source
@@ -43,17 +43,18 @@ class SampledMotion(NamedTuple):
     label: Int8[np.ndarray, "i j"]
 
 
-def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, limits: DecodeLimits) -> bool:
+def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, decode: FrameSelection) -> bool:
     """Whether all that moves is small in each of some videos, and these have the pixels for a larger input."""
     for video in (videos[place] for place in anchor_positions(len(videos), VIDEOS_MEASURED)):
         try:
-            index = sandboxed(limits, probe, video)
+            index = sandboxed(decode, probe, video)
             size_px, frames = (index.height_px, index.width_px), all_frames(video, index)
             if math.prod(size_px) < LEAST_PIXELS:
                 return False
-            wanted = anchor_positions(len(frames) - 1, FRAMES_MEASURED)
+            kept = index.selected(decode)
+            wanted = kept[anchor_positions(len(kept), FRAMES_MEASURED)].tolist()
             largest = [
-                _largest(each.label) for each in sample_motion(frames, wanted, size_px, segmenter, limits)
+                _largest(each.label) for each in sample_motion(frames, wanted, size_px, segmenter, decode)
             ]
         except UnitError:  # a stage reports it
             return False

@@ -14,6 +14,7 @@ from gwm.config import DecodeLimits
 from gwm.media.images import read_image
 from gwm.media.sandbox import sandboxed
 from gwm_model.images import downscaled_size, resize_image
+from gwm_model.postprocessing.components import around
 
 REGION_COLOURS = np.array(
     [
@@ -66,12 +67,12 @@ def overlay(
     outline_px: int = 1,
 ) -> UInt8[np.ndarray, "H W 3"]:
     """The image with the object tinted, its outline drawn and the background darkened and greyed."""
-    weight = np.clip(np.ascontiguousarray(mask, np.float32), 0, 1)
-    background = cv2.transform(image, DARKER_AND_GREYER)
-    tint = np.ascontiguousarray(np.broadcast_to(colour, image.shape))
-    tinted = cv2.addWeighted(image, 1 - TINT, tint, TINT, 0)
-    mixed = cv2.blendLinear(tinted, background, weight, 1 - weight)
-    return _outlined(mixed, weight > 0.5, outline_px)
+    picture, box = cv2.transform(image, DARKER_AND_GREYER), around(mask > 0)
+    if (weight := np.clip(np.ascontiguousarray(mask[box], np.float32), 0, 1)).size:
+        tint = np.ascontiguousarray(np.broadcast_to(colour, image.shape)[box])
+        tinted = cv2.addWeighted(image[box], 1 - TINT, tint, TINT, 0)
+        picture[box] = cv2.blendLinear(tinted, picture[box], weight, 1 - weight)
+    return _outlined(picture, mask > 0.5, outline_px)
 
 
 def covered_shares(mask: Bool[np.ndarray, "H W"], height_px: int, width_px: int) -> Float[np.ndarray, "h w"]:
@@ -84,7 +85,8 @@ def overlay_objects(
     image: UInt8[np.ndarray, "H W 3"], numbers: UInt8[np.ndarray, "H W"], *, outline_px: int = 1
 ) -> UInt8[np.ndarray, "H W 3"]:
     """Like `overlay`, with each object in the colour of its number (`voc_palette`); 0 is background."""
-    picture = overlay(image, numbers > 0, colour=voc_palette()[numbers], outline_px=outline_px)
+    colours = cv2.LUT(cv2.merge([numbers] * 3), voc_palette()[None])
+    picture = overlay(image, numbers > 0, colour=colours, outline_px=outline_px)
     for number in np.unique(numbers[numbers > 0]):
         _outlined(picture, numbers == number, outline_px)
     return picture

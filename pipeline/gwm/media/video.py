@@ -22,11 +22,13 @@ from av.video.stream import VideoStream
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
+from gwm.config import FrameSelection
 from gwm.inputs import tracks
 from gwm.inputs.files import open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.mp4 import Tables
 from gwm.inputs.tiff import Tiff, is_tiff
+from gwm.inputs.tracks import Clock as Clock
 from gwm.inputs.tracks import Listed, Numbers, Place, Reader, errors_of, open_track
 from gwm.inputs.video_frames import is_deep, quarter_turns, upright
 from gwm.media.images import decode_photograph, look_at_image, value_range_here
@@ -53,6 +55,8 @@ SLOWEST_BYTES_PER_S = 1e6
 180,000 frames in 700 MB."""
 SLOWEST_PIXELS_PER_S = 1e7
 """Lowest speed of planning where it decodes a whole file."""
+LONGEST_LEAD_S = 600.0
+"""Sound, or frames that cannot be decoded, may come before the first frame. A longer lead is another clock."""
 FRAMES_TRIED = 16
 """So many frames are decoded to see whether they are those that the packets promise."""
 FPS = 24
@@ -111,6 +115,26 @@ class VideoIndex:
     has_sound: bool = False
     is_revised: bool = False
     """Whether earlier versions, which trusted the first track's packets, gave other frames for these numbers."""
+    start_s: float | None = None
+    """The time stamp at which a player shows 0:00; None in a folder of frames."""
+    began: str = ""
+    """As in `Clock`."""
+
+    @property
+    def times_s(self) -> npt.NDArray[np.float64]:
+        """The time that a player shows at each frame; a folder of frames plays at FPS."""
+        return self.pts_s / FPS if self.start_s is None else self.pts_s - self.start_s
+
+    def selected(self, decode: FrameSelection) -> Numbers:
+        """The numbers of the frames that these options keep."""
+        first, stop = np.searchsorted(self.times_s + EARLY_FRAME_S, [decode.start_s, decode.end_s or np.inf])
+        return np.asarray(first + kept_frames(self.pts_s[first:stop], stride=decode.stride, fps=decode.fps))
+
+    def clock(self, numbers: Sequence[int] | Numbers) -> Clock:
+        """That of these frames."""
+        steps_s = np.diff(self.times_s[np.asarray(numbers, np.intp)])
+        step_s = float(np.median(steps_s)) if len(steps_s) else 0.0
+        return Clock(self.start_s or 0.0, step_s or 1 / float(self.look.rate or FPS), self.began)
 
 
 def probe(source: Source) -> VideoIndex:
@@ -131,6 +155,7 @@ def _probe_file(source: Source, file: BinaryIO) -> VideoIndex:
         is_other_track = stream.index != tracks.video_tracks(container)[0].index
         kind, may_reorder = container.format.name, stream.codec_context.has_b_frames
         tick_s, track = float(stream.time_base or 0.0), stream.index
+        start_s, began = tracks.stated_start(container)
     listed = None if kind in UNTIMED_CONTAINERS else _listed(source.url, file, kind, track, may_reorder)
     is_usual = (
         "mp4" in kind and not first.interlaced_frame and listed and (listed.has_delay or not may_reorder)
@@ -151,7 +176,13 @@ def _probe_file(source: Source, file: BinaryIO) -> VideoIndex:
             is_revised=len(pts) != len(listed.pts),
         )
     is_rescaled = bool(value_range_here()) and is_deep(first.format)
-    return replace(index, is_revised=index.is_revised or is_other_track or is_rescaled)
+    first_s = float(index.pts_s[:1].sum())
+    return replace(
+        index,
+        is_revised=index.is_revised or is_other_track or is_rescaled,
+        start_s=start_s if 0 <= first_s - start_s < LONGEST_LEAD_S else first_s,
+        began=began,
+    )
 
 
 def _numbered(num_frames: int, height_px: int, width_px: int) -> VideoIndex:
@@ -246,6 +277,7 @@ def _probe_stack(source: Source, file: BinaryIO) -> VideoIndex:
     return replace(
         index,
         pts_s=index.pts_s / FPS,
+        start_s=0.0,
         keyframe_bytes=np.array(pages, np.int64),
         declared_frames=len(pages) + (not is_whole),
         num_undecodable=stack.num_unlike,

@@ -27,6 +27,7 @@ from gwm.report.samples import (
     quarantined_units,
     rows_to_label,
 )
+from gwm.report.timeline import long_videos, timelines
 
 MAX_LINKS = 200
 NUM_TO_LABEL = 15
@@ -55,6 +56,7 @@ def write_segment_report(
         "shards": content_digest(entries),
         "failures": str([*storage.list_files(storage.join(output.url, "quarantine"))]),
         "links": str(links),
+        "events": str(config.events),
     }
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
     update_report(
@@ -78,7 +80,8 @@ def _segment_report(
     labelled = {*read_labelled(str(config.model))}
     suggested = rows_to_label(dataset, str(config.model), NUM_TO_LABEL + len(labelled), rows)
     to_label = [row for row in suggested if (row.source, row.frame_index) not in labelled][:NUM_TO_LABEL]
-    inputs = inputs_of(config, dataset, rows, sources)
+    videos = long_videos(dataset, entries, config)
+    inputs = inputs_of(config, dataset, [*rows, *(video.first_row() for video in videos)], sources)
     samples = [mask_to_draw(row, inputs) for row in rows]
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     return Report(
@@ -97,6 +100,7 @@ def _segment_report(
             "gwm": summary["version"],
         },
         samples=draw_samples(samples, config.decode, config.flow, on_ray=on_ray),
+        timelines=timelines(config, dataset, videos, inputs, on_ray=on_ray),
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         failures=quarantined_units(dataset)

@@ -31,7 +31,7 @@ def write_overlays(
     videos: dict[str, Source] = {}  # by the URLs of their overlays
     reasons: list[str] = []
     outcomes: Counter[str] = Counter(written=0, skipped=0, failed=0)
-    for source in _videos(inputs, job.output):
+    for source in videos_of(inputs, job.output):
         url = url_of(source, job.output)
         if url in videos:
             reasons.append(f"{source.name}: the overlay of another video has its name")
@@ -40,13 +40,14 @@ def write_overlays(
             videos[url] = source
     missing = [source for url, source in videos.items() if not storage.exists(url)]
     outcomes["skipped"] = len(videos) - len(missing)
-    if missing and not is_asked and _num_frames(missing, job.output.entries()) > MAX_FRAMES:
+    total = _num_frames(missing, job.output.entries()) if missing else 0
+    if not is_asked and total > MAX_FRAMES:
         say(
             f"gwm: {len(missing):,} videos are not drawn with their objects marked: write_files=true does so."
         )
         missing = []
     num_frames = 0
-    for overlay in _drawn(run, missing, WriteOverlay(job, cut_out=cut_out)):
+    for overlay in _drawn(run, missing, WriteOverlay(job, cut_out=cut_out), total):
         num_frames += overlay.num_frames
         run.progress.advance(0, frames_drawn=num_frames)
         outcomes[overlay.status] += 1
@@ -64,7 +65,7 @@ def write_overlays(
     }
 
 
-def _videos(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
+def videos_of(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
     """The job's videos; those in archives are known by their shards, so that no archive is searched."""
     archives = {}
     for source in inputs if inputs.kinds != {"image"} else ():
@@ -87,10 +88,10 @@ def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
     return sum(entry.num_rows for entry in entries if entry.source in names)
 
 
-def _drawn(run: JobRun, videos: list[Source], stage: WriteOverlay) -> Iterable[Overlay]:
+def _drawn(run: JobRun, videos: list[Source], stage: WriteOverlay, total: int) -> Iterable[Overlay]:
     """How far the overlays are, and what became of each."""
     if videos:
-        with Progress("overlays", unit="frames") as progress:
+        with Progress("overlays", unit="frames", total=total) as progress:
             for overlay in run.execute([stage], videos):
                 progress.advance(overlay.num_frames)
                 yield overlay

@@ -58,6 +58,32 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Moment:
+    """An event on a timeline."""
+
+    left: float
+    """Fractions of the timeline."""
+    width: float
+    title: str
+    clock: str
+    """The time of day at which it begins, if that is known."""
+    link: str
+    """The path of a video beside the report, in which it begins at `link_s`."""
+    link_s: float
+    picture: bytes | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeline:
+    """The events of one video."""
+
+    video: str
+    ends: tuple[str, str]
+    moments: Sequence[Moment]
+    num_events: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """The content of report.html."""
 
@@ -70,6 +96,7 @@ class Report:
     samples: Sequence[Sample] = ()
     ranked_by: str = ""
     """What the samples' scores are, in a word; empty where they have none."""
+    timelines: Sequence[Timeline] = ()
     scores: ScoreTables | None = None
     losses: Curve | None = None
     failures: Sequence[Failure] = ()

@@ -59,9 +59,8 @@ def resolve(
         del values["precision"]
     if isinstance(config, PrepareConfig):
         values.pop("max_frames", None)  # a larger one adds to the same output
-    if isinstance(config, SegmentConfig) and (begun := Dataset.found(config.output)):
-        # They only size the work, so a rerun may change them. The first ones stay, as the names of units rest on them.
-        values |= {key: value for key, value in begun.description()["config"].items() if key in WORK_SIZES}
+    if isinstance(config, SegmentConfig):
+        config, values = with_values_as_begun(config, values)
     placed = with_devices(config) if has_network else config
     if model is not None and isinstance(placed, AdaptConfig | SegmentConfig | EvaluateConfig):
         check_precision(placed.precision, model, torch_device(network_stage(placed)[1]))
@@ -69,6 +68,25 @@ def resolve(
     return Job(
         command=command, config=storage.with_absolute_paths(placed), output=output, values=values, model=model
     )
+
+
+def with_values_as_begun(
+    config: SegmentConfig, values: dict[str, Scalar]
+) -> tuple[SegmentConfig, dict[str, Scalar]]:
+    """The config with `fast_path` decided, and its values with the sizes of work that its output was begun with.
+
+    A rerun may change these sizes, but the first ones stay, as the names of units rest on them.
+    """
+    begun = Dataset.found(config.output)
+    before = begun.description()["config"] if begun else {"fast_path": not config.cutouts}
+    is_fast = (
+        before.get("fast_path") and not config.needs_full_model
+        if config.fast_path is None
+        else config.fast_path
+    )
+    values = {key: value for key, value in values.items() if key != "fast_path"}
+    values |= {key: value for key, value in before.items() if key in WORK_SIZES}
+    return replace(config, fast_path=bool(is_fast)), values | ({"fast_path": True} if is_fast else {})
 
 
 def for_workers(job: Job[Inference]) -> Job[Inference]:
@@ -236,13 +254,18 @@ class JobRun:
 def _repeated(
     one_round: Callable[[], Iterator[Any]], has_budget_left: Callable[[], bool]
 ) -> Iterator[Outcome]:
-    """The outcomes of all rounds, also of those that spend what short and motionless videos have left of a budget."""
+    """The outcomes of all rounds.
+
+    Another one follows for videos that have got their students, and for what short and motionless videos have left of a
+    frame budget.
+    """
     while True:
-        has_added = False
+        has_added = has_taught = False
         for outcome in in_rounds(one_round):
             has_added |= outcome.entry is not None
+            has_taught |= outcome.is_lesson
             yield outcome
-        if not (has_added and has_budget_left()):
+        if not (has_taught or (has_added and has_budget_left())):
             return
 
 

@@ -27,7 +27,7 @@ MAX_TRAINING_CPUS = 8
 """For each training worker."""
 MAX_CPUS_BESIDE_A_GPU = 4
 """For the threads that decode and encode beside a network; never more than half of the machine's. A worker of
-`segment_images` has one, because other stages do that for it, unless it tracks objects."""
+`segment_images` has one, because other stages do that for it."""
 WORKERS_OF_A_GPU = {"estimate_flow": 2, "see_photographs": 4, "segment_images": 4, "score_sequence": 4}
 """At most, by stage: while one works on its CPUs, another one computes. Flow takes a third as long to encode as to
 compute. Counted on a CPU, the tensors of a worker take 1 GB for masks and 2 GB for flow."""
@@ -51,7 +51,7 @@ def with_devices(config: Config) -> Config:
     if num_cpus is None and isinstance(config, TrainConfig):
         num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines)
     elif num_cpus is None:
-        only_predicts = isinstance(config, SegmentConfig) and not config.write_objects
+        only_predicts = isinstance(config, SegmentConfig)
         num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus and not only_predicts else 1.0
     place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
     if is_alone and isinstance(place, StagePlacement):

@@ -8,6 +8,7 @@ from gwm.common.errors import NothingToDoError
 from gwm.config import PrepareConfig
 from gwm.datasets.units import Clip
 from gwm.job import Job
+from gwm.recordings.regions import RegionsOfInterest
 from gwm.stage import Stage
 from gwm_model.flow.shots import find_cuts
 from gwm_model.flow.stillness import is_motionless
@@ -21,7 +22,7 @@ class DecodeClip(Stage[Clip, Clip]):
     """
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
-        self._limits = job.config.decode
+        self._limits, self._roi = job.config.decode, RegionsOfInterest.of(job.output)
         self._skips = job.config.skip_motionless and job.config.estimate_flow.files is None
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
@@ -35,6 +36,8 @@ class DecodeClip(Stage[Clip, Clip]):
         begins = np.array([True, *find_cuts(frame.transpose(1, 2, 0) for frame in unit.frames)])
         unit.shot = np.maximum.accumulate(np.where(begins, unit.frame_index, 0), dtype=np.int32)
         has_pairs = not begins.all()
-        if self._skips and has_pairs and is_motionless(unit.frames.transpose(0, 2, 3, 1), unit.shot.tolist()):
+        watched = self._roi.watched(unit.source, (unit.source_height_px, unit.source_width_px), size)
+        frames = unit.frames if watched is None else np.where(watched, unit.frames, unit.frames[0])
+        if self._skips and has_pairs and is_motionless(frames.transpose(0, 2, 3, 1), unit.shot.tolist()):
             raise NothingToDoError("nothing moves in it")
         yield unit

@@ -19,8 +19,8 @@ from gwm.media.frames import FrameList
 from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
 from gwm.media.sandbox import each_sandboxed, sandboxed
 from gwm.media.video import MissingFramesError, close_video
+from gwm.recordings.students import Lesson, student_inputs
 from gwm.stage import Stage
-from gwm.stages.plan_chunks import window_spans
 from gwm.stages.plan_clips import clip_spans
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import InputSize, decode_image, downscaled_size
@@ -30,11 +30,8 @@ OBJECTS_AHEAD = 8
 """Photographs that are requested while others are decoded; a client of S3 has ten connections."""
 
 
-class LoadChunk(Stage[Chunk, Chunk]):
-    """Gives a chunk its images.
-
-    A video whose objects are followed passes unchanged: it is loaded in parts where it is segmented.
-    """
+class LoadChunk(Stage[Chunk | Lesson, Chunk | Lesson]):
+    """Gives a chunk or a lesson its images."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._loader = job.config, ChunkLoader(job)
@@ -43,18 +40,15 @@ class LoadChunk(Stage[Chunk, Chunk]):
         """Nothing; with a machine of its own, it reads photographs on all cores."""
         self._loader.num_threads = num_threads
 
-    def work(self, unit: Chunk) -> Iterator[Chunk]:
+    def work(self, unit: Chunk | Lesson) -> Iterator[Chunk | Lesson]:
         """The chunk with `loaded`."""
-        if not is_tracked(unit, self._config):
+        if isinstance(unit, Lesson):
+            unit.load(self._config.decode)
+        else:
             unit.loaded = self._loader.load(unit)
             if self._config.placement.segment_images.num_gpus:
                 unit.loaded = self._loader.for_gpu(unit.loaded)
         yield unit
-
-
-def is_tracked(chunk: Chunk, config: SegmentConfig) -> bool:
-    """Whether the chunk's objects are numbered through a video."""
-    return config.write_objects and chunk.is_video
 
 
 class ChunkLoader:
@@ -81,7 +75,7 @@ class ChunkLoader:
                 self._ahead.close()
                 self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
             return load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead)
-        start = chunk.frame_index[0] - chunk.window_start
+        start = chunk.start - chunk.window_start
         if self._model.needs_anchors:
             if self._held != (chunk.video, chunk.window_start):
                 self._held = chunk.video, chunk.window_start
@@ -111,20 +105,8 @@ class ChunkLoader:
         )
 
     def load_parts(self, chunk: Chunk) -> Iterator[tuple[Chunk, LoadedImages]]:
-        """A whole video in parts of about `chunk_images` frames, one after another. UnitError as `load`."""
-        num_frames = len(chunk.files)
-        for first, last in window_spans(num_frames, self._config):
-            files = chunk.files.pick(range(first, last))
-            for start, stop in clip_spans(last - first, self._config.chunk_images):
-                part = replace(
-                    chunk,
-                    files=files,
-                    window_start=first,
-                    frame_index=chunk.frame_index[first + start : first + stop],
-                    is_continued=first + stop < num_frames,
-                )
-                yield part, self.load(part)
-                chunk.notes = part.notes or chunk.notes
+        """The chunk with its images; released when a chunk could be a whole video."""
+        yield chunk, self.load(chunk)
 
     def _load_window(self, chunk: Chunk) -> dict[int, LoadedImages | UnitError]:
         chunks: dict[int, LoadedImages | UnitError] = {}
@@ -139,13 +121,14 @@ class ChunkLoader:
 
     def _load_frames(self, chunk: Chunk, positions: range) -> LoadedImages | UnitError:
         """Some frames of a window, or why they cannot be decoded; its video stays open for the next ones."""
+        size_px, inputs = (chunk.height_px, chunk.width_px), self._model.inputs
         try:
             return load_frames(
                 chunk.files.pick(positions),
-                (chunk.height_px, chunk.width_px),
-                self._model.inputs,
+                size_px,
+                student_inputs(inputs, size_px) if chunk.student else inputs,
                 self._config.decode,
-                with_pictures=self._config.loads_pictures,
+                with_pictures=self._config.loads_pictures and not chunk.student,
                 keep_open=True,
                 num_threads=self.num_threads,
             )

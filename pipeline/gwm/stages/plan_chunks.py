@@ -6,7 +6,10 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
+import numpy as np
+
 from gwm.common import storage
+from gwm.common.errors import NothingToDoError
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.ledger import ShardEntry, input_key
@@ -19,6 +22,7 @@ from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_befo
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
 from gwm.media.video import VideoIndex, probe
+from gwm.recordings.students import Lesson, lessons_of
 from gwm.stage import Stage
 from gwm.stages.plan_clips import (
     Plan,
@@ -33,20 +37,23 @@ from gwm.stages.plan_clips import (
     revision,
 )
 
+WHOLE_VIDEO = 2**31
+"""The size of chunks with which earlier versions tracked objects."""
 
-class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
+
+class PlanChunks(Stage[Input, UnitGroup[Chunk] | Lesson]):
     """Makes the chunks that are still to do.
 
-    A chunk of a video knows all frames of its window, some chunks that are decoded at once (`LoadChunk`). Where objects
-    are numbered, a video is one chunk: a number depends on all the frames before. A video that cannot be read is a unit
-    itself and fails as a whole; so does the missing end of a cut file, while the frames before it are used.
+    A chunk of a video knows all frames of its window, some chunks that are decoded at once (`LoadChunk`). A video that
+    cannot be read is a unit itself and fails as a whole; so does the missing end of a cut file, while the frames before
+    it are used. A long video that lacks students gives lessons instead, and its chunks in the next round.
     """
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
         self._job = job
 
-    def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
+    def work(self, unit: Input) -> Iterator[UnitGroup[Chunk] | Lesson]:
         """The chunk of some photographs, or those of a video or an archive, in runs."""
         if not unit.is_video:
             yield self._of_files(unit)
@@ -59,6 +66,13 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         )
         plans = self._plans_as_begun(source, whole, unit.begun)
         remove_outdated(self._output, unit, plans)
+        left = [chunk for chunks, _, _ in plans for chunk in chunks if chunk.unit not in unit.settled]
+        if any(chunk.chunk_images == WHOLE_VIDEO for chunk in left):  # it would not fit into memory
+            self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
+            unit, plans = replace(unit, settled={}), self._plans_as_begun(source, whole, ())
+        if lessons := [lesson for chunks, _, _ in plans for chunk in chunks[:1] for lesson in chunk.lessons]:
+            yield from (replace(lesson, keys=whole.keys) for lesson in lessons)
+            return
         for chunks, _, _ in plans:
             if any(chunk.is_video and chunk.unit not in unit.settled for chunk in chunks):
                 self._delete_overlays(chunks[0].inputs[0])
@@ -127,13 +141,15 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     def _plan(
         self, source: Source, video: str, config: SegmentConfig, archive: str | None = None
     ) -> Plan[Chunk]:
-        index = sandboxed(self._config.decode, probe, source)
-        check_size(source, index.height_px, index.width_px, self._config.decode)
-        files, video = all_frames(source, index), numbered_unit(video, index)
-        windows = [(0, len(files))] if config.write_objects else window_spans(len(files), config)
-        of_window = {start: files.pick(range(start, stop)) for start, stop in windows}
-        starts = [*of_window]
-        chunks = []
+        index = sandboxed(config.decode, probe, source)
+        check_size(source, index.height_px, index.width_px, config.decode)
+        if not len(kept := index.selected(config.decode)):
+            raise NothingToDoError(f"{source.name} has no frame between decode.start_s and decode.end_s")
+        files, video = all_frames(source, index).pick(kept.tolist()), numbered_unit(video, index)
+        of_window = {
+            start: files.pick(range(start, stop)) for start, stop in window_spans(len(files), config)
+        }
+        starts, chunks, clock = [*of_window], [], index.clock(kept)
         for unit, start, stop in chunk_units(video, len(files), config):
             window = starts[bisect_right(starts, start) - 1]
             chunks.append(
@@ -142,8 +158,11 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     source=source.name,
                     names=[source.name],
                     files=of_window[window],
-                    frame_index=range(start, stop),
+                    frame_index=kept[start:stop].tolist(),
+                    pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
+                    clock=clock,
                     video=video,
+                    start=start,
                     window_start=window,
                     chunk_images=config.chunk_images,
                     height_px=index.height_px,
@@ -153,8 +172,23 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     is_revised=index.is_revised,
                 )
             )
+        if config.fast_path and self._job.model is not None and not self._job.model.needs_anchors:
+            self._add_students(chunks, files)
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
+
+    def _add_students(self, chunks: Sequence[Chunk], files: FrameList) -> None:
+        """Gives a video's chunks the students that may stand in there, and its first one the lessons still to give."""
+        first, students = chunks[0], np.full(len(files), None)
+        size = first.height_px, first.width_px
+        for lesson in lessons_of(self._output, first.video, files, size, source=first.source):
+            if (verdict := lesson.verdict()) is None:
+                first.lessons = [*first.lessons, lesson]
+            for start, stop in verdict.usable if verdict else ():
+                students[start:stop] = lesson.url
+        for chunk in chunks:
+            own = students[chunk.start : chunk.start + len(chunk.frame_index)]
+            chunk.student = own[0] if all(own) else None
 
     def _delete_overlays(self, source: Source) -> None:
         """Removes what was drawn of a video before more of its masks are made: it is drawn anew."""
@@ -180,11 +214,13 @@ def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
     own = job.config.chunk_images
     yield own
     yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
+    if job.config.write_objects and not job.output.has_times:
+        yield WHOLE_VIDEO
 
 
 def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:
     """The chunks of a video: their units, each with the frames [start, stop) that it owns."""
-    spans = clip_spans(num_frames, num_frames if config.write_objects else config.chunk_images)
+    spans = clip_spans(num_frames, config.chunk_images)
     return [(unit_id(video, start, stop), start, stop) for start, stop in spans]
 
 

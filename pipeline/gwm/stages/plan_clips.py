@@ -21,7 +21,7 @@ from gwm.media.frames import all_frames
 from gwm.media.runs import Numbers, continued, keyframes_before
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
-from gwm.media.video import SLOWEST_BYTES_PER_S, VideoIndex, fitted_size, kept_frames, probe
+from gwm.media.video import SLOWEST_BYTES_PER_S, VideoIndex, fitted_size, probe
 from gwm.stage import Stage, failed
 from gwm_model.images import anchor_positions
 from gwm_model.released import add_former_names
@@ -79,7 +79,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     def _clips(self, source: Source, index: VideoIndex) -> Iterator[Clip]:
         """UnitError if the video has no pair of frames."""
         decode, gaps = self._config.decode, self._config.estimate_flow.gaps
-        kept = kept_frames(index.pts_s, stride=decode.stride, fps=decode.fps)
+        kept = index.selected(decode)
         if len(kept) <= min(abs(gap) for gap in gaps):
             count = "1 frame" if len(kept) == 1 else f"{len(kept)} frames"
             raise UnitError(

@@ -5,14 +5,13 @@ A worker on a CPU does both in the first stage. Beside a GPU they run apart, so 
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import groupby
 from typing import Any
 
 import cv2
 import numpy as np
-import numpy.typing as npt
 import torch
-from pycocotools import mask as coco
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
@@ -20,29 +19,29 @@ from gwm.common.torch_setup import keep_memory, set_up_torch
 from gwm.config import SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask, encode_mask
 from gwm.datasets.model import check_refinement, open_object_finder, read_cached_logits
-from gwm.datasets.units import Chunk, LoadedImages, Regions
+from gwm.datasets.units import Chunk, LoadedImages, Outcome, Regions
 from gwm.job import Job
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
+from gwm.recordings.regions import RegionsOfInterest
+from gwm.recordings.students import Lesson, give, load_student
 from gwm.stage import Stage
-from gwm.stages.load_chunk import ChunkLoader, is_tracked
+from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
-from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.images import Downscaled, as_pixels
-from gwm_model.inference.object_finder import Features, VideoDecision
+from gwm_model.inference.object_finder import VideoDecision
 from gwm_model.networks.precision import precision_on
-from gwm_model.postprocessing.components import separate_objects, spread_labels
+from gwm_model.postprocessing.components import separate_objects
 from gwm_model.postprocessing.matting import soft_edges
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
-from gwm_model.postprocessing.tracking import ObjectTracker
 from gwm_model.released import add_former_names
 
 OPACITIES = 16
 """Steps from nothing to opaque, so that the edges of an object take few bytes."""
 
 
-class SegmentImages(Stage[Chunk, Chunk]):
-    """Gives a chunk the masks of its images, as run lengths at their sources' sizes."""
+class SegmentImages(Stage[Chunk | Lesson, Chunk | Outcome]):
+    """Gives a chunk the masks of its images, as run lengths at their sources' sizes; and gives lessons."""
 
     has_network = True
 
@@ -62,16 +61,17 @@ class SegmentImages(Stage[Chunk, Chunk]):
             self._finder = replace(self._finder, cached_logits=read_cached_logits(model.url))
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
         """The last window of a video, and what the object is in its shots: the window's other chunks need it too."""
+        self._student, self._roi = lru_cache(maxsize=1)(load_student), RegionsOfInterest.of(output)
 
-    def work(self, unit: Chunk) -> Iterator[Chunk]:
+    def work(self, unit: Chunk | Lesson) -> Iterator[Chunk | Outcome]:
         """The chunk with `masks` instead of its images; or with `regions`, for `RefineMasks`."""
+        if isinstance(unit, Lesson):
+            yield give(unit, self._finder)
+            return
         try:
-            if is_tracked(unit, self._config):
-                unit.masks = self._tracked_masks(unit)
-            else:
-                self._add_regions(unit)
-                if not self._config.refines_apart:
-                    add_masks(unit, self._config)
+            self._add_regions(unit)
+            if not self._config.refines_apart:
+                add_masks(unit, self._config, self._roi)
         except FloatingPointError as error:
             raise UnitError(str(error)) from error
         yield unit
@@ -87,33 +87,17 @@ class SegmentImages(Stage[Chunk, Chunk]):
         )
         chunk.loaded = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=loaded.pictures)
 
-    def _tracked_masks(self, video: Chunk) -> list[MaskRow]:
-        """The masks of a whole video with numbered objects. It is loaded here in parts: tracking needs its features."""
-        objects, masks = VideoObjects(), list[MaskRow]()
-        for part, loaded in ChunkLoader(self._job).load_parts(video):
-            outputs = self._predict(part, loaded, "compared")
-            rows = chunk_masks(part, loaded, outputs, loaded.pictures, self._config)
-            for frame, output, row in zip(loaded.frames, outputs, loaded.readable(rows), strict=True):
-                objects.add(frame, output.features.cpu().numpy(), _pixels(row))
-            masks += rows
-        return _with_columns(masks, objects.columns())
-
-    def _predict(
-        self, chunk: Chunk, loaded: LoadedImages, features: Features = "none"
-    ) -> list[NetworkOutput]:
+    def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         """The network's outputs for a chunk's readable images."""
         images = loaded.decoded or loaded.pictures
         if loaded.images is None:
-            return self._finder.predict(images, loaded.resized, features=features)
+            return self._finder.predict(images, loaded.resized)
+        if chunk.student is not None:
+            return self._student(chunk.student, str(self._finder.device)).predict(loaded.frames)
         outputs = list[NetworkOutput]()
         for own, decision in self._decisions(chunk, loaded):
-            outputs += self._finder.predict(
-                images[own],
-                loaded.frames[own],
-                decision=decision,
-                flow=loaded.flow and loaded.flow.pick(own),
-                features=features,
-            )
+            flow = loaded.flow and loaded.flow.pick(own)
+            outputs += self._finder.predict(images[own], loaded.frames[own], decision=decision, flow=flow)
         return outputs
 
     def _decisions(self, chunk: Chunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
@@ -142,14 +126,13 @@ class RefineMasks(Stage[Chunk, Chunk]):
     """Postprocesses a chunk on a CPU. GwmError: the CRF is asked for and not installed."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._config = job.config
+        self._config, self._roi = job.config, RegionsOfInterest.of(job.output)
 
     def work(self, unit: Chunk) -> Iterator[Chunk]:
         """The chunk with `masks` instead of its images and regions."""
-        if unit.masks is None:
-            check_refinement(self._config.refine)
-            keep_memory()
-            add_masks(unit, self._config)
+        check_refinement(self._config.refine)
+        keep_memory()
+        add_masks(unit, self._config, self._roi)
         yield unit
 
 
@@ -160,7 +143,7 @@ def images_of(chunk: Chunk) -> LoadedImages:
     return chunk.loaded
 
 
-def add_masks(chunk: Chunk, config: SegmentConfig) -> None:
+def add_masks(chunk: Chunk, config: SegmentConfig, roi: RegionsOfInterest) -> None:
     """Replaces a chunk's images and regions by its masks."""
     if chunk.regions is None:
         raise ValueError("a chunk must be segmented first")
@@ -169,9 +152,13 @@ def add_masks(chunk: Chunk, config: SegmentConfig) -> None:
         NetworkOutput(torch.from_numpy(regions), torch.empty(0), torch.from_numpy(probability))
         for regions, probability in zip(chunk.regions.masks, chunk.regions.object_probability, strict=True)
     ]
-    chunk.masks = chunk_masks(chunk, loaded, outputs, loaded.pictures, config)
+    if chunk.student is not None:  # it has learned the postprocessing too
+        config = replace(config, refine=RefineConfig(method="none"))
+    names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
+    watched = [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
+    chunk.masks = chunk_masks(chunk, loaded, outputs, loaded.pictures, config, watched)
     chunk.loaded = chunk.regions = None
-    if config.write_objects:
+    if config.write_objects and not chunk.is_video:  # those of videos are numbered when all masks are there
         objects = ImageObjects()
         for row in loaded.readable(chunk.masks):
             objects.add(None, None, _pixels(row))
@@ -184,9 +171,10 @@ def chunk_masks(
     outputs: Sequence[NetworkOutput],
     images: Sequence[Downscaled],
     config: SegmentConfig,
+    watched: Sequence[Mask | None] = (),
 ) -> list[MaskRow]:
     """The rows of a chunk's images in their order, with the error of each image that could not be read."""
-    columns = object_masks(outputs, loaded.readable(loaded.sizes_px), images, config)
+    columns = object_masks(outputs, loaded.readable(loaded.sizes_px), images, config, watched)
     rows: list[MaskRow] = []
     for number, error in enumerate(loaded.errors):
         source = chunk.names[0 if chunk.is_video else number]
@@ -201,8 +189,12 @@ def object_masks(
     sizes_px: Sequence[tuple[int, int]],
     images: Sequence[Downscaled],
     config: SegmentConfig,
+    watched: Sequence[Mask | None] = (),
 ) -> Iterator[dict[str, Any]]:
-    """Postprocesses images on all cores, and gives the columns of their rows; `images` may be empty if not needed."""
+    """Postprocesses images on all cores, and gives the columns of their rows; `images` may be empty if not needed.
+
+    Each mask stays within what is `watched` of its image.
+    """
     device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
 
     def columns_of(index: int) -> dict[str, Any]:
@@ -214,6 +206,7 @@ def object_masks(
             config.refine,
             with_regions=config.write_segments,
             device=device,
+            within=watched[index] if watched else None,
         )
         columns = mask_columns(prediction)
         if config.write_alpha and image is not None:
@@ -257,44 +250,13 @@ class ImageObjects:
         self._columns: list[dict[str, Any]] = []
 
     def add(self, frame: object, features: object, mask: Mask) -> None:  # noqa: ARG002
-        """Takes the next image, as `VideoObjects` does; only its mask counts."""
+        """Takes the next image; only its mask counts."""
         objects = enumerate(separate_objects(mask), 1)
         self._columns.append(_columns({number: encode_mask(each) for number, each in objects}))
 
     def columns(self) -> Iterator[dict[str, Any]]:
         """The object columns of each image, in order."""
         yield from self._columns
-
-
-class VideoObjects:
-    """The separate objects of one video, kept as run lengths until its end, when their numbers are known."""
-
-    def __init__(self) -> None:
-        # DIS needs no weights, and gives the same bits with any number of threads.
-        self._tracker = ObjectTracker(load_flow_estimator("dis"))
-        self._frames: list[tuple[tuple[int, ...], dict[int, bytes]]] = []
-        """Size and labelled masks of each frame."""
-
-    def add(self, frame: npt.NDArray[np.uint8], features: npt.NDArray[np.float32], mask: Mask) -> None:
-        """Takes the next frame [3, h, w], its features [C, i, j] and its mask at the source's size [H, W]."""
-        covered = cv2.resize(mask.astype(np.float32), frame.shape[:0:-1], interpolation=cv2.INTER_AREA)
-        labels = spread_labels(self._tracker.step(frame, covered > 0.5, features), mask)
-        present = np.unique(labels[labels > 0]).tolist()
-        self._frames.append((mask.shape, {label: encode_mask(labels == label) for label in present}))
-
-    def columns(self) -> Iterator[dict[str, Any]]:
-        """The object columns of each frame, in order, once the last frame was added."""
-        numbers = self._tracker.numbers()
-        for size, rles in self._frames:
-            parts: dict[int, list[bytes]] = {}
-            for label, rle in rles.items():
-                parts.setdefault(numbers[label], []).append(rle)
-            yield _columns({number: _union(parts[number], size) for number in parts if number > 0})
-
-
-def _union(rles: Sequence[bytes], size: Sequence[int]) -> bytes:
-    merged = coco.merge([{"size": list(size), "counts": rle} for rle in rles])
-    return bytes(merged["counts"])
 
 
 def _columns(rles: Mapping[int, bytes]) -> dict[str, Any]:

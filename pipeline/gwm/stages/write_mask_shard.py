@@ -10,7 +10,14 @@ from gwm.common.console import printable, say
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.ledger import name_hash, shard_metadata, with_errors
-from gwm.datasets.masks import Inputs, MaskRow, decode_mask, mask_table, with_input_columns
+from gwm.datasets.masks import (
+    Inputs,
+    MaskRow,
+    decode_mask,
+    mask_table,
+    with_input_columns,
+    with_times_and_boxes,
+)
 from gwm.datasets.names import CUTOUTS, namesakes, write_mask, write_png
 from gwm.datasets.to_do import LostFiles
 from gwm.datasets.units import Chunk, Outcome
@@ -49,8 +56,10 @@ class WriteMaskShard(LastStage[Chunk]):
         table = with_input_columns(
             table, [*inputs] * (len(masks) if unit.is_video else 1), unit.archive, self.output
         )
+        table = with_times_and_boxes(table, unit.pts_s, self.output)
         keys = unit.keys if unit.is_video or unit.archive else with_errors(unit.keys, list(map(bool, errors)))
         metadata = {**table.schema.metadata, **shard_metadata(keys, unit.video_units)}
+        metadata |= unit.clock.as_metadata() if unit.clock and self.output.has_times else {}
         entry = self.output.write_shard(unit.unit, table.replace_schema_metadata(metadata))
         num_noai = sum(error.endswith(SKIPPED_FOR_NOAI) for error in filter(None, errors))
         yield Outcome.of(unit, "done", entry, reason=next(filter(None, errors), ""), num_noai=num_noai)

@@ -7,6 +7,7 @@ The video is decoded a second time. Keeping its frames from the first pass would
 import math
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain, islice
@@ -21,7 +22,7 @@ import pyarrow.parquet as pq
 
 from gwm.common import storage
 from gwm.common.console import printable, without_secrets
-from gwm.common.errors import UnitError
+from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask, indexed_objects, mask_rows
 from gwm.datasets.names import cutout_url, overlay_url
@@ -33,7 +34,7 @@ from gwm.media.images import Image
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, with_size
-from gwm.media.video import FPS, VideoIndex, close_video, probe
+from gwm.media.video import VideoIndex, close_video, probe
 from gwm.media.video_writer import (
     H264,
     MAX_SIDE_PX,
@@ -51,7 +52,7 @@ from gwm_model.originals import Original
 
 FRAMES_AT_ONCE = 32
 """Decoded frames that are held at a time."""
-PIXELS_AT_ONCE = 2**25
+PIXELS_AT_ONCE = 2**24
 """Fewer, if they have more pixels than this."""
 OUTLINE_SHARE = 1 / 360
 """Of the picture's shorter side."""
@@ -90,6 +91,9 @@ class WriteOverlay(Stage[Source, Overlay]):
         try:
             for num_frames in self._write(unit, url, losses):
                 yield Overlay(source=unit.name, status="drawing", num_frames=num_frames)
+        except NothingToDoError:
+            yield Overlay(source=unit.name, status="skipped")
+            return
         except UnitError as error:
             yield Overlay(source=unit.name, status="failed", reason=printable(without_secrets(str(error))))
             return
@@ -101,10 +105,13 @@ class WriteOverlay(Stage[Source, Overlay]):
         if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
             raise UnitError("it is in quarantine")
         index = sandboxed(self._config.decode, probe, source)
+        num_frames = len(index.selected(self._config.decode))
+        if not num_frames:
+            raise NothingToDoError
         shards: list[str] = []
         for size in chunk_sizes(self._job):  # a video keeps the size with which it was begun
             units = chunk_units(
-                numbered_unit(video, index), len(index.pts), replace(self._config, chunk_images=size)
+                numbered_unit(video, index), num_frames, replace(self._config, chunk_images=size)
             )
             done = [self._output.shard_url(unit) for unit, _, _ in units if self._output.is_done(unit)]
             shards = max(shards, done, key=len)
@@ -129,8 +136,7 @@ class Film:
             encoding,
         )
         self._frames = all_frames(source, index)
-        is_video = self._frames.kind == "video"
-        self._times_s = index.pts_s if is_video else index.pts_s / FPS  # a folder has no clock
+        self._times_s = index.times_s if index.start_s is None else index.pts_s
         own = index.height_px, index.width_px
         self._size = video_size(*own) if encoding is H264 else own
         self.began_s = 0.0
@@ -146,29 +152,24 @@ class Film:
 
         For a transparent film, `draw` gets frames with their opacity.
         """
-        shown, look = StandardRange(self._index.look), self._index.look
-        channels, at_once = (
-            3 if self._encoding is H264 else 4,
-            max(1, PIXELS_AT_ONCE // math.prod(self._size)),
-        )
+        look = self._index.look
+
+        def add(frames: Sequence[tuple[float, Image]]) -> int:
+            for frame in frames:
+                film.add(*frame)
+            return len(frames)
+
         with (
             encoding_errors(),
             VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding, look.rate) as film,
             self._read_through(),
+            ThreadPoolExecutor(1) as encoder,  # it takes as long as decoding and drawing the next ones
         ):
-            for some in masks:
-                found = iter([mask for mask in some if mask.error is None])
-                while few := [*islice(found, at_once)]:
-                    positions = [mask.frame_index or 0 for mask in few]
-                    images = self._frames.pick(positions).read(
-                        *self._size, self._limits, keep_open=True, channels=channels
-                    )
-                    for position, image, mask in zip(
-                        positions, images.transpose(0, 2, 3, 1), few, strict=True
-                    ):
-                        image[..., :3] = shown(image[..., :3])
-                        film.add(float(self._times_s[position]), draw(image, mask))
-                    yield len(few)
+            added = encoder.submit(add, ())
+            for frames in self._drawn(masks, draw):
+                before, added = added, encoder.submit(add, frames)
+                yield from filter(None, [before.result()])
+            yield added.result()
             if not film.num_frames:
                 raise UnitError("none of its frames has a mask")
             self.began_s = film.began_s
@@ -176,6 +177,22 @@ class Film:
             self.losses.append("its clock jumps by hours, which its film leaves out")
         if self._frames.kind == "video" and self._index.has_sound:
             self._add_sound()
+
+    def _drawn(
+        self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]
+    ) -> Iterator[list[tuple[float, Image]]]:
+        """The frames that have a mask with their times, a few at a time."""
+        shown, channels = StandardRange(self._index.look), 3 if self._encoding is H264 else 4
+        at_once = max(1, PIXELS_AT_ONCE // math.prod(self._size))
+        for some in masks:
+            found = iter([mask for mask in some if mask.error is None])
+            while few := [*islice(found, at_once)]:
+                positions = [mask.frame_index or 0 for mask in few]
+                frames = self._frames.pick(positions)
+                images = frames.read(*self._size, self._limits, keep_open=True, channels=channels)
+                for image in (images := images.transpose(0, 2, 3, 1)):
+                    image[..., :3] = shown(image[..., :3])
+                yield [*zip(self._times_s[positions].tolist(), map(draw, images, few), strict=True)]
 
     def _add_sound(self) -> None:
         whole, container = Path(f"{self._path}-sound"), self._encoding.container

@@ -8,6 +8,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import TypeVar
 
+import cv2
 import numpy as np
 import torch
 from jaxtyping import Float
@@ -16,6 +17,7 @@ from torch.nn import functional as F
 
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
+from gwm.recordings.regions import RegionsOfInterest
 from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
@@ -72,6 +74,7 @@ class BatchLoader:
         )
         self.mask_size = output_size(segmenter, self.input_size)
         self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device)
+        self.roi = RegionsOfInterest.of(flow.dataset)
         self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
         """Frames for validation; a batch has the frame before instead."""
@@ -197,9 +200,21 @@ class BatchLoader:
                     flow = torch.from_numpy(
                         np.stack([without_overlays(each, is_overlay) for each in flow.numpy()])
                     )
+            if frame_id is not None and (watched := self._watched(frame_id, frame)) is not None:
+                inside = contents[place].crop_maps(watched.astype(np.float32))
+                label[(cv2.resize(inside, label.shape[::-1]) < 0.5) & (label != NO_LABEL)] = 0
+                outside = cv2.resize(inside, (flow.shape[3], flow.shape[2])) < 0.5
+                flow = torch.from_numpy(np.stack([without_overlays(each, outside) for each in flow.numpy()]))
             own = [each[place] for each in features]
             samples.append(Sample(pixels[place], own, flow.half().numpy(), frame.has_flow, label))
         return samples
+
+    def _watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
+        """The region of interest in a frame, if its flow dataset has any: the rest is scenery, whatever moves there."""
+        if not self.flow.dataset.has_regions:
+            return None
+        (video,), (height_px, width_px) = self.flow.sources([frame_id]), frame.image.shape[:2]
+        return self.roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
 
     def _resized(self, picture: Image) -> Tensor:
         """[1, 3, h, w] at the input size, in whole levels."""

@@ -19,11 +19,6 @@ LEAST_AGREEMENT = 0.4
 MOST_FAILED = 0.25
 """From this fraction of such videos on, there is a warning. Among many, some disagree by parallax or water alone."""
 VIDEOS_NAMED = 3
-ADVICE = (
-    "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a new "
-    "output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
-)
-ADVICE_FOR_OTHER_HEADS = "learn anew with the default segmenter, and without a model to start from"
 
 
 class Validation:
@@ -80,7 +75,17 @@ def verdict(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
             "warning": "No moving object was seen in the frames that were checked, so the masks may show anything: "
             "look at them, and for very slow objects run gwm prepare with decode.stride=5, then gwm train."
         }
-    return judged(scores, ADVICE if is_residual else ADVICE_FOR_OTHER_HEADS)
+    return judged(scores, advice_for(is_residual=is_residual))
+
+
+def advice_for(*, is_residual: bool) -> str:
+    """What to try where a segmenter fails on videos that it has learned from."""
+    if not is_residual:
+        return "learn anew with the default segmenter, and without a model to start from"
+    return (
+        "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a new "
+        "output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
+    )
 
 
 def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:

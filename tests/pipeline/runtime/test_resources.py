@@ -15,8 +15,15 @@ from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
-from gwm.common.placement import SegmentPlacement, StagePlacement
-from gwm.config import EstimateFlowConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.common.placement import AdaptPlacement, SegmentPlacement, StagePlacement
+from gwm.config import (
+    AdaptConfig,
+    EstimateFlowConfig,
+    EvaluateConfig,
+    PrepareConfig,
+    SegmentConfig,
+    TrainConfig,
+)
 from gwm.media.scenes import render_scene, write_davis_layout
 from gwm.runtime import resources as found_resources
 from gwm.runtime.resources import (
@@ -127,11 +134,11 @@ def test_a_gpu_that_is_not_there_is_one_sentence_before_anything_is_written(
 def test_workers_share_a_gpu_that_has_cpus_for_them(
     num_cpus: int, stated: dict[str, Any], share: float, reserved: float, machines: Claim
 ) -> None:
-    """For flow at most two. Workers that track objects need more than one CPU."""
+    """For flow at most two. Workers that learn from photographs need more than one CPU."""
     machines([{"CPU": num_cpus, "GPU": 1}])
-    place = SegmentPlacement(segment_images=StagePlacement(**stated))
-    config = with_devices(SegmentConfig(images="i", output="o", placement=place, write_objects=True))
-    assert config.placement.segment_images == StagePlacement(
+    place = AdaptPlacement(see_photographs=StagePlacement(**stated))
+    config = with_devices(AdaptConfig(images="i", output="o", placement=place))
+    assert config.placement.see_photographs == StagePlacement(
         num_gpus=share, num_cpus=reserved, num_actors=stated.get("num_actors")
     )
     flow = with_devices(PrepareConfig(videos="v", output="o")).placement.estimate_flow

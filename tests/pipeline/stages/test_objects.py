@@ -58,7 +58,7 @@ def test_objects_beyond_what_an_indexed_picture_holds_are_left_out():
 
 
 @pytest.mark.parametrize("kind", ["video", "frames"])
-def test_a_video_is_one_unit_whose_masks_are_those_without_objects(
+def test_a_tracked_video_has_the_units_and_masks_of_one_without_objects(
     segment_stages, make_video, make_frame_folder, kind
 ):
     make = make_video if kind == "video" else make_frame_folder
@@ -67,7 +67,7 @@ def test_a_video_is_one_unit_whose_masks_are_those_without_objects(
         (path / "00004.png").write_bytes(b"broken")
     config = segment_stages.config(chunk_images=6, write_objects=True)
     plain = segment_stages.config(chunk_images=6, output=f"{path}-plain")
-    assert len(segment_stages.run(config)) == 1
+    assert len(segment_stages.run(config)) == 4
     segment_stages.run(plain)
     masks = segment_stages.masks(config)
     assert [frame for (_, frame), mask in masks.items() if mask.error] == ([4] if kind == "frames" else [])

@@ -39,7 +39,7 @@ def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_
 def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
     write_objects, segment_stages, make_video, monkeypatch
 ):
-    """The masks are those of a CPU worker. Only a video whose objects are tracked is finished beside the GPU."""
+    """The masks are those of a CPU worker."""
     folder = make_video(num_frames=4).parent
     for seed, name in enumerate("abc"):
         cv2.imwrite(
@@ -59,9 +59,7 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
     with pretended_gpu() as waits:
         network.load("cuda", 1)
         chunks = [made for chunk in chunks for made in network(chunk)]
-    assert [chunk.masks is not None for chunk in chunks] == [
-        write_objects and chunk.is_video for chunk in chunks
-    ]
+    assert [chunk.masks for chunk in chunks] == [None, None]
     assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
     assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
     assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected

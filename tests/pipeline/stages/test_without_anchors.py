@@ -102,21 +102,18 @@ def test_masks_are_those_with_anchors(stages: StagesOfSegment, write_objects: bo
     assert [0 < row.area_fraction < 1 for row in results[1].values()] == [True] * len(FRAMES)
 
 
-def test_objects_are_tracked_on_the_gpu_as_on_the_cpu(
+def test_frames_are_segmented_on_the_gpu_as_on_the_cpu(
     stages: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The stage loads the frames itself, and asks the model how only when its network is on the GPU."""
-    config = stages.config(write_objects=True, precision="float32", batch_size=16)
-    (expected,) = stages.pass_on(config, SegmentImages)
-    job, (video,) = stages.job(config), stages.plan(config)
+    config = stages.config(chunk_images=16, precision="float32", batch_size=16)
+    (expected,) = stages.pass_on(config, LoadChunk, SegmentImages)
+    job, (video,) = stages.job(config), stages.pass_on(config, LoadChunk)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     with pretended_gpu() as waits:
         (stage := SegmentImages(job)).load("cuda", 1)
         (found,) = stage(video)
     assert any(line.startswith("transfer.py") for line in waits)  # the results came from the GPU
-    assert [(row.mask_rle, row.objects_rle) for row in found.masks] == [
-        (row.mask_rle, row.objects_rle) for row in expected.masks
-    ]
+    assert [row.mask_rle for row in found.masks] == [row.mask_rle for row in expected.masks]
 
 
 def test_a_chunk_of_broken_frames_has_errors_and_the_others_have_the_masks_of_python(

@@ -1,0 +1,1 @@
+"""What hours of video need: regions to watch, students that stand in for the model, tracks and events."""

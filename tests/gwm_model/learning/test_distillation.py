@@ -1,0 +1,75 @@
+"""A student learns from a few frames, and is used only where it agrees with its teacher."""
+
+import cv2
+import numpy as np
+import pytest
+import torch
+
+from gwm_model.inference.student import Student, thumbnail
+from gwm_model.learning import distillation
+from gwm_model.postprocessing.components import iou
+from tests.pretended_gpu import pretended_gpu
+
+SIDE, SECTION = 32, 16
+
+
+@pytest.fixture(autouse=True)
+def _short_lessons(monkeypatch):
+    monkeypatch.setattr(distillation, "FEWEST_TAUGHT", 8)
+    monkeypatch.setattr(distillation, "FEWEST_STEPS", 40)
+
+
+def video(views, gains):
+    """Frames of a red square that jumps about before the scenery of each view, and its masks."""
+    random, frames, masks = np.random.default_rng(0), [], []
+    for view, gain in zip(views, gains, strict=True):
+        frame = cv2.resize(np.random.default_rng(view).integers(0, 200, (4, 4, 3), np.uint8), (SIDE, SIDE))
+        masks.append(np.roll(np.pad(np.ones((8, 8), np.float32), (0, 24)), random.integers(0, 24, 2), (0, 1)))
+        frame[masks[-1] > 0] = 255, 40, 40
+        frames.append((gain * frame).astype(np.uint8).transpose(2, 0, 1).copy())
+    return frames, masks
+
+
+def distilled(frames, masks, device="cpu"):
+    sections = [number // SECTION for number in range(len(frames))]
+    thumbnails = np.stack([*map(thumbnail, frames)])
+    return distillation.distil(
+        frames.__getitem__, thumbnails, sections, lambda some: [masks[each] for each in some], device
+    )
+
+
+def test_one_student_serves_two_views_while_it_gets_dark():
+    frames, masks = video([1] * 24 + [2] * 24, np.linspace(1, 0.3, 48))
+    made = distilled(frames, masks)
+    assert made.is_usable == [True] * 3
+    student = Student.of(made.student.state_dict())
+    assert len(student.backgrounds) == 2
+    assert np.mean([*map(iou, student.probability(frames) > 0.5, np.stack(masks) > 0)]) > 0.85
+
+
+def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
+    frames, masks = video([1] * 48, [1.0] * 48)
+    for number in range(16, 32):  # something that the frames do not show
+        masks[number] = np.maximum(
+            masks[number], np.roll(np.eye(4).repeat(8, 0).repeat(8, 1), 5 * number, 0), dtype="f"
+        )
+    assert distilled(frames, masks).is_usable == [True, False, True]
+
+
+def test_a_moving_camera_asks_nothing_of_the_teacher():
+    made = distilled(video(range(32), [1.0] * 32)[0], [])
+    assert (made.student, made.is_usable) == (None, [False, False])
+
+
+def test_a_student_learns_and_predicts_on_a_gpu(monkeypatch):
+    monkeypatch.setattr(distillation, "FEWEST_STEPS", 4)
+    monkeypatch.setattr(distillation, "STEPS_A_FRAME", 0)
+    monkeypatch.setattr(distillation, "GOOD", -1.0)
+    monkeypatch.setattr(distillation, "USABLE", -1.0)
+    frames, masks = video([1] * SECTION, [1.0] * SECTION)
+    (expected,) = distilled(frames, masks).student.predict(frames[:1])
+    with pretended_gpu():
+        student = distilled(frames, masks, "cuda").student
+        assert student.backgrounds.is_cuda
+        (found,) = student.predict(frames[:1])
+    torch.testing.assert_close(found.probability, expected.probability, rtol=0, atol=1e-2)

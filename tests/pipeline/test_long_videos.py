@@ -1,0 +1,334 @@
+"""Hours of video: times and boxes, chosen frames and places, the fast path, tracks and events."""
+
+import csv
+import json
+import re
+import shutil
+from datetime import UTC, datetime, timedelta
+from fractions import Fraction
+from pathlib import Path
+
+import av
+import cv2
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import torch
+
+from gwm.cli.main import main
+from gwm.common.errors import DONE
+from gwm.config import DecodeLimits, EventsConfig, FrameSelection, SegmentConfig
+from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
+from gwm.datasets.masks import decode_mask
+from gwm.datasets.model import Model
+from gwm.datasets.verify import verify
+from gwm.learning import check
+from gwm.learning.motion import uncached_loader
+from gwm.recordings import students, tracks
+from gwm.recordings.events import find_events
+from gwm.recordings.regions import RegionsOfInterest
+from gwm.training.batches import Share
+from gwm_model.config import ObjectiveConfig
+from gwm_model.images import as_pixels
+from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.learning import distillation
+from gwm_model.postprocessing.postprocess import NetworkOutput
+
+SIZE = 48, 64
+SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), SIZE[::-1])
+VISITS = (range(20, 50), range(70, 100))
+"""Frames in which a white square of 10 pixels moves from the left border to the right; ten make a second."""
+
+
+@pytest.fixture(autouse=True)
+def seen(without_ray, tmp_path, monkeypatch, tiny_model):
+    """The model finds what is white, and this list gets each frame that it sees."""
+    frames = []
+
+    def predict(_, images, resized=None, **__):
+        pixels = [*map(as_pixels, images)] or [each.transpose(1, 2, 0) for each in resized or ()]
+        frames.extend(pixels)
+        white = (torch.from_numpy(each.min(2) > 190).float() for each in pixels)
+        return [NetworkOutput(torch.empty(0), torch.empty(0), each) for each in white]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(ObjectFinder, "predict", predict)
+    monkeypatch.setattr(ObjectFinder, "needs_anchors", False)
+    monkeypatch.setattr(Model, "needs_anchors", False)
+    monkeypatch.setattr(check, "check_videos", lambda *_: None)
+    shutil.copytree(tiny_model, "model")
+    return frames
+
+
+def truth(number):
+    mask = np.zeros(SIZE, bool)
+    for visit in VISITS:
+        if number in visit:
+            left = 2 * (number - visit.start)
+            mask[20:30, left : left + 10] = True
+    return mask
+
+
+def record(path="cam.mp4", times_s=None, scenery=lambda _: SCENERY, **metadata):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with av.open(path, "w") as container:
+        container.metadata.update(metadata)
+        stream = container.add_stream("libx264", 10, {"qp": "0", "g": "30"})
+        stream.height, stream.width, stream.pix_fmt = *SIZE, "yuv444p"
+        stream.codec_context.time_base = Fraction(1, 1000)
+        for number, time_s in enumerate(np.arange(120) / 10 if times_s is None else times_s):
+            frame = av.VideoFrame.from_ndarray(
+                np.where(truth(number)[..., None], np.uint8(255), scenery(number))
+            )
+            frame.pts, frame.time_base = round(1000 * time_s), Fraction(1, 1000)
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+
+
+def segment(*options, images="cam.mp4", output="masks"):
+    plain = "model=model", "report.num_samples=0", "write_files=false", "chunk_images=16"
+    return main(["segment", images, output, *plain, *options])
+
+
+def rows(output="masks"):
+    table = pa.concat_tables(map(pq.read_table, Path(output, "shards").iterdir()))
+    return table.sort_by([("source", "ascending"), ("frame_index", "ascending")]).to_pylist()
+
+
+def mask_of(row):
+    return decode_mask(row["mask_rle"], *SIZE)
+
+
+def exported(name, *options):
+    assert main(["export", "masks", name, *options]) == DONE
+    with Path(name).open(newline="") as file:
+        return [*csv.DictReader(file)]
+
+
+def shard_bytes(output):
+    return {path.name: path.read_bytes() for path in Path(output, "shards").iterdir()}
+
+
+def test_rows_have_the_time_stamps_and_the_boxes_of_their_masks():
+    times_s = np.cumsum(np.random.default_rng(1).integers(20, 300, 24)) / 1000
+    record("cam.mkv", times_s)
+    assert segment("write_objects=true", images="cam.mkv") == DONE
+    found = rows()
+    assert [row["pts_s"] for row in found] == pytest.approx(times_s)
+    assert [row["box"] for row in found[19:22]] == [None, [0, 20, 9, 29], [2, 20, 11, 29]]
+    assert [row["object_boxes"] for row in found[19:21]] == [[], [[0, 20, 9, 29]]]
+
+
+def test_a_kept_column_keeps_its_name():
+    record()
+    Path("list.csv").write_text("url,box,pts_s\ncam.mp4,mine,too\n")
+    assert segment("keep_columns=[box,pts_s]", images="list.csv") == DONE
+    row = rows()[20]
+    assert (row["box"], row["pts_s"], row["gwm_box"], row["gwm_pts_s"]) == (
+        "mine",
+        "too",
+        [0, 20, 9, 29],
+        2.0,
+    )
+    assert [event["start_s"] for event in exported("events.csv")] == ["2.0", "7.0"]
+
+
+@pytest.mark.parametrize(
+    ("options", "numbers"),
+    [
+        (["decode.stride=7"], range(0, 120, 7)),
+        (["decode.fps=2", "decode.start_s=2", "decode.end_s=9"], range(20, 90, 5)),
+    ],
+)
+def test_chosen_frames_keep_their_numbers(options, numbers):
+    record("cam.ts", 5000 + np.arange(120) / 10)  # a player begins at 0:00 all the same
+    assert segment(*options, "chunk_images=4", "write_files=true", images="cam.ts") == DONE
+    assert [row["frame_index"] for row in rows()] == [*numbers]
+    assert all(np.array_equal(mask_of(row), truth(row["frame_index"])) for row in rows())
+    with av.open("masks/cam.ts.mp4") as marked:
+        assert [frame.time for frame in marked.decode()] == pytest.approx(
+            (np.array(numbers) - numbers[0]) / 10
+        )
+
+
+def test_a_start_after_the_end_of_all_videos_is_said(capsys):
+    record()
+    assert segment("decode.start_s=60") == 1
+    assert "from decode.start_s=60 on" in capsys.readouterr().err
+
+
+def test_regions_come_as_pictures_polygons_and_outlines_for_all_videos_or_for_each(capsys):
+    for name in ("a.mp4", "b.mp4", "door/c.mp4", "d.mp4"):
+        record(f"videos/{name}", np.arange(40) / 10)
+    Path("roi").mkdir()
+    cv2.imwrite("roi/a.png", np.repeat([[255] + [0] * 3], 3, 0).astype(np.uint8))  # of another size
+    Path("roi/door.txt").write_text("0 0 32 0 32 48 0 48\n")
+    shape = {"shape_type": "rectangle", "points": [[0, 0], [23.4, 48]], "label": "x"}
+    Path("roi/b.mp4.json").write_text(json.dumps({"shapes": [shape], "imageHeight": 48, "imageWidth": 64}))
+    Path("roi/typo.txt").write_text("0 0 9 9")
+    options = "decode.roi=roi", "decode.ignore=0,0,64,22"
+    assert segment(*options, images="videos") == DONE
+    assert "has a file for typo" in capsys.readouterr().err
+    for row in rows():
+        expected = truth(row["frame_index"])
+        expected[:22] = expected[:, {"a": 16, "b": 24, "door/c": 32, "d": 64}[row["source"][:-4]] :] = False
+        assert np.array_equal(mask_of(row), expected), (row["source"], row["box"], row["frame_index"])
+
+    record("videos/typo.mp4", np.arange(4) / 10)
+    Path("roi/typo.txt").write_text("0 0 8 8")
+    assert segment(*options, images="videos") == DONE, "a new video may bring its region"
+    Path("roi/d.txt").write_text("0 0 9 9")
+    assert segment(*options, images="videos") == 1
+    assert "another decode.roi or decode.ignore for d.mp4" in capsys.readouterr().err
+    assert not verify("masks")
+
+
+@pytest.mark.parametrize("region", ["missing.png", "1,2,3", "black.png"])
+def test_a_bad_region_is_refused_before_any_work(region, capsys):
+    record(times_s=[0])
+    cv2.imwrite("black.png", np.zeros((4, 4), np.uint8))
+    assert segment(f"decode.roi={region}") == 1
+    assert f"decode.roi={region}: " in capsys.readouterr().err
+    assert not Path("masks").exists()
+
+
+def test_learning_takes_the_chosen_time_and_nothing_moves_outside_the_region(stages):
+    record("videos/cam.mp4")
+    config = stages.config(decode={"start_s": 1.6, "end_s": 4.8, "roi": "0,0,24,48"})
+    RegionsOfInterest.given(config.decode).keep_in(stages.job(config).output)
+    stages.run(config)
+    assert stages.table(config)["frame_index"].to_pylist() == [*range(16, 40)], (
+        "then the square has left the region"
+    )
+    flow = open_flow_dataset(config.output)
+    (frame,) = (each for each in range(16) if FrameReader(flow).read_image(each)[1] == 30)
+    with uncached_loader(Model.open("model").segmenter(), flow, ObjectiveConfig()) as loader:
+        speed = loader.batch([frame], 0, Share()).flow[0, 0].float().norm(dim=0)
+    left = round(24 / 64 * speed.shape[1])
+    assert speed[:, :left].max() > 1 > 2 * speed[:, left:].max()
+
+
+def test_limits_alone_still_make_a_config():
+    config = SegmentConfig(images="", output="", decode=DecodeLimits(timeout_s=3))
+    assert config.decode == FrameSelection(timeout_s=3)
+
+
+@pytest.fixture
+def short_lessons(monkeypatch):
+    monkeypatch.setattr(students, "FEWEST_FRAMES", 100)
+    monkeypatch.setattr(students, "SECTION_FRAMES", 32)
+    monkeypatch.setattr(students, "CANDIDATE_EVERY", 2)
+    monkeypatch.setattr(distillation, "FEWEST_TAUGHT", 8)
+    monkeypatch.setattr(distillation, "STEPS_A_FRAME", 10)
+
+
+@pytest.mark.usefixtures("short_lessons")
+def test_a_student_stands_in_where_the_camera_stands(seen):
+    others = np.random.default_rng(2).integers(0, 180, (120, 6, 8, 3), np.uint8)
+    record(scenery=lambda number: SCENERY if number < 96 else cv2.resize(others[number], SIZE[::-1]))
+    assert segment() == DONE
+    summary = json.loads(Path("masks/summary.json").read_text())
+    assert summary["fast_path"] == {"student": 0.8, "full_model": 0.2, "agreement": pytest.approx(1, abs=0.1)}
+    assert len(seen) < 24 + 20
+    found, expected = (np.stack([*each]) for each in (map(mask_of, rows()), map(truth, range(120))))
+    assert (found & expected).sum() > 0.75 * (found | expected).sum()
+    assert not found[~expected.any((1, 2))].any()
+    assert not verify("masks")
+
+    whole, num_seen = shard_bytes("masks"), len(seen)
+    for name in sorted(whole)[::2]:
+        Path("masks/shards", name).unlink()
+    assert segment() == DONE
+    assert shard_bytes("masks") == whole
+    assert len(seen) - num_seen <= 24, "the student is kept"
+
+
+@pytest.mark.usefixtures("short_lessons")
+@pytest.mark.parametrize("option", ["fast_path=false", "write_alpha=true"])
+def test_options_turn_the_fast_path_off(option, seen):
+    record()
+    assert segment(option) == DONE
+    assert len(seen) == 120
+    assert not Path("masks/students").exists()
+
+
+def test_an_interrupted_tracking_goes_on_to_the_same_bytes(monkeypatch):
+    record()
+    monkeypatch.setattr(tracks, "CHECKPOINT_FRAMES", 32)
+    assert segment("write_objects=true", output="whole") == DONE
+    assert [row["object_ids"] for row in rows("whole")] == [
+        [number for number, visit in enumerate(VISITS, 1) if frame in visit] for frame in range(120)
+    ]
+    steps, original = [], tracks.labelled
+
+    def labelled(*arguments):
+        steps.append(None)
+        if len(steps) == 58:
+            raise KeyboardInterrupt
+        return original(*arguments)
+
+    monkeypatch.setattr(tracks, "labelled", labelled)
+    assert segment("write_objects=true") == 130
+    assert main(["export", "masks", "tracks.csv"]) == 1
+    for _ in range(2):
+        assert segment("write_objects=true") == DONE
+        assert len(steps) == 58 + 60 - 12, "from frame 32 on, and once"
+    assert shard_bytes("masks") == shard_bytes("whole")
+    assert not verify("masks")
+
+
+def test_tables_say_when_and_where():
+    record("videos/=1+1.mp4", creation_time="2024-05-17T14:03:00Z")
+    assert segment("write_objects=true", images="videos") == DONE
+    first, second = exported("events.csv")
+    assert (first["video"], first["start"], first["end"], second["start_s"]) == (
+        "'=1+1.mp4",
+        "00:00:02.000",
+        "00:00:05.000",
+        "7.0",
+    )
+    assert int(first["clearest_frame"]) in VISITS[0]
+    assert datetime.fromisoformat(second["clock_end"]) == datetime(
+        2024, 5, 17, 14, 3, tzinfo=UTC
+    ) + timedelta(seconds=10)
+    assert [event["duration_s"] for event in exported("events.csv", "events.max_pause_s=2")] == ["8.0"]
+    assert not exported("events.csv", "events.min_length_s=3.1")
+
+    assert main(["export", "masks", "tracks.parquet"]) == DONE
+    table = pq.read_table("tracks.parquet").to_pylist()
+    assert len(table) == len(exported("tracks.csv")) == 60
+    assert [*table[31].values()] == ["=1+1.mp4", 71, pytest.approx(7.1), 2, 2, 20, 11, 29, 6.5, 24.5, 100]
+    assert main(["export", "masks", "mot", "format=mot"]) == DONE
+    assert Path("mot/=1+1.txt").read_text().splitlines()[31] == "72,2,3,21,10,10,1,-1,-1,-1"
+
+
+def test_an_output_without_times_gets_them_from_its_videos(tmp_path):
+    released = Path(__file__).parents[1] / "released-b34fb3d" / "recordings"
+    shutil.copytree(released, tmp_path, dirs_exist_ok=True)
+    found = exported("tracks.csv", "images=videos")
+    times_s = [float(row["time_s"]) for row in found if row["video"] == "sound.mp4"]
+    assert times_s
+    assert times_s == pytest.approx(
+        [int(row["frame_index"]) / 25 for row in found if row["video"] == "sound.mp4"]
+    )
+
+
+def test_flicker_is_no_event_and_a_gap_in_the_recording_ends_one():
+    times_s = [0.0, 0.9, 1.8, 60.0, 60.1, 60.2, 60.3, 60.4, 90.0, 90.1, 90.2, 90.3, 90.4]
+    events = find_events(((n, time_s, 0.1, 1.0) for n, time_s in enumerate(times_s)), 0.1, EventsConfig())
+    assert [(each.first_frame, each.last_frame) for each in events] == [(3, 7), (8, 12)]
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_the_report_leads_to_each_event(is_marked):
+    record("videos/<b>#1.mp4")
+    assert segment("report.num_samples=2", f"write_files={is_marked}", images="videos") == DONE
+    page = Path("masks/report.html").read_text()
+    assert "<h3>&lt;b&gt;#1.mp4: 2 events</h3>" in page
+    links = re.findall(r'<a href="([^"]+)#t=([\d.]+)"><img', page)
+    if is_marked:
+        assert links == [("%3Cb%3E%231.mp4", "2.00"), ("%3Cb%3E%231.mp4", "7.00")]
+    else:
+        with av.open(f"masks/{links[1][0]}") as clip:
+            assert len([*clip.decode()]) == 30
