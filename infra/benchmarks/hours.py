@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from itertools import permutations
 from pathlib import Path
+from typing import Any
 
 import cv2
 import numpy as np
@@ -29,15 +30,20 @@ SHARDS_ALONE = ("write_files=false", "report.num_samples=0")
 FRAMES_COMPARED = 50
 
 
-def gwm(*words: object) -> dict:
+def gwm(*words: object) -> dict[str, Any]:
     """A command's summary, with its `wall_s` and the `silence_s` between two of its lines."""
     times, command = [time.perf_counter()], [sys.executable, "-m", "gwm", *map(str, words)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        lines = [(times.append(time.perf_counter()), line)[1] for line in process.stderr or ()]
+        for line in process.stderr or ():
+            times.append(time.perf_counter())
+            last = line
         printed = process.communicate()[0]
-    assert process.returncode == 0, lines[-1]
+    assert process.returncode == 0, last
     times.append(time.perf_counter())
-    return json.loads(printed) | {"wall_s": times[-1] - times[0], "silence_s": float(np.diff(times).max())}
+    return dict(json.loads(printed)) | {
+        "wall_s": times[-1] - times[0],
+        "silence_s": float(np.diff(times).max()),
+    }
 
 
 def model_of(name: str, work: Path) -> str:
@@ -68,7 +74,10 @@ def frames_of(name: str) -> Iterable[np.ndarray]:
 
 def truths_of(name: str) -> dict[int, np.ndarray]:
     """The true masks that show something."""
-    masks = ((int(path.stem), cv2.imread(str(path), 0) > 249) for path in sorted((LONG / name).glob("*.png")))
+    masks = (
+        (int(path.stem), np.asarray(cv2.imread(str(path), 0)) > 249)
+        for path in sorted((LONG / name).glob("*.png"))
+    )
     return {number: mask for number, mask in masks if mask.mean() > 0.002}
 
 
@@ -123,7 +132,9 @@ def scan(work: Path) -> None:
     overlap_with_full_model(name, work / "scan", model, work)
 
 
-def compare(case: str, video: Path, model: str, parts: dict[str, dict], work: Path, most: float) -> None:
+def compare(
+    case: str, video: Path, model: str, parts: dict[str, dict[int, np.ndarray]], work: Path, most: float
+) -> None:
     """J of the fast path beside the full model's, in each part of a video with its true masks."""
     made = gwm("segment", video, fresh(work / "fast"), model, *SHARDS_ALONE)
     rows = rows_of(work / "fast")
@@ -156,7 +167,7 @@ def changes(work: Path) -> None:
     count, size = len(frames), frames[0].shape[1::-1]
 
     def closer(picture: np.ndarray) -> np.ndarray:
-        return cv2.resize(picture[size[1] // 5 :, : size[0] // 5 : -1].astype(np.uint8), size)
+        return np.asarray(cv2.resize(picture[size[1] // 5 :, : size[0] // 5 : -1].astype(np.uint8), size))
 
     write_video(work / "joined.mp4", np.stack([*frames, *map(closer, frames)]))
     parts = {"first view": truths, "second view": {count + n: closer(each) > 0 for n, each in truths.items()}}
