@@ -169,7 +169,7 @@ class Film:
             for frames in self._drawn(masks, draw):
                 before, added = added, encoder.submit(add, frames)
                 yield from filter(None, [before.result()])
-            yield added.result()
+            yield from filter(None, [added.result()])
             if not film.num_frames:
                 raise UnitError("none of its frames has a mask")
             self.began_s = film.began_s
