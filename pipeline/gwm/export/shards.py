@@ -125,9 +125,7 @@ def read_masks(
     ]
     found = [row for row in rows if row.mask_rle is not None]
     if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
-        raise GwmError(
-            f"{untracked[0].source} has no tracks yet: run the command again that made {config.masks}."
-        )
+        raise without_tracks(untracked[0].source, config)
     if config.min_quality and any(row.quality is None for row in found):
         raise GwmError(
             f"min_quality={config.min_quality:g} needs masks that say their quality, and an earlier version of gwm "
@@ -136,6 +134,11 @@ def read_masks(
     kept = [row for row in found if (row.quality or 0.0) >= config.min_quality]
     counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(kept)}
     return kept, Counter(images=len(kept), **counts)
+
+
+def without_tracks(video: str, config: ExportConfig) -> GwmError:
+    """The error for a video whose masks are there, and whose objects have no numbers yet."""
+    return GwmError(f"{video} has no tracks yet: run the command again that made {config.masks}.")
 
 
 def by_source(rows: Sequence[MaskRow]) -> list[list[MaskRow]]:

@@ -18,7 +18,7 @@ from gwm.config import ExportConfig
 from gwm.datasets.masks import box_of, decode_mask, readable_mask
 from gwm.datasets.names import video_folder
 from gwm.export.objects import object_columns
-from gwm.export.shards import folder_of, mask_dataset
+from gwm.export.shards import folder_of, mask_dataset, without_tracks
 from gwm.media.sandbox import sandboxed
 from gwm.recordings.events import events_of, timecode
 from gwm.recordings.videos import VideoMasks, shards_by_video
@@ -107,7 +107,7 @@ def _objects(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> I
         )
     for rows in video.rows(["height_px", "width_px", "quality", *(columns or ["mask_rle"])]):
         if columns and any(row["object_ids"] is None for row in rows):
-            raise GwmError(f"{video.name} has no tracks yet: run the command again that made {config.masks}.")
+            raise without_tracks(video.name, config)
         kept = [row for row in rows if (row["quality"] or 0.0) >= config.min_quality]
         with readable_mask(video.name):
             found = sandboxed(config.decode, _measured, kept)

@@ -84,8 +84,8 @@ class VideoMasks:
     def rows(self, names: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
         """Shard by shard, the rows that have a mask: these columns, `frame_index` and `time_s`."""
         pts_s = own_column(self._output, "pts_s")
+        wanted = dict.fromkeys([*names, "frame_index", "error", *[pts_s] * self._output.has_times])
         for entry in self._entries.values():
-            wanted = dict.fromkeys([*names, "frame_index", "error", *[pts_s] * self._output.has_times])
             columns = read_columns(
                 self._output.shard_url(entry.unit), [*wanted], self._limits, optional=names
             )
