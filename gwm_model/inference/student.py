@@ -16,13 +16,20 @@ from torch.nn import functional as F
 
 from gwm_model.cores import on_all_cores
 from gwm_model.networks.small_unet import SmallUNet
+from gwm_model.postprocessing.components import around
 from gwm_model.postprocessing.postprocess import NetworkOutput
 
 Frame = UInt8[np.ndarray, "3 h w"]
 Thumbnail = Float[np.ndarray, " N"]
+Probability = Float[np.ndarray, "h w"]
+Window = tuple[slice, slice]
 
+WHOLE: Window = slice(None), slice(None)
 WIDTHS = (16, 24, 32, 48)
 SURE, FEWEST_SURE_PX = 0.8, 4
+RUN_FRAMES, GPU_FRAMES = 16, 64
+NOISE_LEVELS, MARGIN_PX = 6, 20
+"""The network sees so much around a change, and the inner half of that is renewed."""
 THUMBNAIL_PX = 32
 BLACK_LEVELS = 4.0
 """Added to both sides of a ratio of brightness, so that noise in the dark does not decide it."""
@@ -61,13 +68,14 @@ class Student(nn.Module):
         student.load_state_dict(state)
         return student.eval()
 
-    def inputs(self, frames: Sequence[Frame]) -> Float[Tensor, "B 6 h w"]:
+    def inputs(self, frames: Sequence[Frame], window: Window = WHOLE) -> Float[Tensor, "B 6 h w"]:
         """Each frame, as bright as the background that is most like it, and their difference."""
         gains, differences = compared(np.stack([*map(thumbnail, frames)])[:, None], self._views[None])
         views, device = differences.argmin(1), self.backgrounds.device
         gain = torch.from_numpy(gains[np.arange(len(frames)), views]).to(device)
-        pixels = torch.from_numpy(np.stack(frames)).to(device) * gain[:, None, None, None]
-        change = pixels - self.backgrounds[torch.from_numpy(views).to(device)]
+        pixels = torch.from_numpy(np.stack([each[:, *window] for each in frames])).to(device)
+        pixels = pixels * gain[:, None, None, None]
+        change = pixels - self.backgrounds[:, :, *window][torch.from_numpy(views).to(device)]
         maps = torch.cat([pixels.div_(64).sub_(2), change.div_(32).clamp_(-2, 2)], 1)
         return maps.contiguous(memory_format=torch.channels_last)
 
@@ -76,25 +84,62 @@ class Student(nn.Module):
         return F.pixel_shuffle(self.network(inputs), 2)[:, 0]
 
     def predict(self, frames: Sequence[Frame]) -> list[NetworkOutput]:
-        """As `ObjectFinder.predict`; on a CPU, each core takes a few frames at a time."""
-        size, each = (2, on_all_cores) if self.backgrounds.device.type == "cpu" else (64, map)
-        batches = each(
-            self.probability, [frames[first : first + size] for first in range(0, len(frames), size)]
-        )
+        """As `ObjectFinder.predict`, for frames in their order; on a CPU, each core follows a run of them."""
+        on_cpu = self.backgrounds.device.type == "cpu"
+        size = RUN_FRAMES if on_cpu else GPU_FRAMES
+        runs = [frames[first : first + size] for first in range(0, len(frames), size)]
         return [
             NetworkOutput(torch.empty(0), torch.empty(0), torch.from_numpy(own))
-            for some in batches
+            for some in (on_all_cores(self._follow, runs) if on_cpu else map(self.probability, runs))
             for own in some
         ]
 
+    def probability(self, frames: Sequence[Frame]) -> list[Probability]:
+        """The object's probability in each frame."""
+        return [*map(_without_faint_pieces, self._raw(frames))]
+
     @torch.inference_mode()
-    def probability(self, frames: Sequence[Frame]) -> Float[np.ndarray, "B h w"]:
-        """The object's probability in each frame, without the pieces of which it is nowhere sure."""
-        probabilities = np.asarray(self(self.inputs(frames)).sigmoid().cpu().numpy())
-        for own in probabilities:
-            left, top, width, height = cv2.boundingRect((own > 0.5).view(np.uint8))
-            if (part := own[top : top + height, left : left + width]).size:
-                count, pieces = cv2.connectedComponents((part > 0.5).view(np.uint8))
-                is_faint = np.bincount(pieces[part > SURE], minlength=count) < FEWEST_SURE_PX
-                part[is_faint[pieces] & (pieces > 0)] = 0.0
+    def _raw(self, frames: Sequence[Frame], window: Window = WHOLE) -> Float[np.ndarray, "B h w"]:
+        return np.asarray(self(self.inputs(frames, window)).sigmoid().cpu().numpy())
+
+    def _follow(self, frames: Sequence[Frame]) -> list[Probability]:
+        """`probability`, computed only where a frame differs from what the network saw there last."""
+        seen, (raw,) = frames[0].copy(), self._raw(frames[:1])
+        probabilities = [_without_faint_pieces(raw)]
+        for frame in frames[1:]:
+            if (box := _changed(frame, seen)) is not None:
+                renewed, window = (_around(box, *reach) for reach in ((MARGIN_PX // 2, 1), (MARGIN_PX, 16)))
+                fresh = np.empty_like(raw)
+                (fresh[window],) = self._raw([frame], window)
+                raw[renewed], seen[:, *renewed] = fresh[renewed], frame[:, *renewed]
+            probabilities.append(_without_faint_pieces(raw))
         return probabilities
+
+
+def _changed(frame: Frame, seen: Frame) -> Sequence[int] | None:
+    """Left, top, width and height of all that differs by more than noise; a dark picture has less of that."""
+    difference = cv2.blur(cv2.absdiff(frame, seen).max(0), (3, 3))
+    box = cv2.boundingRect((difference > min(NOISE_LEVELS, int(seen.max()) // 32)).view(np.uint8))
+    return box if box[2] else None
+
+
+def _around(box: Sequence[int], margin_px: int, multiple_px: int) -> Window:
+    left, top, width, height = box
+    rows, columns = (
+        slice(
+            max(0, start - margin_px) // multiple_px * multiple_px,
+            -(-(start + length + margin_px) // multiple_px) * multiple_px,
+        )
+        for start, length in ((top, height), (left, width))
+    )
+    return rows, columns
+
+
+def _without_faint_pieces(raw: Probability) -> Probability:
+    """A copy without the pieces of which the student is nowhere sure."""
+    own = raw.copy()
+    if (part := own[around(own > 0.5)]).size:
+        count, pieces = cv2.connectedComponents((part > 0.5).view(np.uint8))
+        is_faint = np.bincount(pieces[part > SURE], minlength=count) < FEWEST_SURE_PX
+        part[is_faint[pieces] & (pieces > 0)] = 0.0
+    return own

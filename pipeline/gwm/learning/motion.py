@@ -22,7 +22,7 @@ from gwm.job import Job
 from gwm.learning.flow import compute_flow, flow_job
 from gwm.learning.photographs import Measured
 from gwm.learning.plan import CLIP_FRAMES, LearningPlan, flow_estimator
-from gwm.learning.sampled_motion import LARGER_SCALE, has_small_objects
+from gwm.learning.sampled_motion import LARGER_SCALE, are_long, has_small_objects
 from gwm.media.sources import Source
 from gwm.recordings.regions import RegionsOfInterest
 from gwm.run import Run
@@ -90,7 +90,8 @@ def flow_of_videos(
 ) -> FlowDataset:
     """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
 
-    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is.
+    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is. Long videos
+    give as many clips of half the length: their neighbouring frames add little to what other clips teach.
     """
     clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
     decode = DecodeConfig(
@@ -109,15 +110,18 @@ def flow_of_videos(
         storage.delete_folder(work)
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
-    if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates
-        max_clips = begun.description()["config"]["decode.max_clips"]
-        prepare = replace(prepare, decode=replace(prepare.decode, max_clips=max_clips))
+    if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
+        clips = {key: begun.description()["config"][f"decode.{key}"] for key in ("max_clips", "clip_frames")}
+    else:
+        clips = {"clip_frames": CLIP_FRAMES // 2} if are_long(videos, config.decode) else {}
+    prepare = replace(prepare, decode=replace(prepare.decode, **clips))
+    max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
 
     urls = [video.url for video in videos]  # with the signatures that no file may hold
-    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * config.max_frames))), urls)
+    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), urls)
     storage.delete_folder(storage.join(prepare.output, SKIPPED))  # these clips come first now
-    output = add_flow(run, replace(prepare, skip_motionless=False), urls)
+    output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), urls)
     if next(output.shards(), None) is None:
         first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
         raise GwmError(

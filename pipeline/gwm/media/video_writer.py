@@ -222,11 +222,11 @@ class StandardRange:
         """Of each value in the picture; white, as of paper, is 1 (ITU-R BT.2408)."""
 
     def __call__(self, image: Image) -> Image:
-        """The picture [H, W, 3]."""
+        """The picture [H, W, 3]; a fourth channel stays."""
         if self._transfer not in (ColorTrc.SMPTE2084, ColorTrc.ARIB_STD_B67):
             return image
-        light = np.clip(cv2.transform(cv2.LUT(image, self._light), BT2020_TO_BT709), 0, 1)
-        return np.asarray(cv2.convertScaleAbs(cv2.pow(light, 1 / 2.2), alpha=255), np.uint8)
+        light = np.clip(cv2.transform(cv2.LUT(image[..., :3], self._light), BT2020_TO_BT709), 0, 1)
+        return np.dstack([cv2.convertScaleAbs(cv2.pow(light, 1 / 2.2), alpha=255), image[..., 3:]])
 
 
 def copy_sound(video: str, began_s: float, silent: str, film: str, container: str = "mp4") -> bool:

@@ -23,6 +23,8 @@ from gwm.media.pictures import (
     overlay_objects,
     picture_size,
 )
+from gwm.media.sandbox import sandboxed
+from gwm.media.video import close_video
 from gwm.runtime.engine import execute
 from gwm.runtime.failures import unwrap
 from gwm.scoring.predictions import read_truth
@@ -39,23 +41,31 @@ def draw_samples(
     drawn: list[Sample] = []
     if not samples:
         return drawn
+    # Where keyframes are rare, to decode on from the last sample is far quicker than to begin anew.
+    samples = sorted(samples, key=_place)
     try:
         with Progress("report", unit="pictures", total=len(samples)) as progress:
-            for sample in execute([DrawSample(limits, flow)], samples, on_ray=on_ray):
+            for sample in execute([DrawSample(limits, flow, keep_open=not on_ray)], samples, on_ray=on_ray):
                 drawn.append(sample)
                 progress.advance()
     except Exception as error:
         if (known := unwrap(error)) is error:
             raise
         raise known from error
-    return sorted(drawn, key=lambda sample: (sample.name, sample.frame_index or 0))
+    if not on_ray:
+        sandboxed(limits, close_video)
+    return sorted(drawn, key=_place)
+
+
+def _place(sample: Sample) -> tuple[str, int]:
+    return sample.name, sample.frame_index or 0
 
 
 class DrawSample(Stage[Sample, Sample]):
     """Gives a sample its pictures, or a note where its image cannot be read again."""
 
-    def __init__(self, limits: DecodeLimits, flow: str | None) -> None:
-        self._limits, self._flow = limits, flow
+    def __init__(self, limits: DecodeLimits, flow: str | None, *, keep_open: bool = False) -> None:
+        self._limits, self._flow, self._keep_open = limits, flow, keep_open
 
     def work(self, unit: Sample) -> Iterator[Sample]:
         """The sample with `pictures`."""
@@ -77,7 +87,8 @@ class DrawSample(Stage[Sample, Sample]):
     def _pictures(self, sample: Sample, images: FrameList) -> Iterator[tuple[str, Image | None]]:
         """The pictures by title, all of one size; None where there is nothing to show."""
         size = picture_size(*sample.size, SIDE_PX)
-        image = np.ascontiguousarray(images.read(*size, self._limits)[0].transpose(1, 2, 0))
+        (planes,) = images.read(*size, self._limits, keep_open=self._keep_open)
+        image = np.ascontiguousarray(planes.transpose(1, 2, 0))
         yield "image", image
         if self._flow is not None:
             yield "flow", _flow_picture(self._flow, sample, size)

@@ -190,9 +190,8 @@ class Film:
                 positions = [mask.frame_index or 0 for mask in few]
                 frames = self._frames.pick(positions)
                 images = frames.read(*self._size, self._limits, keep_open=True, channels=channels)
-                for image in (images := images.transpose(0, 2, 3, 1)):
-                    image[..., :3] = shown(image[..., :3])
-                yield [*zip(self._times_s[positions].tolist(), map(draw, images, few), strict=True)]
+                pictures = (shown(np.asarray(cv2.merge([*planes]), np.uint8)) for planes in images)
+                yield [*zip(self._times_s[positions].tolist(), map(draw, pictures, few), strict=True)]
 
     def _add_sound(self) -> None:
         whole, container = Path(f"{self._path}-sound"), self._encoding.container

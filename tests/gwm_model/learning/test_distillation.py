@@ -44,7 +44,24 @@ def test_one_student_serves_two_views_while_it_gets_dark():
     assert made.is_usable == [True] * 3
     student = Student.of(made.student.state_dict())
     assert len(student.backgrounds) == 2
-    assert np.mean([*map(iou, student.probability(frames) > 0.5, np.stack(masks) > 0)]) > 0.85
+    assert np.mean([*map(iou, np.stack(student.probability(frames)) > 0.5, np.stack(masks) > 0)]) > 0.85
+
+
+@pytest.mark.parametrize("gain", [1.0, 0.1])
+def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
+    student = distilled(*video([1] * SECTION, [1.0] * SECTION)).student
+    scenery = np.tile(student.backgrounds.numpy(), (1, 1, 4, 6))
+    student = Student.of(student.state_dict() | {"backgrounds": torch.from_numpy(scenery)})
+    frames, shapes = np.repeat(scenery, 12, 0), []
+    for number, frame in enumerate(frames[2:10]):  # it comes, moves, rests and goes
+        frame[:, 60:68, 40 + 3 * min(number, 5) :][..., :8] = np.reshape([255, 40, 40], (3, 1, 1))
+    frames = [*(gain * frames).astype(np.uint8)]
+    whole = np.stack(student.probability(frames)) > 0.5
+    student.network.register_forward_pre_hook(lambda _, given: shapes.append(given[0][0, 0].numel()))
+    followed = np.stack([each.probability for each in student.predict(frames)]) > 0.5
+    assert whole[2:10].any((1, 2)).all()
+    assert iou(followed, whole) > 0.97
+    assert sum(shapes) < 0.3 * whole.size
 
 
 def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
