@@ -33,6 +33,7 @@ from gwm_model.config import ObjectiveConfig
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning import distillation
+from gwm_model.postprocessing import postprocess
 from gwm_model.postprocessing.postprocess import NetworkOutput
 
 SIZE = 48, 64
@@ -278,7 +279,8 @@ def test_an_interrupted_tracking_goes_on_to_the_same_bytes(monkeypatch):
     assert not verify("masks")
 
 
-def test_tables_say_when_and_where():
+def test_tables_say_when_and_where(monkeypatch):
+    monkeypatch.setattr(postprocess, "quality_of", lambda _: 0.6)
     record("videos/=1+1.mp4", creation_time="2024-05-17T14:03:00Z")
     assert segment("write_objects=true", images="videos") == DONE
     first, second = exported("events.csv")
@@ -294,6 +296,7 @@ def test_tables_say_when_and_where():
     ) + timedelta(seconds=10)
     assert [event["duration_s"] for event in exported("events.csv", "events.max_pause_s=2")] == ["8.0"]
     assert not exported("events.csv", "events.min_length_s=3.1")
+    assert not exported("events.csv", "min_quality=0.7")
 
     assert main(["export", "masks", "tracks.parquet"]) == DONE
     table = pq.read_table("tracks.parquet").to_pylist()

@@ -126,14 +126,19 @@ def read_masks(
     found = [row for row in rows if row.mask_rle is not None]
     if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
         raise without_tracks(untracked[0].source, config)
-    if config.min_quality and any(row.quality is None for row in found):
+    kept = [row for row in found if is_sharp_enough(row.quality, config)]
+    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(kept)}
+    return kept, Counter(images=len(kept), **counts)
+
+
+def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
+    """Whether a mask has `min_quality`; GwmError if it is too old to say."""
+    if config.min_quality and quality is None:
         raise GwmError(
             f"min_quality={config.min_quality:g} needs masks that say their quality, and an earlier version of gwm "
             f"made those of {config.masks}: make them again, or leave it out."
         )
-    kept = [row for row in found if (row.quality or 0.0) >= config.min_quality]
-    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(kept)}
-    return kept, Counter(images=len(kept), **counts)
+    return (quality or 0.0) >= config.min_quality
 
 
 def without_tracks(video: str, config: ExportConfig) -> GwmError:

@@ -4,6 +4,7 @@ import csv
 import io
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -18,7 +19,7 @@ from gwm.config import ExportConfig
 from gwm.datasets.masks import box_of, decode_mask, readable_mask
 from gwm.datasets.names import video_folder
 from gwm.export.objects import object_columns
-from gwm.export.shards import folder_of, mask_dataset, without_tracks
+from gwm.export.shards import folder_of, is_sharp_enough, mask_dataset, without_tracks
 from gwm.media.sandbox import sandboxed
 from gwm.recordings.events import events_of, timecode
 from gwm.recordings.videos import VideoMasks, shards_by_video
@@ -48,7 +49,8 @@ def write_events(config: ExportConfig) -> Counter[str]:
     counts = Counter(events=0)
 
     def rows(video: VideoMasks) -> Iterator[Row]:
-        for number, event in enumerate(events_of(video, config.events)[0], 1):
+        events, _ = events_of(video, config.events, partial(is_sharp_enough, config=config))
+        for number, event in enumerate(events, 1):
             counts["events"] += 1
             seconds = {name: getattr(event, name) for name in ("start_s", "end_s", "clearest_s")}
             yield {
@@ -69,8 +71,8 @@ def write_events(config: ExportConfig) -> Counter[str]:
 
 def write_tracks(config: ExportConfig) -> Counter[str]:
     """One table with a row for each object in each frame."""
-    counts = Counter(rows=0)
-    rows = (row for video in _videos(config, counts) for row in _objects(video, config, counts))
+    counts, columns = Counter(rows=0), object_columns(mask_dataset(config))
+    rows = (row for video in _videos(config, counts) for row in _objects(video, columns, config, counts))
     _write_table(config.output, TRACKS, rows)
     return counts
 
@@ -78,10 +80,11 @@ def write_tracks(config: ExportConfig) -> Counter[str]:
 def write_mot(config: ExportConfig) -> Counter[str]:
     """VIDEO.txt for each video, in which frames and pixels count from 1."""
     counts, sources = Counter(rows=0), dict[str, str]()
+    columns = object_columns(mask_dataset(config))
     for video in _videos(config, counts):
         name = folder_of(video.name, video_folder(video.name), sources)
         with storage.open_write(storage.join(config.output, f"{name}.txt")) as file:
-            for row in _objects(video, config, counts):
+            for row in _objects(video, columns, config, counts):
                 left, top, right, bottom = (row[side] + 1 for side in BOX)
                 box = f"{left},{top},{right - left + 1},{bottom - top + 1}"
                 file.write(f"{row['frame_index'] + 1},{row['object_id']},{box},1,-1,-1,-1\n".encode())
@@ -99,8 +102,9 @@ def _videos(config: ExportConfig, counts: Counter[str]) -> Iterator[VideoMasks]:
             progress.advance(**counts)
 
 
-def _objects(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[Row]:
-    columns = object_columns(mask_dataset(config))
+def _objects(
+    video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
+) -> Iterator[Row]:
     if not columns:
         say_once(
             "gwm: all that a mask shows is object 1; gwm segment with write_objects=true tells objects apart."
@@ -108,7 +112,7 @@ def _objects(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> I
     for rows in video.rows(["height_px", "width_px", "quality", *(columns or ["mask_rle"])]):
         if columns and any(row["object_ids"] is None for row in rows):
             raise without_tracks(video.name, config)
-        kept = [row for row in rows if (row["quality"] or 0.0) >= config.min_quality]
+        kept = [row for row in rows if is_sharp_enough(row["quality"], config)]
         with readable_mask(video.name):
             found = sandboxed(config.decode, _measured, kept)
         counts.update(rows=len(found), low_quality=len(rows) - len(kept))

@@ -1,7 +1,7 @@
 """Events: the times in which a video's masks show something."""
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from gwm.config import EventsConfig
@@ -27,15 +27,17 @@ class Event:
     """Its length without its pauses."""
 
 
-def events_of(video: VideoMasks, config: EventsConfig) -> tuple[list[Event], tuple[float, float]]:
-    """A video's events, and the times at which its masks begin and end."""
+def events_of(
+    video: VideoMasks, config: EventsConfig, counts: Callable[[float | None], bool] = lambda _: True
+) -> tuple[list[Event], tuple[float, float]]:
+    """The events in those masks of a video whose quality `counts`, and the times at which its masks begin and end."""
     rows = [
         (row["frame_index"], row["time_s"], row["area_fraction"], row["quality"])
         for some in video.rows(["area_fraction", "quality"])
         for row in some
     ]
     span = (rows[0][1], rows[-1][1] + video.clock.step_s) if rows else (0.0, 0.0)
-    return [*find_events(rows, video.clock.step_s, config)], span
+    return [*find_events((row for row in rows if counts(row[3])), video.clock.step_s, config)], span
 
 
 def find_events(
