@@ -246,11 +246,14 @@ class MergeConfig:
 class RefineConfig:
     """Postprocessing: from the network's grid to a mask at the image's size. A switch left at none follows `method`."""
 
-    method: Literal["none", "guided_filter", "crf", "sam2"] = "guided_filter"
-    """`guided_filter` and `crf` let the mask follow the image's edges; `none` interpolates between the cells.
+    method: Literal["auto", "none", "photo_decoder", "decoder", "guided_filter", "crf", "sam2"] = "auto"
+    """How the mask follows the image's edges: by the `decoder` on the network's device, or by `guided_filter` on CPUs.
 
-    `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that name. With `sam2`, SAM 2, which has
-    learned from labels, redraws the masks of `guided_filter`; it needs the extra `sam`.
+    `photo_decoder` is the first for photographs and the second for videos. `auto` means that; but `guided_filter` where
+    one of the steps below is set, and in outputs that were begun with it.
+    `none` interpolates between the cells. `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that
+    name. With `sam2`, SAM 2, which has learned from labels, redraws the masks of `guided_filter`; it needs the extra
+    `sam`.
     """
     radius_cells: int = 2
     """The guided filter's window, in cells of the network's grid to each side."""
@@ -263,11 +266,11 @@ class RefineConfig:
     crop_refinement: bool | None = None
     """A crop around a small object passes the network a second time; on unless method=none."""
     colour_cut: bool | None = None
-    """A graph cut assigns uncertain pixels by their colours; on with method=guided_filter."""
+    """A graph cut assigns uncertain pixels by their colours; on unless method is none or crf."""
     remove_specks: bool | None = None
-    """Tiny components and holes are removed; on with method=guided_filter."""
+    """Tiny components and holes are removed; on unless method is none or crf."""
     remove_faint_components: bool | None = None
-    """Components with far less confidence than the main one are removed; on with method=guided_filter."""
+    """Components with far less confidence than the main one are removed; on unless method is none or crf."""
 
     def __post_init__(self) -> None:
         at_least(1, radius_cells=self.radius_cells)
@@ -276,10 +279,19 @@ class RefineConfig:
     def runs(self, step: RefineStep) -> bool:
         """Whether a step runs: as its switch says, or else as `method` implies."""
         switch: bool | None = getattr(self, step)
-        implied = (
-            self.method != "none" if step == "crop_refinement" else self.method in ("guided_filter", "sam2")
-        )
+        implied = self.method not in (("none",) if step == "crop_refinement" else ("none", "crf"))
         return implied if switch is None else switch
+
+    def decodes(self, *, still: bool) -> bool:
+        """Whether the decoder runs, for photographs or for frames."""
+        return self.resolved().method in (("decoder", "photo_decoder") if still else ("decoder",))
+
+    def resolved(self) -> "RefineConfig":
+        """The config with the method that `auto` means."""
+        if self.method != "auto":
+            return self
+        is_plain = self == RefineConfig(use_flow=self.use_flow, remove_bars=self.remove_bars)
+        return replace(self, method="photo_decoder" if is_plain else "guided_filter")
 
     @property
     def needs_image(self) -> bool:
@@ -304,7 +316,8 @@ class Supervision:
     """Steps of postprocessing that made the examples' masks worse."""
 
     def applied_to(self, refine: RefineConfig) -> RefineConfig:
-        """The config with those of these steps switched off that it leaves open."""
+        """The resolved config, with those of these steps switched off that it leaves open."""
+        refine = refine.resolved()
         return replace(refine, **{step: False for step in self.steps_off if getattr(refine, step) is None})  # type: ignore[arg-type]
 
     @staticmethod

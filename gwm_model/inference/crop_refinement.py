@@ -18,8 +18,8 @@ MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
 CROP_SCALE = 0.7
 """Input scale for crops of still images, which do as well with half of the patches. Crops of frames need all."""
-LARGEST_CROP = 0.5
-"""A crop that covers a larger fraction of the image gains too little for its time."""
+LARGEST_CROP, LARGEST_BEFORE_DECODER = 0.5, 0.3
+"""A crop that covers a larger fraction of the image gains too little for its time; the second is for photographs."""
 FIRST_PASS_WEIGHT = 0.55
 """The first pass saw the whole image, so it decides where both are confident and disagree."""
 MOST_CELLS = 4
@@ -33,10 +33,13 @@ def refine_by_crops(
     coarse: Sequence[Float[Tensor, "h w"]],
     images: Sequence[Downscaled],
     predict: Callable[[Sequence[Image]], Sequence[Float[Tensor, "h w"]]],
+    largest: float = LARGEST_CROP,
 ) -> list[Float[Tensor, "h w"]]:
     """Refines the probabilities of small objects; `predict` gives the probabilities of crops."""
     boxes = {
-        number: box for number, one in enumerate(to_cpu(coarse)) if (box := surroundings(one)) is not None
+        number: box
+        for number, one in enumerate(to_cpu(coarse))
+        if (box := surroundings(one, largest)) is not None
     }
     refined = [*coarse]
     crops = [
@@ -47,7 +50,7 @@ def refine_by_crops(
     return refined
 
 
-def surroundings(probability: Float[Tensor, "h w"]) -> Box | None:
+def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CROP) -> Box | None:
     """The cells around the object; None where there is none, or where these fill much of the picture."""
     inside = probability.cpu().numpy() > 0.5
     sides = []
@@ -59,7 +62,7 @@ def surroundings(probability: Float[Tensor, "h w"]) -> Box | None:
         margin = round(MARGIN * (stop - first))
         sides += [max(0, first - margin), min(length, stop + margin)]
     top, bottom, left, right = sides
-    is_small = (bottom - top) * (right - left) <= LARGEST_CROP * inside.size
+    is_small = (bottom - top) * (right - left) <= largest * inside.size
     return (top, bottom, left, right) if is_small else None
 
 

@@ -5,9 +5,11 @@ from jaxtyping import Float, UInt8
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
+from gwm_model.config import RefineConfig
 from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.object_finder import ObjectFinder, drop_full_masks
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing.decoder import load_decoder
 
 INPUT = "images"
 OUTPUTS = ("masks", "object")
@@ -16,32 +18,35 @@ EXAMPLES = 2
 
 
 class ObjectNetwork(nn.Module):
-    """Resized images of any aspect ratio -> probabilities of the K regions and of the object, on the network's grid.
+    """Resized images of any aspect ratio -> probabilities of the K regions on the network's grid, and of the object.
 
-    This is the first pass of `ObjectFinder.predict` for still images. It leaves out what a fixed graph cannot follow,
-    stray parts and crop refinement, so it corresponds to `gwm segment merge.drop_stray_parts=false refine.method=none
-    precision=float32`.
+    This is `ObjectFinder.predict` for still images in float32, with the decoder. It leaves out what a fixed graph
+    cannot follow: bars, stray parts and crop refinement.
     """
 
     def __init__(self, segmenter: Segmenter):
         super().__init__()
         self.segmenter = segmenter
-        self.finder = ObjectFinder(segmenter=segmenter)
+        self.finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="decoder"))
+        self.decoder = load_decoder(self.finder.device)
 
     def forward(
         self, images: UInt8[Tensor, "B 3 H W"]
-    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B h w"]]:
+    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B H W"]]:
         """Region and object probabilities of RGB images."""
         logits, maps = self.segmenter.forward_resized(images.float() / 255, still=True)
         masks = logits.softmax(1)
         if self.segmenter.finds_objects(still=True):
-            return masks, drop_full_masks(masks[:, 1])
-        sides = self.finder.sides(masks, maps[self.segmenter.compared_map])
-        return masks, drop_full_masks(foreground_probability(masks, *sides))
+            coarse = masks[:, 1]
+        else:
+            coarse = foreground_probability(
+                masks, *self.finder.sides(masks, maps[self.segmenter.compared_map])
+            )
+        return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine)
 
 
 def export_program(segmenter: Segmenter) -> ExportedProgram:
-    """The network as a graph: `images` uint8 RGB [B, 3, H, W] -> `masks` [B, K, h, w], `object` [B, h, w].
+    """The network as a graph: `images` uint8 RGB [B, 3, H, W] -> `masks` [B, K, h, w], `object` [B, H, W].
 
     B, H and W are dynamic. The caller resizes an image to `segmenter.inputs().for_image(height, width)`.
     """

@@ -4,6 +4,7 @@
 2. The regions are merged into two sides, and one of them is the object (`merge.py`).
 3. Parts that only move with the object are dropped (`stray_parts.py`).
 4. A crop around a small object passes the segmenter a second time (`crop_refinement.py`).
+5. The decoder, by default for photographs, fits the probability to the image's edges.
 
 `postprocess` then makes the mask, on a CPU. A still image decides steps 2 and 3 for itself. A video decides them once
 for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
@@ -37,7 +38,12 @@ from gwm_model.images import (
     encode_downscaled,
     scaled_size,
 )
-from gwm_model.inference.crop_refinement import CROP_SCALE, refine_by_crops
+from gwm_model.inference.crop_refinement import (
+    CROP_SCALE,
+    LARGEST_BEFORE_DECODER,
+    LARGEST_CROP,
+    refine_by_crops,
+)
 from gwm_model.inference.flow_refinement import explain_flow
 from gwm_model.inference.merge import (
     choose_foreground,
@@ -54,7 +60,8 @@ from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
-from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.postprocessing.decoder import decoded
+from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
 from gwm_model.released import add_former_names
 
 T = TypeVar("T")
@@ -117,8 +124,9 @@ class ObjectFinder:
     """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
 
     def __post_init__(self) -> None:
-        if self.segmenter.supervision is not None:
-            object.__setattr__(self, "refine", self.segmenter.supervision.applied_to(self.refine))
+        supervision = self.segmenter.supervision
+        refine = supervision.applied_to(self.refine) if supervision else self.refine.resolved()
+        object.__setattr__(self, "refine", refine)
 
     def predict(
         self,
@@ -128,8 +136,9 @@ class ObjectFinder:
         decision: VideoDecision | None = None,
         flow: FrameFlow | None = None,
         features: Features = "none",
+        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
     ) -> list[NetworkOutput]:
-        """Runs the network on images of any shapes, and returns their coarse probabilities on the CPU.
+        """Runs the network on images of any shapes, and returns their probabilities on the CPU.
 
         Args:
             images: the downscaled images. Beside `resized`, they are read only to be cropped.
@@ -137,6 +146,7 @@ class ObjectFinder:
             decision: for frames of one shot, the result of `decide`; None for still images.
             flow: the optical flow of these frames, by which their probabilities are refined.
             features: the feature maps to keep, which stay on the device.
+            within: where each image's object may be, as in `postprocess`.
 
         Raises:
             FloatingPointError: the network's output is not finite.
@@ -151,8 +161,17 @@ class ObjectFinder:
             )
         outputs = self._predict_coarse(resized, decision, flow, features)
         probabilities = [output.probability for output in outputs]
+        is_decoded = self.refine.decodes(still=decision is None)
         if self.refine.runs("crop_refinement"):
-            probabilities = refine_by_crops(probabilities, images, partial(self._predict_crops, decision))
+            largest = LARGEST_BEFORE_DECODER if is_decoded and decision is None else LARGEST_CROP
+            probabilities = refine_by_crops(
+                probabilities, images, partial(self._predict_crops, decision), largest
+            )
+        if is_decoded:
+            for index, region in enumerate(within):
+                if region is not None:
+                    probabilities[index] = only_near(probabilities[index], contents[index].crop_maps(region))
+            probabilities = decoded(resized, probabilities, self.refine, self._images_at_once)
         moved = zip(
             outputs,
             to_cpu([output.regions for output in outputs]),
@@ -161,7 +180,7 @@ class ObjectFinder:
             strict=True,
         )
         return [
-            uncropped(replace(output, regions=regions, probability=own), content)
+            uncropped(replace(output, regions=regions, probability=own, is_decoded=is_decoded), content)
             for output, regions, own, content in moved
         ]
 

@@ -5,7 +5,7 @@
 3. By option, SAM 2 redraws it (`sam.py`).
 4. It is enlarged to the original size, and thresholded at one half.
 
-`RefineConfig` has a switch for each step.
+`RefineConfig` has a switch for each step. After the decoder (`decoder.py`), only the last one is left.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import RefineConfig
-from gwm_model.images import Downscaled, as_pixels
+from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import separate_objects
 from gwm_model.postprocessing.sam import load_sam
@@ -38,9 +38,11 @@ class NetworkOutput:
     features: Float[Tensor, "C i j"]
     """The feature map by which patches are compared; empty unless features were asked for."""
     probability: Float[Tensor, "g l"]
-    """The object's probability, on a finer grid after crop refinement."""
+    """The object's probability, on a finer grid after crop refinement, and at the input size after the decoder."""
     maps: tuple[Tensor, ...] = ()
     """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
+    is_decoded: bool = False
+    """Whether `probability` follows the image's edges already, and has only to be enlarged."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -94,17 +96,11 @@ def postprocess(
         device: where SAM 2 computes, with `config.method` sam2.
         within: where the object may be; None for anywhere.
     """
-    pixels = as_pixels(image) if image is not None and config.needs_image else None
-    coarse = output.probability.cpu()
-    if within is not None:  # already here, or what lies outside could make specks of what lies inside
-        near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
-        coarse = coarse * torch.from_numpy(near)
-    sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
-    refined = upsample(torch.stack(sides), pixels, config)[-1].numpy()
-    if pixels is not None:
-        refined = along_colours(refined, pixels, config)
-        if config.method == "sam2":
-            refined = load_sam(device).redraw(refined, pixels)
+    is_read = config.needs_image and (with_regions or not output.is_decoded)
+    pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
+    refined = (
+        coarse.numpy() if output.is_decoded else _refined(only_near(coarse, within), pixels, config, device)
+    )
     probability, regions = _enlarged(refined, size_px), None
     if within is not None:
         probability, refined = probability * within, refined * _covered(within, refined.shape)
@@ -113,6 +109,26 @@ def postprocess(
             [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
         )
     return Prediction(probability > 0.5, quality_of(probability), small_probability=refined, regions=regions)
+
+
+def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:
+    """The probability with zeros far from a region: what lies outside could make specks of what lies inside."""
+    if within is None:
+        return coarse
+    near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
+    return coarse * torch.from_numpy(near).to(coarse.device)
+
+
+def _refined(
+    coarse: Float[Tensor, "h w"], pixels: Image | None, config: RefineConfig, device: str
+) -> Float[np.ndarray, "H W"]:
+    sides = [1 - coarse, coarse] if config.method == "crf" else [coarse]
+    refined = np.asarray(upsample(torch.stack(sides), pixels, config)[-1].numpy())
+    if pixels is not None:
+        refined = along_colours(refined, pixels, config)
+        if config.method == "sam2":
+            refined = load_sam(device).redraw(refined, pixels)
+    return refined
 
 
 def quality_of(probability: Float[np.ndarray, "H W"]) -> float:

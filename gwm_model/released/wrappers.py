@@ -1,6 +1,7 @@
 """Released functions and methods whose work `predict` and `postprocess` do today. See `aliases.py`."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,12 @@ from gwm_model.postprocessing.upsampling import upsample
 
 
 def see(self: Any, guides: Sequence[Image]) -> list[NetworkOutput]:
-    """`ObjectFinder.predict` for still images, with features, on the network's device."""
+    """`ObjectFinder.predict` for still images, with features, on the network's device.
+
+    Its callers postprocess by `object_at_image_size`, so the decoder does not.
+    """
+    if self.refine.decodes(still=True):
+        self = replace(self, refine=replace(self.refine, method="guided_filter"))
     return _on(self.device, self.predict(guides, features="compared"))
 
 

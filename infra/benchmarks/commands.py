@@ -4,15 +4,12 @@ Photographs are those of ECSSD, and ten of them enlarged to the 12 megapixels of
 """
 
 import shutil
-import subprocess
-import sys
 import tempfile
-import time
 from pathlib import Path
 
 import cv2
 import numpy as np
-from common import DATA, report, rounded
+from common import DATA, EARLIER, measured, report, rounded
 
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.hub import published_dinov2
@@ -23,9 +20,7 @@ PEER = Path(__file__).with_name("rembg_way.py")
 
 def seconds(*words: str | Path) -> float:
     """Wall seconds of a command of Python that ends well."""
-    began = time.perf_counter()
-    subprocess.run([sys.executable, *map(str, words)], check=True, capture_output=True)
-    return time.perf_counter() - began
+    return measured(*words)[0]
 
 
 def photographs(folder: Path, count: int, size_px: tuple[int, int] | None = None) -> Path:
@@ -77,9 +72,20 @@ def main() -> None:
 
         u2net.write_onnx(f"{folder}/u2net.onnx")
         theirs = seconds(PEER, folder / "u2net.onnx", many, folder / "c")
-        ours = seconds(*gwm, "segment", many, folder / "d", model)
+        ours, mib = measured(*gwm, "segment", many, folder / "d", model)
         faster, spent = theirs / ours, rounded(rembg_s=theirs, gwm_s=ours)
-        report("commands", "100 photographs", "times the speed of rembg's way", faster, at_least=1, **spent)
+        report("commands", "100 photographs", "times the speed of rembg's way", faster, at_least=4, **spent)
+        if EARLIER:
+            before, before_mib = measured(*gwm, "segment", many, folder / "e", model, earlier=True)
+            spent = rounded(earlier_s=before, mib=mib, earlier_mib=before_mib)
+            report(
+                "commands",
+                "100 photographs",
+                "times the earlier speed",
+                before / ours,
+                at_least=1.25,
+                **spent,
+            )
 
 
 if __name__ == "__main__":

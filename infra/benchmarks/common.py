@@ -2,6 +2,8 @@
 
 import os
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -15,6 +17,8 @@ import numpy.typing as npt
 from gwm.datasets.units import Outcome
 
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
+EARLIER = os.environ.get("GWM_EARLIER")
+"""A checkout of another version, beside which whole commands are timed."""
 T = TypeVar("T")
 U = TypeVar("U")
 
@@ -51,6 +55,18 @@ def side_by_side(
         expected=expected,
         result=result,
     )
+
+
+def measured(*words: object, earlier: bool = False) -> tuple[float, float]:
+    """Wall seconds and peak MiB of a command of Python that ends well, by this version of gwm or by the EARLIER one."""
+    environment = os.environ | ({"PYTHONPATH": f"{EARLIER}:{EARLIER}/pipeline"} if earlier else {})
+    began, command = time.perf_counter(), [sys.executable, "-P", *map(str, words)]
+    with subprocess.Popen(
+        command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    ) as process:
+        _, status, usage = os.wait4(process.pid, 0)
+    assert status == 0, words
+    return time.perf_counter() - began, usage.ru_maxrss / 1024
 
 
 def steady_rates(outcomes: Iterable[Outcome], stage: str) -> tuple[float, float]:

@@ -75,8 +75,9 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
         sent = pickle.dumps(next(network(pickle.loads(arrived))), protocol=5)
     between = time.thread_time()
     count = len(next(refine(pickle.loads(sent))).masks)
+    after_ms = 1000 * (time.thread_time() - between) / count
+    report("gpu_worker", case, "CPU ms an image after the network", after_ms, at_most=10)
     details = rounded(
-        postprocessing_ms=1000 * (time.thread_time() - between) / count,
         network_python_ms=1000 * in_torch.network_python_s / count,
         torch_calls=in_torch.num_calls / count,
         kb_in=len(arrived) / 1000 / count,

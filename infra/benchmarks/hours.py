@@ -1,8 +1,9 @@
 """Long videos: the fast path beside the full model, DVR-Scan and OpenCV's background subtraction; and tracks.
 
-    python infra/benchmarks/hours.py WORK [speed] [scan] [quality] [changes] [flies]
+    python infra/benchmarks/hours.py WORK [speed] [scan] [quality] [changes] [flies] [memory]
 
 WORK keeps a model of each video. `speed` learns its own, and `scan` needs the package dvr-scan-headless.
+GWM_EARLIER names a checkout of another version, which `speed` times too.
 """
 
 import csv
@@ -12,14 +13,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
-from itertools import permutations
+from itertools import islice, permutations
 from pathlib import Path
 from typing import Any
 
 import cv2
 import numpy as np
 import pyarrow.parquet as pq
-from common import DATA, report, rounded
+from common import DATA, EARLIER, measured, report, rounded
 
 from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
 from gwm.media.scenes import write_video
@@ -27,7 +28,7 @@ from gwm.scoring.metrics import jaccard
 
 LONG = DATA / "footage/long"
 SHARDS_ALONE = ("write_files=false", "report.num_samples=0")
-FRAMES_COMPARED = 50
+FRAMES_COMPARED, FRAMES_PROJECTED = 50, 256
 
 
 def gwm(*words: object) -> dict[str, Any]:
@@ -106,10 +107,27 @@ def overlap_with_full_model(name: str, output: Path, model: str, work: Path) -> 
     report("hours", name, "overlap with the full model", overlap, at_least=85)
 
 
+def earlier_seconds(name: str, num_frames: int, work: Path) -> float:
+    """The EARLIER version's learning, and its time for all frames, projected from the first ones."""
+    model, output, part = fresh(work / "earlier-model"), fresh(work / "earlier"), work / "part.mp4"
+    learning_s, _ = measured(
+        "-m", "gwm", "adapt", LONG / f"{name}.mp4", model, "report.num_samples=0", earlier=True
+    )
+    write_video(part, np.stack([*islice(frames_of(name), FRAMES_PROJECTED)]))
+    measured("-m", "gwm", "segment", part, output, f"model={model}", earlier=True)
+    spent = json.loads((output / "summary.json").read_text())["seconds"]
+    frames_s = sum(spent[stage] for stage in ("load_chunk", "segment_images", "write_overlay"))
+    return float(learning_s + frames_s * num_frames / FRAMES_PROJECTED)
+
+
 def speed(work: Path) -> None:
     """Whole default commands."""
-    for name in ("mouse-arena", "highway"):
+    for name, times in (("mouse-arena", 10), ("highway", 3)):
         made = gwm("segment", LONG / f"{name}.mp4", fresh(work / name))
+        if EARLIER:
+            before = earlier_seconds(name, made["images"], work)
+            spent = rounded(earlier_s=before)
+            report("hours", name, "times the earlier speed", before / made["wall_s"], at_least=times, **spent)
         spent = rounded(wall_s=made["wall_s"], after_learning_s=made["seconds"]["total"])
         report(
             "hours", name, "frames a second", made["images"] / made["wall_s"], **spent, **made["fast_path"]
@@ -205,8 +223,25 @@ def flies(work: Path) -> None:
     )
 
 
+def memory(work: Path) -> None:
+    """The default command with tracks, on a tenth of a video and on all of it."""
+    name, options = "mouse-arena", (model_of("mouse-arena", work), "write_objects=true")
+    short, whole = (
+        measured("-m", "gwm", "segment", LONG / f"{name}.mp4", fresh(work / "memory"), *options, *end)[1]
+        for end in (["decode.end_s=33.3"], [])
+    )
+    report(
+        "hours",
+        name,
+        "times the memory of a tenth",
+        whole / short,
+        at_most=1.2,
+        **rounded(short=short, whole=whole),
+    )
+
+
 PARTS: dict[str, Callable[[Path], None]] = {
-    each.__name__: each for each in (speed, scan, quality, changes, flies)
+    each.__name__: each for each in (speed, scan, quality, changes, flies, memory)
 }
 
 if __name__ == "__main__":

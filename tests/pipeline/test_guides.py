@@ -164,10 +164,13 @@ def free_port() -> int:
 
 
 OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "mlflow.md"}
+SLOW = {"export.md"}
 
 
 @pytest.mark.xdist_group("guides")  # or each process would make the material
-@pytest.mark.parametrize("page", sorted(OTHERS))
+@pytest.mark.parametrize(
+    "page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in sorted(OTHERS)]
+)
 def test_every_block_runs(page: str, material: Path, without_ray: None) -> None:
     run_blocks(page, {"8000": str(free_port())})
 

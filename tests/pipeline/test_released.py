@@ -152,7 +152,15 @@ def test_masks_with_soft_borders_go_on_and_are_those_of_today(
     assert after == before
     assert verify(output) == []
 
-    run("segment", inputs, str(tmp_path), *options, "precision=float32", code=PARTIAL)
+    run(
+        "segment",
+        inputs,
+        str(tmp_path),
+        *options,
+        "precision=float32",
+        "refine.method=guided_filter",
+        code=PARTIAL,
+    )
     today = rows_of(str(tmp_path))
     for key, row in before.items():
         if row.error is None:
@@ -197,6 +205,7 @@ def test_masks_with_keys_go_on_with_one_archive_more(run: Run, residual_model: s
         old, new = (decode_mask(each.mask_rle, row.height_px, row.width_px) for each in (row, again))
         assert old.any()
         assert (old != new).mean() < 0.02  # CPUs differ in their kernels for int8
+    assert Dataset.read(output, kind="masks").description()["config"]["refine.method"] == "guided_filter"
     assert verify(output) == []
 
 

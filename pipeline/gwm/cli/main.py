@@ -23,7 +23,7 @@ from gwm.cli.schema import CONFIGS, complete_command, complete_word, see_equals_
 from gwm.common.console import end_waiting, getting_ready, print_result, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError
 from gwm.common.local_ray import keep_ray_to_this_machine
-from gwm.common.torch_setup import shorten_spin_waits
+from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
 from gwm_model.errors import first_line
 from gwm_model.released import add_former_names
 
@@ -260,6 +260,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     see_equals_sign()
     shorten_spin_waits()
+    if arguments is None:  # the process is gwm's own
+        collect_garbage_rarely()
     before = signal.signal(signal.SIGTERM, _on_terminate)
     try:
         return int(

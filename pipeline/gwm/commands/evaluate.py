@@ -37,7 +37,8 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     model = None
     if config.model is not None:
         check_finder(config)
-        config = replace(config, model=model_folder(config.model, config.tracking, config.output))
+        folder = model_folder(config.model, config.tracking, config.output)
+        config = replace(config, model=folder, refine=config.refine.resolved())
         model = Model.open(str(config.model), config.input_scales)
     job = resolve(
         "evaluate",

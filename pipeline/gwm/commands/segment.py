@@ -23,7 +23,7 @@ from gwm.report.masks import write_segment_report
 from gwm.report.overlays import videos_of, write_overlays
 from gwm.run import Run, SharedOptions, open_run
 from gwm.runtime.engine import Workload, execute
-from gwm.runtime.job_run import JobRun, for_workers, resolve
+from gwm.runtime.job_run import JobRun, for_workers, resolve, with_refinement
 from gwm.runtime.registered_model import model_folder
 from gwm.scoring.example_files import examples_digest, read_example_masks
 from gwm.stage import Stage
@@ -211,6 +211,7 @@ def masks_job(
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
         contents["examples_sha256"] = examples_sha256
+    config = with_refinement(config)
     if model is not None and (supervision := read_supervision(model.url)):
         config = replace(config, refine=supervision.applied_to(config.refine))
     config = replace(config, model=model.url if model else own_model(config))

@@ -92,7 +92,7 @@ class SegmentPlacement(ClusterPlacement):
     load_chunk: TaskPlacement = TaskPlacement(num_cpus=0.5)
     segment_images: StagePlacement = StagePlacement()
     refine_masks: TaskPlacement = TaskPlacement(num_cpus=0.5)
-    """Postprocessing, beside GPUs and with refine.method=crf."""
+    """Beside GPUs, and with refine.method=crf: enlarges and encodes masks, and postprocesses unless the decoder has."""
     write_mask_shard: TaskPlacement = TaskPlacement(num_cpus=0.25)
     track_objects: TaskPlacement = TaskPlacement()
     write_overlay: TaskPlacement = TaskPlacement()

@@ -3,7 +3,9 @@
 Torch takes seconds to import, and a command that has nothing to compute needs none.
 """
 
+import atexit
 import ctypes
+import gc
 import os
 import platform
 import re
@@ -17,6 +19,7 @@ from gwm.common.console import say
 # Numbers from malloc.h
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 INT32_MAX = 2**31 - 1
+YOUNG_OBJECTS = 20_000
 SPIN_COUNT = 1000
 """How often a thread of OpenMP looks for work before it sleeps; by default 300,000. With 10,000, little is gained."""
 
@@ -29,6 +32,12 @@ def shorten_spin_waits() -> None:
     """
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", str(SPIN_COUNT))
+
+
+def collect_garbage_rarely() -> None:
+    """Spares a second: Python would search all of torch's objects several times during the import, and at the end."""
+    gc.set_threshold(YOUNG_OBJECTS)
+    atexit.register(gc.freeze)
 
 
 @contextmanager

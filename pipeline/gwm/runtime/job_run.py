@@ -89,6 +89,18 @@ def with_values_as_begun(
     return replace(config, fast_path=bool(is_fast)), values | ({"fast_path": True} if is_fast else {})
 
 
+def with_refinement(config: SegmentConfig) -> SegmentConfig:
+    """Resolves refine.method=auto, in a begun output to the one of its two meanings that this has."""
+    if config.refine.method != "auto":
+        return config
+    begun = Dataset.found(config.output)
+    method: Any = begun and begun.description()["config"].get("refine.method")
+    is_kept = method in ("photo_decoder", "guided_filter")
+    return replace(
+        config, refine=replace(config.refine, method=method) if is_kept else config.refine.resolved()
+    )
+
+
 def for_workers(job: Job[Inference]) -> Job[Inference]:
     """The job as workers get it: on a cluster, with the driver's copy of weights that the model does not contain."""
     if is_one_machine(job.config.placement):

@@ -100,9 +100,9 @@ class ChunkLoader:
         decoded, resized = [*map(decode_image, loaded.pictures)], None
         if loaded.images is None:
             resized = [np.ascontiguousarray(self._model.inputs.resize(each)) for each in decoded]
-        return replace(
-            loaded, resized=resized, decoded=decoded if self._config.refine.runs("crop_refinement") else ()
-        )
+        refine = self._config.refine  # before the decoder, few photographs are cropped: their JPEGs do
+        crops = refine.runs("crop_refinement") and not (loaded.images is None and refine.decodes(still=True))
+        return replace(loaded, resized=resized, decoded=decoded if crops else ())
 
     def load_parts(self, chunk: Chunk) -> Iterator[tuple[Chunk, LoadedImages]]:
         """The chunk with its images; released when a chunk could be a whole video."""

@@ -1,6 +1,7 @@
 """The two inference stages: `SegmentImages` calls `predict`, and `RefineMasks` calls `postprocess`.
 
-A worker on a CPU does both in the first stage. Beside a GPU they run apart, so that Ray scales each by itself.
+A worker on a CPU does both in the first stage. Beside a GPU they run apart, so that Ray scales each by itself;
+after the decoder, the second one only enlarges masks and encodes them.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +27,6 @@ from gwm.media.pictures import encode_png
 from gwm.recordings.regions import RegionsOfInterest
 from gwm.recordings.students import Lesson, give, load_student
 from gwm.stage import Stage
-from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.images import Downscaled, as_pixels
 from gwm_model.inference.object_finder import VideoDecision
@@ -85,19 +85,26 @@ class SegmentImages(Stage[Chunk | Lesson, Chunk | Outcome]):
             masks=[each.regions.numpy()[written] for each in outputs],
             object_probability=[each.probability.numpy() for each in outputs],
         )
-        chunk.loaded = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=loaded.pictures)
+        config = self._config
+        is_read = (
+            not config.refine.decodes(still=not chunk.is_video) or config.write_segments or config.write_alpha
+        )
+        pictures = loaded.pictures if is_read else []
+        chunk.loaded = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures)
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         """The network's outputs for a chunk's readable images."""
-        images = loaded.decoded or loaded.pictures
+        images, watched = loaded.decoded or loaded.pictures, _watched(chunk, self._roi)
         if loaded.images is None:
-            return self._finder.predict(images, loaded.resized)
+            return self._finder.predict(images, loaded.resized, within=watched)
         if chunk.student is not None:
             return self._student(chunk.student, str(self._finder.device)).predict(loaded.frames)
         outputs = list[NetworkOutput]()
         for own, decision in self._decisions(chunk, loaded):
             flow = loaded.flow and loaded.flow.pick(own)
-            outputs += self._finder.predict(images[own], loaded.frames[own], decision=decision, flow=flow)
+            outputs += self._finder.predict(
+                images[own], loaded.frames[own], decision=decision, flow=flow, within=watched[own]
+            )
         return outputs
 
     def _decisions(self, chunk: Chunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
@@ -148,21 +155,28 @@ def add_masks(chunk: Chunk, config: SegmentConfig, roi: RegionsOfInterest) -> No
     if chunk.regions is None:
         raise ValueError("a chunk must be segmented first")
     loaded = images_of(chunk)
+    is_decoded = (
+        config.refine.decodes(still=not chunk.is_video) or chunk.student is not None
+    )  # it has learned the edges too
     outputs = [
-        NetworkOutput(torch.from_numpy(regions), torch.empty(0), torch.from_numpy(probability))
+        NetworkOutput(
+            torch.from_numpy(regions), torch.empty(0), torch.from_numpy(probability), is_decoded=is_decoded
+        )
         for regions, probability in zip(chunk.regions.masks, chunk.regions.object_probability, strict=True)
     ]
-    if chunk.student is not None:  # it has learned the postprocessing too
-        config = replace(config, refine=RefineConfig(method="none"))
-    names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
-    watched = [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
-    chunk.masks = chunk_masks(chunk, loaded, outputs, loaded.pictures, config, watched)
+    chunk.masks = chunk_masks(chunk, loaded, outputs, loaded.pictures, config, _watched(chunk, roi))
     chunk.loaded = chunk.regions = None
     if config.write_objects and not chunk.is_video:  # those of videos are numbered when all masks are there
         objects = ImageObjects()
         for row in loaded.readable(chunk.masks):
             objects.add(None, None, _pixels(row))
         chunk.masks = _with_columns(chunk.masks, objects.columns())
+
+
+def _watched(chunk: Chunk, roi: RegionsOfInterest) -> list[Mask | None]:
+    loaded = images_of(chunk)
+    names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
+    return [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
 
 
 def chunk_masks(

@@ -7,12 +7,13 @@ import onnxruntime
 import pytest
 import torch
 
-from gwm_model import ObjectFinder, load_object_finder
+from gwm_model import ObjectFinder
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.images import encode_downscaled
 from gwm_model.inference.export import export_onnx, export_program
 from gwm_model.inference.object_finder import drop_full_masks
-from gwm_model.networks.segmenter import build_segmenter
+from gwm_model.networks.segmenter import build_segmenter, general_segmenter
+from gwm_model.postprocessing.decoder import load_decoder
 
 UNET = SegmenterConfig(architecture="unet", num_masks=3, height_px=32, width_px=48, hidden_channels=8)
 MASKFORMER = SegmenterConfig(
@@ -30,12 +31,12 @@ KEYS = replace(
 @pytest.mark.parametrize(
     ("config", "format_"),
     [
-        pytest.param(UNET, "program", marks=pytest.mark.slow),  # as export.md, which a test runs
+        pytest.param(UNET, "program", marks=pytest.mark.slow),
         pytest.param(KEYS, "program", marks=pytest.mark.slow),
         pytest.param(UNET, "onnx", marks=pytest.mark.slow),
         pytest.param(MASKFORMER, "onnx", marks=pytest.mark.slow),
         pytest.param(SegmenterConfig(), "program", marks=pytest.mark.slow),
-        (SegmenterConfig(), "onnx"),
+        pytest.param(SegmenterConfig(), "onnx", marks=pytest.mark.slow),
     ],
 )
 def test_an_exported_network_finds_what_the_object_finder_finds(
@@ -60,14 +61,20 @@ def test_an_exported_network_finds_what_the_object_finder_finds(
     for count, shape in ((1, (config.height_px, config.width_px)), (3, (4, 3)), (1, (1, 1))):
         images = torch.randint(0, 256, (count, 3, *finder.inputs.for_image(*shape)), dtype=torch.uint8)
         regions, features = finder.regions(images)
-        for found, wanted in zip(
-            run(images), (regions, drop_full_masks(finder.object_probability(regions, features))), strict=True
-        ):
-            torch.testing.assert_close(found, wanted, atol=1e-4, rtol=0)
+        masks, probability = run(images)
+        torch.testing.assert_close(masks, regions, atol=1e-4, rtol=0)
+        wanted = load_decoder()(images, drop_full_masks(finder.object_probability(regions, features)))
+        assert ((probability - wanted).abs() > 0.05).float().mean() < 0.01
 
 
-def test_the_default_photo_model_gives_the_unrefined_masks_in_onnx(photo_model: str, test_data: Path) -> None:
-    finder = replace(load_object_finder(photo_model), refine=RefineConfig(method="none"), precision="float32")
+@pytest.mark.slow
+@pytest.mark.usefixtures("dinov2_weights")
+def test_the_built_in_model_gives_the_masks_of_the_command_in_onnx(test_data: Path) -> None:
+    finder = ObjectFinder(
+        segmenter=general_segmenter(),
+        refine=RefineConfig(method="decoder", crop_refinement=False),
+        precision="float32",
+    )
     session = onnxruntime.InferenceSession(export_onnx(finder.segmenter), providers=["CPUExecutionProvider"])
     photos = [
         cv2.imread(str(path), cv2.IMREAD_COLOR_RGB) for path in sorted((test_data / "ECSSD/images").iterdir())

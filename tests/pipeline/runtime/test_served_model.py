@@ -114,7 +114,8 @@ def test_the_same_image_has_the_same_mask_everywhere(
 def test_a_served_model_answers_what_segment_writes(segment_stages: Any, images: Path) -> None:
     files = sorted(images.iterdir())
     expected = written(segment_stages, refine=RefineConfig(method="guided_filter"))
-    answers = _load_pyfunc(segment_stages.model).predict({"image": [file.read_bytes() for file in files]})
+    served = _load_pyfunc(segment_stages.model, {"refine.method": "guided_filter"})
+    answers = served.predict({"image": [file.read_bytes() for file in files]})
     assert len(answers) == 4
     assert_same(answers, expected)
     assert answers[0]["error"] == "image 0 is not an image that can be read: it is cut off"

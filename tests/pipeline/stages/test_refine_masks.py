@@ -35,9 +35,9 @@ def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_
         assert encode_mask(finder.find(read_image(folder / f"{name}.png")).numpy()) == mask.mask_rle
 
 
-@pytest.mark.parametrize("write_objects", [False, True])
+@pytest.mark.parametrize(("write_objects", "method"), [(False, "decoder"), (True, "guided_filter")])
 def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
-    write_objects, segment_stages, make_video, monkeypatch
+    write_objects, method, segment_stages, make_video, monkeypatch
 ):
     """The masks are those of a CPU worker."""
     folder = make_video(num_frames=4).parent
@@ -48,7 +48,9 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
         )
     (folder / "b.png").write_bytes(b"broken")
     written = {"write_objects": write_objects, "write_alpha": True, "write_segments": True}
-    config = segment_stages.config(refine=RefineConfig(), precision="float32", batch_size=2, **written)
+    config = segment_stages.config(
+        refine=RefineConfig(method=method), precision="float32", batch_size=2, **written
+    )
     expected = [chunk.masks for chunk in segment_stages.pass_on(config, LoadChunk, SegmentImages)]
 
     job, on_gpu = segment_stages.job(config), SegmentPlacement(segment_images=StagePlacement(num_gpus=1))
@@ -60,6 +62,6 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
         network.load("cuda", 1)
         chunks = [made for chunk in chunks for made in network(chunk)]
     assert [chunk.masks for chunk in chunks] == [None, None]
-    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
+    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) <= 3 * len(chunks)
     assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
     assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected

@@ -1,0 +1,199 @@
+"""The decoder: postprocessing as a part of the network, in batched tensor operations that export to ONNX.
+
+It sees an image at the network's input size and the object's coarse probability, but no features, so it serves every
+head and probe.
+
+1. The guided filter enlarges the probability, and histograms say what each colour speaks for.
+2. A small U-Net corrects both, by what it sees around each pixel.
+3. A few steps towards the graph cut's minimum settle the edges (Chambolle and Pock, JMIV 2011).
+4. Specks, pinholes and faint pieces are removed (`pieces.py`).
+
+`infra/scripts/decoder` trains the U-Net and the weights of the cut together, without labels.
+"""
+
+from collections import ChainMap, defaultdict
+from collections.abc import Sequence
+from contextlib import nullcontext
+from functools import cache
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+import torch
+from jaxtyping import Float, UInt8
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.config import RefineConfig
+from gwm_model.cores import on_all_cores
+from gwm_model.memory import in_halves
+from gwm_model.networks.small_unet import SmallUNet
+from gwm_model.postprocessing.colour_cut import ALL_STEPS, BINS, RAREST, SPREAD
+from gwm_model.postprocessing.pieces import without_minor_pieces
+from gwm_model.postprocessing.upsampling import guided_upsample
+
+Images = Float[Tensor, "B 3 H W"]
+"""RGB in [0, 1]."""
+Plane = Float[Tensor, "B 1 H W"]
+
+WEIGHTS_FILE = Path(__file__).with_name("decoder.safetensors")
+WIDTHS = (16, 24, 32, 48)
+CUT_STEPS = 6
+DOUBTFUL_LOGIT = 1.7
+"""Beyond it, a logit counts far more: colours and neighbours no longer change the pixel's side."""
+
+
+class Decoder(nn.Module):
+    """Images and coarse probabilities on any grid -> probabilities at the images' size."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = SmallUNet(7, 8, WIDTHS).to(memory_format=torch.channels_last)
+        self.log_weights = nn.Parameter(torch.tensor([2.0, 20.0, 1.0, 14.0, 1.0]).log())
+        """Of the logit, of its excess and of the colours; a link's cost, and how fast this falls with the contrast."""
+        self.log_step_sizes = nn.Parameter(torch.tensor([[6.0, 0.036]] * CUT_STEPS).log())
+
+    def forward(
+        self,
+        pixels: UInt8[Tensor, "B 3 H W"],
+        coarse: Float[Tensor, "B h w"],
+        config: RefineConfig = ALL_STEPS,
+    ) -> Float[Tensor, "B H W"]:
+        """The mean of the enlarged probability and the mask: it is above one half exactly in that mask."""
+        images = pixels.float().contiguous() / 255
+        guided = enlarged(images, coarse, config)
+        lead = _smoothed(self.logits(images, coarse, guided)) if config.runs("colour_cut") else 8 * guided - 4
+        mask = without_minor_pieces(lead > 0, guided, config)
+        # Nearer to one half along the edges, so that these are no stairs when they are enlarged.
+        return (0.5 + (guided - (~mask).float()) * lead.abs().clamp(0.1, 2.0) / 4)[:, 0]
+
+    def logits(self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane) -> Plane:
+        """The mask's logits after the cut; `guided` is the `enlarged` probability."""
+        logits, odds = (guided / (1 - guided)).log(), _colour_odds(images, guided)
+        change = self._change(torch.cat([images, logits.clamp(-4.5, 4.5), odds], 1), coarse)
+        logits = logits + change[:, :1]
+        own, excess, colours, cost, contrast = self.log_weights.exp()
+        unary = own * logits + excess * (logits - logits.clamp(-DOUBTFUL_LOGIT, DOUBTFUL_LOGIT))
+        unary = unary + colours * (1 + change[:, 1:]) * odds
+        return self._cut(
+            logits.sigmoid(), unary, [cost * (-contrast * each).exp() for each in _contrasts(images)]
+        )
+
+    def _change(
+        self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
+    ) -> Float[Tensor, "B 2 H W"]:
+        """What the U-Net adds to the logits, and to the weight of the colours. At full size it is no better."""
+        images, logits, odds = torch.split(
+            F.interpolate(maps, scale_factor=0.5, mode="bilinear"), [3, 1, 1], 1
+        )
+        prior = F.interpolate(coarse[:, None], images.shape[2:], mode="bilinear")
+        cues = torch.cat(
+            [4 * images - 2, logits / 2, odds / 3, 4 * prior - 2, (1.5 * logits + odds / 1.5).tanh()], 1
+        )
+        with torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext():
+            change = self.network(cues.contiguous(memory_format=torch.channels_last))
+        return F.interpolate(F.pixel_shuffle(change.float().contiguous(), 2), maps.shape[2:], mode="bilinear")
+
+    def _cut(self, mask: Plane, unary: Plane, costs: list[Tensor]) -> Plane:
+        """Primal-dual steps on the relaxed cut: flows between neighbours, bounded by their costs, move the mask."""
+        bounds, flows, ahead = (
+            [(-each, each) for each in costs],
+            [torch.zeros_like(each) for each in costs],
+            mask,
+        )
+        for dual, primal in self.log_step_sizes.exp():
+            pushed = zip(flows, _differences(dual * ahead), bounds, strict=True)
+            flows = down, right = [(flow + push).clamp(*bound) for flow, push, bound in pushed]
+            pull = unary + down[:, :, 1:] - down[:, :, :-1] + right[..., 1:] - right[..., :-1]
+            moved = mask + primal * pull
+            before, mask = mask, moved.clamp(0, 1)
+            ahead = torch.lerp(before, mask, 2.0)
+        logits: Tensor = 6 * moved - 3
+        return logits
+
+
+@cache
+def load_decoder(device: torch.device | str = "cpu") -> Decoder:
+    """The built-in decoder."""
+    with torch.random.fork_rng([]), torch.inference_mode(False):
+        decoder = Decoder()
+        decoder.load_state_dict(load_file(WEIGHTS_FILE))
+        return decoder.requires_grad_(False).eval().to(device)
+
+
+def decoded(
+    images: Sequence[UInt8[np.ndarray, "3 H W"]],
+    coarse: Sequence[Float[Tensor, "h w"]],
+    config: RefineConfig,
+    batch_size: int,
+) -> list[Float[Tensor, "H W"]]:
+    """The decoder's probabilities for images of any shapes, on the device of the coarse ones."""
+    if not coarse:
+        return []
+    device, by_shape = coarse[0].device, defaultdict[object, list[int]](list)
+    decoder, each = load_decoder(device), on_all_cores if device.type == "cpu" else map
+    for index, (image, own) in enumerate(zip(images, coarse, strict=True)):
+        by_shape[image.shape, own.shape].append(index)
+
+    @torch.inference_mode()
+    def forward(indices: Tensor) -> dict[int, Tensor]:
+        some = indices.tolist()
+        pixels = torch.from_numpy(np.stack([images[index] for index in some])).to(device)
+        return dict(
+            zip(some, decoder(pixels, torch.stack([coarse[index] for index in some]), config), strict=True)
+        )
+
+    batches = [
+        batch
+        for own in by_shape.values()
+        for batch in torch.split(torch.tensor(own, device="cpu"), batch_size)
+    ]
+    made = ChainMap(*chain.from_iterable(each(lambda batch: [*in_halves(batch, forward)], batches)))
+    return [made[index] for index in range(len(coarse))]
+
+
+def enlarged(images: Images, coarse: Float[Tensor, "B h w"], config: RefineConfig = ALL_STEPS) -> Plane:
+    """The probability at the images' size, by the guided filter; never 0 or 1."""
+    return guided_upsample(coarse[:, None], images, config).clamp(1e-3, 1 - 1e-3)
+
+
+def _smoothed(logits: Plane) -> Plane:
+    """Over a pixel's neighbours: so few steps of the cut leave frayed edges."""
+    padded = F.pad(logits.clamp(-3.0, 3.0), (1, 1, 1, 1), mode="replicate")
+    rows = padded[:, :, :-2] + 2 * padded[:, :, 1:-1] + padded[:, :, 2:]
+    return (rows[..., :-2] + 2 * rows[..., 1:-1] + rows[..., 2:]) / 16
+
+
+def _differences(maps: Float[Tensor, "B C H W"]) -> list[Tensor]:
+    """Between neighbours, downwards and to the right, with zeros before the first pixel and after the last."""
+    padded = F.pad(maps, (1, 1, 1, 1), mode="replicate")
+    return [
+        padded[:, :, 1:, 1:-1] - padded[:, :, :-1, 1:-1],
+        padded[:, :, 1:-1, 1:] - padded[:, :, 1:-1, :-1],
+    ]
+
+
+def _contrasts(images: Images) -> list[Tensor]:
+    """The squared differences of neighbours' colours, by their mean over the image."""
+    squares = [each.square().sum(1, keepdim=True) for each in _differences(images)]
+    usual = (squares[0].mean((2, 3), keepdim=True) + squares[1].mean((2, 3), keepdim=True)) / 2
+    return [(each / usual.clamp_min(255**-2)).clamp_max(10) for each in squares]
+
+
+def _colour_odds(images: Images, probability: Plane) -> Plane:
+    """The log ratio of each colour's fractions of the object and of the background; surer pixels count more."""
+    steps = (images * (255.5 / 256 * BINS)).floor()
+    bins = ((steps[:, 0] * BINS + steps[:, 1]) * BINS + steps[:, 2]).long().flatten(1)
+    # Whole numbers, whose sum does not depend on the order in which a GPU adds them.
+    lead = (64 * probability - 32).round().flatten(1)
+    empty = lead.new_zeros(images.shape[0], BINS**3)
+    counts = torch.stack([empty.scatter_add(1, bins, side.relu()) for side in (lead, -lead)], 1)
+    levels = torch.arange(BINS, device=images.device)
+    apart = (levels[:, None] - levels).abs()
+    spill = (apart == 0) * (1 - 2 * SPREAD) + (apart == 1) * SPREAD
+    for _ in range(3):
+        counts = (counts.reshape(-1, BINS**2, BINS) @ spill).mT
+    counts = counts.reshape(-1, 2, BINS**3)
+    logs = (counts / (counts.sum(2, keepdim=True) + 1) + RAREST).log()
+    return (logs[:, 0] - logs[:, 1]).gather(1, bins).view_as(probability)

@@ -1,0 +1,74 @@
+"""Removes specks, pinholes and faint components as `colour_cut.py` does, but in tensor operations of a fixed number."""
+
+import torch
+from jaxtyping import Bool, Float, Int64
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import RefineConfig
+from gwm_model.postprocessing.colour_cut import FAINT, PINHOLE, SPECK, SURE
+
+CELL_PX = 3
+"""Components are found among cells of this size, so pixels that lie closer count as connected."""
+ROUNDS = 5
+
+
+def without_minor_pieces(
+    mask: Bool[Tensor, "B 1 H W"], probability: Float[Tensor, "B 1 H W"], config: RefineConfig
+) -> Bool[Tensor, "B 1 H W"]:
+    """The mask without pinholes, and without pieces that are far smaller or far less sure than the main one."""
+    if not (config.runs("remove_specks") or config.runs("remove_faint_components")):
+        return mask
+    # Whole numbers, whose sum does not depend on the order in which a GPU adds them.
+    inside, lead = mask.float(), (64 * probability - 32).round()
+    labels, totals = _components(torch.cat([inside, inside * (probability > SURE), inside * lead], 1))
+    area, certainty = totals[:, 0], totals[:, 1] / totals[:, 0].clamp_min(1)
+    is_kept = area > 0
+    if config.runs("remove_faint_components"):
+        is_kept = is_kept & (certainty >= FAINT * certainty.gather(1, totals[:, 2].argmax(1, keepdim=True)))
+    if not config.runs("remove_specks"):
+        return mask & _spread(is_kept, labels, mask)
+    kept = mask & _spread(is_kept & (area >= SPECK * area.amax(1, keepdim=True)), labels, mask)
+    holes, sizes = _components((~kept).float())
+    return kept | _spread(
+        (sizes[:, 0] > 0) & (sizes[:, 0] < PINHOLE * area.sum(1, keepdim=True)), holes, mask
+    )
+
+
+def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
+    """The labels of the cells in which the first map is not 0, and the sums of all maps by label."""
+    cells = _sums(maps)
+    labels, values = component_labels(cells[:, 0] > 0), cells.flatten(2)
+    totals = torch.zeros_like(values).scatter_add(2, labels[:, None].expand_as(values), values)
+    return labels.view_as(cells[:, 0]), totals
+
+
+def _spread(
+    chosen: Bool[Tensor, "B N"], labels: Int64[Tensor, "B h w"], like: Tensor
+) -> Bool[Tensor, "B 1 H W"]:
+    """The pixels of the chosen labels."""
+    cells = chosen.float().gather(1, labels.flatten(1)).view_as(labels)[:, None]
+    return F.interpolate(cells, scale_factor=float(CELL_PX))[:, :, : like.shape[2], : like.shape[3]] > 0.5
+
+
+def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:
+    """For each cell, the index of the last cell of its 8-connected component (Shiloach and Vishkin, 1982).
+
+    In each round, a component takes the highest label that it touches. A maze may stay in several parts.
+    """
+    inside = mask.flatten(1)
+    labels = torch.arange(inside.shape[1], device=mask.device).expand_as(inside)
+    for _ in range(ROUNDS):
+        near = F.pad((labels * inside).float().view_as(mask), (1, 1, 1, 1))
+        near = torch.maximum(torch.maximum(near[:, :-2], near[:, 1:-1]), near[:, 2:])
+        near = torch.maximum(torch.maximum(near[..., :-2], near[..., 1:-1]), near[..., 2:])
+        labels = labels.scatter_reduce(1, labels, near.flatten(1).long() * inside, "amax")
+        for _ in range(4):
+            labels = labels.gather(1, labels)
+    return labels
+
+
+def _sums(maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B C h w"]:
+    """Over each cell."""
+    ones = maps.new_ones(maps.shape[1], 1, CELL_PX, CELL_PX)
+    return F.conv2d(F.pad(maps, (0, CELL_PX - 1, 0, CELL_PX - 1)), ones, stride=CELL_PX, groups=maps.shape[1])
