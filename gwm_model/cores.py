@@ -50,3 +50,10 @@ def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> It
     finally:
         torch.set_num_threads(num_threads)
         _dividing.release()
+
+
+def on_device(
+    device: torch.device, compute: Callable[[Given], Made], given: Iterable[Given]
+) -> Iterator[Made]:
+    """Maps over batches, in order: on all cores of a CPU, and one after another on a GPU."""
+    return on_all_cores(compute, given) if device.type == "cpu" else map(compute, given)

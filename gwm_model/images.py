@@ -5,7 +5,7 @@ This module needs NumPy and OpenCV alone, because `gwm segment` uses it in proce
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass
 
 import cv2
@@ -69,10 +69,15 @@ def resize_image(image: Image, height_px: int, width_px: int) -> Image:
 
 def batches_by_size(images: Mapping[int, npt.NDArray[np.uint8]], batch_size: int) -> Iterator[list[int]]:
     """Yields the indices of images, in batches whose images have one size."""
-    by_size = defaultdict[tuple[int, ...], list[int]](list)
-    for index, image in images.items():
-        by_size[image.shape].append(index)
-    for indices in by_size.values():
+    return batches_by_key({index: image.shape for index, image in images.items()}, batch_size)
+
+
+def batches_by_key(keys: Mapping[int, Hashable], batch_size: int) -> Iterator[list[int]]:
+    """Yields indices, in batches whose keys are equal."""
+    by_key = defaultdict[Hashable, list[int]](list)
+    for index, key in keys.items():
+        by_key[key].append(index)
+    for indices in by_key.values():
         yield from (indices[first : first + batch_size] for first in range(0, len(indices), batch_size))
 
 

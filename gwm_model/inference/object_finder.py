@@ -10,11 +10,11 @@
 for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import cv2
 import numpy as np
@@ -25,7 +25,7 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, MergeConfig, RefineConfig
-from gwm_model.cores import on_all_cores, survive_fork
+from gwm_model.cores import on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
@@ -64,8 +64,6 @@ from gwm_model.postprocessing.decoder import decoded
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
 from gwm_model.released import add_former_names
 
-T = TypeVar("T")
-S = TypeVar("S")
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
 FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
@@ -301,7 +299,7 @@ class ObjectFinder:
 
         outputs = self._cached(resized) if self.cached_logits and decision is None else {}
         missing = {index: image for index, image in enumerate(resized) if index not in outputs}
-        for some in self._each(predict_batch, batches_by_size(missing, self._images_at_once)):
+        for some in on_device(self.device, predict_batch, batches_by_size(missing, self._images_at_once)):
             outputs |= some
         return [outputs[index] for index in range(len(resized))]
 
@@ -354,7 +352,9 @@ class ObjectFinder:
         self, images: UInt8[Tensor, "B 3 H W"], *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
         """Region probabilities and compared features of frames or `still` images; FloatingPointError as `predict`."""
-        parts = self._each(partial(self._forward, still=still), torch.split(images, self._images_at_once))
+        parts = on_device(
+            self.device, partial(self._forward, still=still), torch.split(images, self._images_at_once)
+        )
         masks, features = zip(*parts, strict=True)
         return torch.cat(masks), torch.cat(features)
 
@@ -379,10 +379,6 @@ class ObjectFinder:
             return [logits.softmax(1), compared.float(), *(maps if with_maps else ())]
 
         return [torch.cat(parts) for parts in zip(*in_halves(batch, forward), strict=True)]
-
-    def _each(self, compute: Callable[[T], S], batches: Iterable[T]) -> Iterator[S]:
-        """Maps over batches, in order: on all cores of a CPU, and one after another on a GPU."""
-        return (on_all_cores if self.device.type == "cpu" else map)(compute, batches)
 
     def _features(self, merger: Backbone, images: UInt8[Tensor, "B 3 H W"]) -> Float[Tensor, "B C i j"]:
         """The merger's deepest feature map, for images enlarged to the configured height, and to whole patches."""

@@ -10,7 +10,7 @@ from typing import Self
 import cv2
 import numpy as np
 import torch
-from jaxtyping import Float, UInt8
+from jaxtyping import Bool, Float, UInt8
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -107,8 +107,8 @@ class Student(nn.Module):
         seen, (raw,) = frames[0].copy(), self._raw(frames[:1])
         probabilities = [_without_faint_pieces(raw)]
         for frame in frames[1:]:
-            if (box := _changed(frame, seen)) is not None:
-                renewed, window = (_around(box, *reach) for reach in ((MARGIN_PX // 2, 1), (MARGIN_PX, 16)))
+            if (changed := _changed(frame, seen)).any():
+                renewed, window = around(changed, MARGIN_PX // 2), _aligned(around(changed, MARGIN_PX))
                 fresh = np.empty_like(raw)
                 (fresh[window],) = self._raw([frame], window)
                 raw[renewed], seen[:, *renewed] = fresh[renewed], frame[:, *renewed]
@@ -116,22 +116,16 @@ class Student(nn.Module):
         return probabilities
 
 
-def _changed(frame: Frame, seen: Frame) -> Sequence[int] | None:
-    """Left, top, width and height of all that differs by more than noise; a dark picture has less of that."""
+def _changed(frame: Frame, seen: Frame) -> Bool[np.ndarray, "h w"]:
+    """The pixels that differ by more than noise; a dark picture has less of that."""
     difference = cv2.blur(cv2.absdiff(frame, seen).max(0), (3, 3))
-    box = cv2.boundingRect((difference > min(NOISE_LEVELS, int(seen.max()) // 32)).view(np.uint8))
-    return box if box[2] else None
+    return np.asarray(difference > min(NOISE_LEVELS, int(seen.max()) // 32))
 
 
-def _around(box: Sequence[int], margin_px: int, multiple_px: int) -> Window:
-    left, top, width, height = box
-    rows, columns = (
-        slice(
-            max(0, start - margin_px) // multiple_px * multiple_px,
-            -(-(start + length + margin_px) // multiple_px) * multiple_px,
-        )
-        for start, length in ((top, height), (left, width))
-    )
+def _aligned(window: Window) -> Window:
+    """The window, widened to whole cells of the network's deepest level."""
+    cell = 2 ** len(WIDTHS)
+    rows, columns = (slice(each.start // cell * cell, -(-each.stop // cell) * cell) for each in window)
     return rows, columns
 
 

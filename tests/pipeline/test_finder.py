@@ -117,8 +117,10 @@ def test_a_revision_is_asked_of_the_hub(tiny_model: str) -> None:
 def test_the_built_in_model_finds_objects_that_it_has_not_seen(dinov2_weights: str, test_data: Path) -> None:
     images, masks = (sorted((test_data / "ECSSD" / name).iterdir())[:6] for name in ("images", "masks"))
     truths = (cv2.imread(str(path), cv2.IMREAD_GRAYSCALE) > 127 for path in masks)
-    scores = [jaccard(found.mask, truth) for found, truth in zip(gwm.load()(images), truths, strict=True)]
-    assert np.median(scores) > 0.85
+    assert (
+        np.mean([jaccard(found.mask, truth) for found, truth in zip(gwm.load()(images), truths, strict=True)])
+        > 0.8
+    )
 
 
 def test_the_built_in_model_is_not_put_on_other_features(

@@ -83,10 +83,9 @@ def flatten(config: Any) -> dict[str, Scalar]:
 def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> str:
     """Hex digest of the values that decide a result: the same over runs, machines and Python versions."""
     values = result_values(config, exclude=exclude)
-    is_open = (
-        values.get("refine.method") == "auto"
-    )  # under its former name, so that a running job is recognised
-    return digest(values | ({"refine.method": "guided_filter"} if is_open else {}))
+    if values.get("refine.method") == "auto":  # under its former name, so that a running job is recognised
+        values["refine.method"] = "guided_filter"
+    return digest(values)
 
 
 def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:

@@ -111,7 +111,8 @@ def flow_of_videos(
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
     if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
-        clips = {key: begun.description()["config"][f"decode.{key}"] for key in ("max_clips", "clip_frames")}
+        values = begun.description()["config"]
+        clips = {key: values[f"decode.{key}"] for key in ("max_clips", "clip_frames")}
     else:
         clips = {"clip_frames": CLIP_FRAMES // 2} if are_long(videos, config.decode) else {}
     prepare = replace(prepare, decode=replace(prepare.decode, **clips))

@@ -155,9 +155,8 @@ def add_masks(chunk: Chunk, config: SegmentConfig, roi: RegionsOfInterest) -> No
     if chunk.regions is None:
         raise ValueError("a chunk must be segmented first")
     loaded = images_of(chunk)
-    is_decoded = (
-        config.refine.decodes(still=not chunk.is_video) or chunk.student is not None
-    )  # it has learned the edges too
+    # A student has learned the edges too.
+    is_decoded = chunk.student is not None or config.refine.decodes(still=not chunk.is_video)
     outputs = [
         NetworkOutput(
             torch.from_numpy(regions), torch.empty(0), torch.from_numpy(probability), is_decoded=is_decoded
