@@ -1,5 +1,7 @@
 """A segmenter with all that it needs at run time, for programs without this code: torch.export and ONNX."""
 
+from copy import deepcopy
+
 import torch
 from jaxtyping import Float, UInt8
 from torch import Tensor, nn
@@ -28,7 +30,7 @@ class ObjectNetwork(nn.Module):
         super().__init__()
         self.segmenter = segmenter
         self.finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="decoder"))
-        self.decoder = load_decoder(self.finder.device)
+        self.decoder = deepcopy(load_decoder(self.finder.device)).to(memory_format=torch.contiguous_format)
 
     def forward(
         self, images: UInt8[Tensor, "B 3 H W"]

@@ -11,11 +11,9 @@ head and probe.
 `infra/scripts/decoder` trains the U-Net and the weights of the cut together, without labels.
 """
 
-from collections import ChainMap, defaultdict
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import cache
-from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -26,11 +24,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.cores import on_all_cores
+from gwm_model.cores import on_device
+from gwm_model.images import batches_by_key
 from gwm_model.memory import in_halves
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.colour_cut import ALL_STEPS, BINS, RAREST, SPREAD
-from gwm_model.postprocessing.pieces import without_minor_pieces
+from gwm_model.postprocessing.pieces import whole_lead, without_minor_pieces
 from gwm_model.postprocessing.upsampling import guided_upsample
 
 Images = Float[Tensor, "B 3 H W"]
@@ -39,6 +38,8 @@ Plane = Float[Tensor, "B 1 H W"]
 
 WEIGHTS_FILE = Path(__file__).with_name("decoder.safetensors")
 WIDTHS = (16, 24, 32, 48)
+LEAST_SIDE_PX = 2 ** len(WIDTHS) + 1
+"""Of the U-Net's input: an exported graph cannot serve both a deepest map of one cell and larger ones."""
 CUT_STEPS = 6
 DOUBTFUL_LOGIT = 1.7
 """Beyond it, a logit counts far more: colours and neighbours no longer change the pixel's side."""
@@ -84,15 +85,16 @@ class Decoder(nn.Module):
         self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
     ) -> Float[Tensor, "B 2 H W"]:
         """What the U-Net adds to the logits, and to the weight of the colours. At full size it is no better."""
-        images, logits, odds = torch.split(
-            F.interpolate(maps, scale_factor=0.5, mode="bilinear"), [3, 1, 1], 1
-        )
+        half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in maps.shape[2:]]
+        images, logits, odds = torch.split(F.interpolate(maps, half, mode="bilinear"), [3, 1, 1], 1)
         prior = F.interpolate(coarse[:, None], images.shape[2:], mode="bilinear")
         cues = torch.cat(
             [4 * images - 2, logits / 2, odds / 3, 4 * prior - 2, (1.5 * logits + odds / 1.5).tanh()], 1
         )
+        if not torch.compiler.is_exporting():  # a graph would keep the example's shape as a condition
+            cues = cues.contiguous(memory_format=torch.channels_last)
         with torch.autocast(maps.device.type, torch.bfloat16) if self.training else nullcontext():
-            change = self.network(cues.contiguous(memory_format=torch.channels_last))
+            change = self.network(cues)
         return F.interpolate(F.pixel_shuffle(change.float().contiguous(), 2), maps.shape[2:], mode="bilinear")
 
     def _cut(self, mask: Plane, unary: Plane, costs: list[Tensor]) -> Plane:
@@ -131,25 +133,21 @@ def decoded(
     """The decoder's probabilities for images of any shapes, on the device of the coarse ones."""
     if not coarse:
         return []
-    device, by_shape = coarse[0].device, defaultdict[object, list[int]](list)
-    decoder, each = load_decoder(device), on_all_cores if device.type == "cpu" else map
-    for index, (image, own) in enumerate(zip(images, coarse, strict=True)):
-        by_shape[image.shape, own.shape].append(index)
+    device, decoder = coarse[0].device, load_decoder(coarse[0].device)
 
     @torch.inference_mode()
     def forward(indices: Tensor) -> dict[int, Tensor]:
         some = indices.tolist()
         pixels = torch.from_numpy(np.stack([images[index] for index in some])).to(device)
-        return dict(
-            zip(some, decoder(pixels, torch.stack([coarse[index] for index in some]), config), strict=True)
-        )
+        probabilities = decoder(pixels, torch.stack([coarse[index] for index in some]), config)
+        return dict(zip(some, probabilities, strict=True))
 
-    batches = [
-        batch
-        for own in by_shape.values()
-        for batch in torch.split(torch.tensor(own, device="cpu"), batch_size)
-    ]
-    made = ChainMap(*chain.from_iterable(each(lambda batch: [*in_halves(batch, forward)], batches)))
+    shapes = {index: (image.shape, coarse[index].shape) for index, image in enumerate(images)}
+    batches = [torch.tensor(some, device="cpu") for some in batches_by_key(shapes, batch_size)]
+    made = dict[int, Tensor]()
+    for halves in on_device(device, lambda batch: [*in_halves(batch, forward)], batches):
+        for half in halves:
+            made |= half
     return [made[index] for index in range(len(coarse))]
 
 
@@ -185,8 +183,7 @@ def _colour_odds(images: Images, probability: Plane) -> Plane:
     """The log ratio of each colour's fractions of the object and of the background; surer pixels count more."""
     steps = (images * (255.5 / 256 * BINS)).floor()
     bins = ((steps[:, 0] * BINS + steps[:, 1]) * BINS + steps[:, 2]).long().flatten(1)
-    # Whole numbers, whose sum does not depend on the order in which a GPU adds them.
-    lead = (64 * probability - 32).round().flatten(1)
+    lead = whole_lead(probability).flatten(1)
     empty = lead.new_zeros(images.shape[0], BINS**3)
     counts = torch.stack([empty.scatter_add(1, bins, side.relu()) for side in (lead, -lead)], 1)
     levels = torch.arange(BINS, device=images.device)

@@ -19,8 +19,7 @@ def without_minor_pieces(
     """The mask without pinholes, and without pieces that are far smaller or far less sure than the main one."""
     if not (config.runs("remove_specks") or config.runs("remove_faint_components")):
         return mask
-    # Whole numbers, whose sum does not depend on the order in which a GPU adds them.
-    inside, lead = mask.float(), (64 * probability - 32).round()
+    inside, lead = mask.float(), whole_lead(probability)
     labels, totals = _components(torch.cat([inside, inside * (probability > SURE), inside * lead], 1))
     area, certainty = totals[:, 0], totals[:, 1] / totals[:, 0].clamp_min(1)
     is_kept = area > 0
@@ -33,6 +32,11 @@ def without_minor_pieces(
     return kept | _spread(
         (sizes[:, 0] > 0) & (sizes[:, 0] < PINHOLE * area.sum(1, keepdim=True)), holes, mask
     )
+
+
+def whole_lead(probability: Float[Tensor, "*B"]) -> Float[Tensor, "*B"]:
+    """How far a probability is above one half, in whole numbers: a GPU adds these alike in any order."""
+    return (64 * probability - 32).round()
 
 
 def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
@@ -48,7 +52,9 @@ def _spread(
 ) -> Bool[Tensor, "B 1 H W"]:
     """The pixels of the chosen labels."""
     cells = chosen.float().gather(1, labels.flatten(1)).view_as(labels)[:, None]
-    return F.interpolate(cells, scale_factor=float(CELL_PX))[:, :, : like.shape[2], : like.shape[3]] > 0.5
+    # Enlarging and cropping would tie an exported graph to the example's remainders.
+    rows, columns = (torch.arange(side, device=like.device) // CELL_PX for side in like.shape[2:])
+    return cells.index_select(3, columns).index_select(2, rows) > 0.5
 
 
 def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:

@@ -64,6 +64,9 @@ def test_an_exported_network_finds_what_the_object_finder_finds(
         masks, probability = run(images)
         torch.testing.assert_close(masks, regions, atol=1e-4, rtol=0)
         wanted = load_decoder()(images, drop_full_masks(finder.object_probability(regions, features)))
+        if format_ == "program":
+            torch.testing.assert_close(probability, wanted, atol=1e-4, rtol=0)
+        # ONNX Runtime rounds otherwise, and the decoder's histograms and thresholds amplify that.
         assert ((probability - wanted).abs() > 0.05).float().mean() < 0.01
 
 
