@@ -49,7 +49,7 @@ def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
         taken.append(sorted(each["frame_index"][0].as_py() for each in shards))
         assert {*map(len, shards)} == {clip_frames}
     assert taken[0] == taken[1]
-    assert {16, 24} & {*taken[0]}
+    assert 16 in taken[0]
     assert len(taken[0]) == 4
     assert taken[0][-1] > 32  # long after the visit
 

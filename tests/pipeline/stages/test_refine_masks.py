@@ -35,7 +35,10 @@ def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_
         assert encode_mask(finder.find(read_image(folder / f"{name}.png")).numpy()) == mask.mask_rle
 
 
-@pytest.mark.parametrize(("write_objects", "method"), [(False, "decoder"), (True, "guided_filter")])
+@pytest.mark.parametrize(
+    ("write_objects", "method"),
+    [(False, "decoder"), (False, "guided_filter"), (True, "guided_filter"), (True, "auto")],
+)
 def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
     write_objects, method, segment_stages, make_video, monkeypatch
 ):
@@ -62,6 +65,6 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
         network.load("cuda", 1)
         chunks = [made for chunk in chunks for made in network(chunk)]
     assert [chunk.masks for chunk in chunks] == [None, None]
-    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) <= 3 * len(chunks)
+    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
     assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
     assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected
