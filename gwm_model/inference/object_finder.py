@@ -58,7 +58,7 @@ from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import LinearProbe
-from gwm_model.networks.precision import autocast, inference_precision
+from gwm_model.networks.precision import autocast, inference_precision, mixed_int8
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
@@ -362,12 +362,15 @@ class ObjectFinder:
         self, batch: UInt8[Tensor, "B 3 H W"], *, still: bool, with_maps: bool = False
     ) -> list[Tensor]:
         """Region probabilities of one batch, the compared feature map, and by option all maps."""
+        precision = self.resolved_precision
+        # Without the decoder, masks keep the rounding that outputs of earlier versions have.
+        is_mixed = (self.precision, precision) == ("auto", "int8") and self.refine.decodes(still=still)
 
         @torch.inference_mode()
         def forward(images: UInt8[Tensor, "b 3 H W"]) -> list[Tensor]:
             # Another memory order would change the rounding.
             pixels = images.to(self.device).clone(memory_format=torch.contiguous_format)
-            with autocast(self.device, self.resolved_precision):
+            with mixed_int8() if is_mixed else autocast(self.device, precision):
                 logits, maps = self.segmenter.forward_scales(pixels, self.input_scales, still=still)
                 compared = (
                     maps[self.segmenter.compared_map]

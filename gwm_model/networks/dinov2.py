@@ -13,7 +13,7 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.networks.int8 import QuantizableLinear
+from gwm_model.networks.int8 import QuantizableLinear, is_mixed
 
 PATCH_PX = 14
 TRAINED_GRID = 37
@@ -72,9 +72,16 @@ class Attention(nn.Module):
     def forward(self, x: Float[Tensor, "B N C"]) -> Float[Tensor, "B N C"]:
         """Applies attention to the tokens."""
         queries, keys, values = self.qkv(x).unflatten(2, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
-        attended = F.scaled_dot_product_attention(queries, keys, values)
-        mixed: Tensor = self.proj(attended.transpose(1, 2).flatten(2))
+        attend = _head_by_head if is_mixed() else F.scaled_dot_product_attention
+        mixed: Tensor = self.proj(attend(queries, keys, values).transpose(1, 2).flatten(2))
         return mixed
+
+
+def _head_by_head(*parts: Float[Tensor, "B H N D"]) -> Float[Tensor, "B H N D"]:
+    """Attention from queries, keys and values in bfloat16, in which torch's fused kernel is slow without AMX."""
+    queries, keys, values = (each.bfloat16().flatten(0, 1) for each in parts)
+    heads = zip(queries * queries.shape[-1] ** -0.5, keys, values, strict=True)
+    return torch.stack([(q @ k.T).softmax(-1) @ v for q, k, v in heads]).view(parts[0].shape)
 
 
 class Block(nn.Module):

@@ -32,6 +32,11 @@ def int8_products() -> Iterator[None]:
         _is_enabled.reset(token)
 
 
+def is_mixed() -> bool:
+    """Whether this thread computes in int8, and in bfloat16 what is not quantised."""
+    return _is_enabled.get() and torch.is_autocast_enabled("cpu")
+
+
 class QuantizableLinear(nn.Linear):
     """A linear layer that computes in int8 inside `int8_products`. Its parameters stay float32."""
 
@@ -43,7 +48,7 @@ class QuantizableLinear(nn.Linear):
             weight = _quantized.get(self)
             if weight is None or weight.version != _version(self.weight):
                 weight = _quantized[self] = _Int8Weight(self.weight)
-        return weight.times(x).add_(self.bias.detach())
+        return weight.times(x.float()).add_(self.bias.detach())
 
 
 class _Int8Weight:

@@ -1,6 +1,7 @@
 """Chooses float32, bfloat16 or int8 for a network on a device."""
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Literal
 
 import torch
@@ -55,6 +56,13 @@ def autocast(device: torch.device, precision: InferencePrecision) -> AbstractCon
     if precision == "int8":
         return int8_products()
     return torch.autocast(device.type, torch.bfloat16, enabled=precision_on(device, precision) == "bfloat16")
+
+
+@contextmanager
+def mixed_int8() -> Iterator[None]:
+    """int8, with attention and all other products in bfloat16 on a CPU that has it, as AMD's since Zen 4."""
+    with int8_products(), torch.autocast("cpu", torch.bfloat16, enabled=_cpu_has("avx512_bf16")):
+        yield
 
 
 def _cpu_has(*features: str) -> bool:

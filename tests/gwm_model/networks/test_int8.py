@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from gwm_model import load_object_finder
+from gwm_model.config import InferencePrecision, RefineConfig
 from gwm_model.images import encode_downscaled
 from gwm_model.networks.int8 import QuantizableLinear, int8_products
 from gwm_model.networks.precision import inference_precision
@@ -86,3 +87,21 @@ def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
     finally:
         torch.set_num_threads(threads)
     assert abs(single.probability - together[1].probability).max() < 1e-4
+
+
+def test_auto_adds_bfloat16_only_before_the_decoder(
+    photo_model: str, test_data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Outputs of earlier versions have the guided filter, and go on with the numbers of plain int8."""
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_vnni": True, "avx512_bf16": True})
+    image = cv2.imread(str(min((test_data / "ECSSD/images").iterdir())), cv2.IMREAD_COLOR_RGB)
+    finder = load_object_finder(photo_model)
+
+    def regions(precision: InferencePrecision, refine: RefineConfig) -> torch.Tensor:
+        return replace(finder, precision=precision, refine=refine).predict([image])[0].regions
+
+    released, new = RefineConfig(method="guided_filter"), RefineConfig()
+    assert torch.equal(regions("auto", released), plain := regions("int8", new))
+    mixed, exact = regions("auto", new), regions("float32", new)
+    assert not torch.equal(mixed, plain)
+    assert (mixed - exact).abs().mean() < 0.01
