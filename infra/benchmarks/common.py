@@ -19,6 +19,12 @@ from gwm.datasets.units import Outcome
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
 EARLIER = os.environ.get("GWM_EARLIER")
 """A checkout of another version, beside which whole commands are timed."""
+PEAK_OF_COMMAND = """
+import resource, subprocess, sys
+subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)
+"""
+"""A small process in between: a child's peak memory begins at that of its parent."""
 T = TypeVar("T")
 U = TypeVar("U")
 
@@ -61,12 +67,8 @@ def measured(*words: object, earlier: bool = False) -> tuple[float, float]:
     """Wall seconds and peak MiB of a command of Python that ends well, by this version of gwm or by the EARLIER one."""
     environment = os.environ | ({"PYTHONPATH": f"{EARLIER}:{EARLIER}/pipeline"} if earlier else {})
     began, command = time.perf_counter(), [sys.executable, "-P", *map(str, words)]
-    with subprocess.Popen(
-        command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    ) as process:
-        _, status, usage = os.wait4(process.pid, 0)
-    assert status == 0, words
-    return time.perf_counter() - began, usage.ru_maxrss / 1024
+    kib = subprocess.check_output([sys.executable, "-S", "-c", PEAK_OF_COMMAND, *command], env=environment)
+    return time.perf_counter() - began, int(kib) / 1024
 
 
 def steady_rates(outcomes: Iterable[Outcome], stage: str) -> tuple[float, float]:

@@ -28,7 +28,7 @@ from gwm.scoring.metrics import jaccard
 
 LONG = DATA / "footage/long"
 SHARDS_ALONE = ("write_files=false", "report.num_samples=0")
-FRAMES_COMPARED, FRAMES_PROJECTED = 50, 256
+FRAMES_COMPARED, FRAMES_PROJECTED = 50, 1000
 
 
 def gwm(*words: object) -> dict[str, Any]:
