@@ -9,6 +9,7 @@ import gc
 import os
 import platform
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -37,7 +38,13 @@ def shorten_spin_waits() -> None:
 def collect_garbage_rarely() -> None:
     """Spares a second: Python would search all of torch's objects several times during the import, and at the end."""
     gc.set_threshold(YOUNG_OBJECTS)
-    atexit.register(gc.freeze)
+    atexit.register(_skip_last_collection)
+
+
+def _skip_last_collection() -> None:
+    # Optimizers and exports import it, and with it extensions that print what is left at the end as leaked.
+    if "torch._dynamo" not in sys.modules:
+        gc.freeze()
 
 
 @contextmanager

@@ -35,3 +35,13 @@ def test_the_memory_of_large_tensors_is_used_again() -> None:
     for faults in done.stdout.split():
         assert int(faults) < ROUNDS * FLOATS * 4 / PAGE_BYTES / 2, done.stdout
     assert len(done.stdout.split()) == 2
+
+
+def test_a_command_that_has_learned_ends_without_messages_of_libraries() -> None:
+    program = """
+from gwm.common.torch_setup import collect_garbage_rarely
+collect_garbage_rarely()
+import torch
+torch.optim.AdamW([torch.zeros(1)]).step()
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
