@@ -1,5 +1,6 @@
 # Images or videos -> mask shards: eight GPUs, each with four workers, as one CPU cannot keep a GPU busy.
-# Decoding and postprocessing run on the group `cpu`, whose size sets the pace (infra/speed.md).
+# The group `cpu` reads and decodes images, and grows until the GPUs are busy (infra/speed.md). For videos, it also
+# postprocesses, unless you add refine.method=decoder.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-segment.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-segment
 apiVersion: ray.io/v1
@@ -16,7 +17,6 @@ spec:
   entrypoint: >-
     gwm segment images=s3://gwm/photos model=s3://gwm/model output=s3://gwm/masks
     placement.segment_images.num_gpus=0.25 placement.segment_images.num_actors=32
-    placement.refine_masks.num_cpus=1
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
   backoffLimit: 2  # a lost head is a new cluster, which goes on where the last one was
