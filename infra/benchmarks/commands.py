@@ -76,7 +76,7 @@ def main() -> None:
         faster, spent = theirs / ours, rounded(rembg_s=theirs, gwm_s=ours)
         report("commands", "100 photographs", "times the speed of rembg's way", faster, at_least=4, **spent)
         if EARLIER:
-            before, before_mib = measured(*gwm, "segment", many, folder / "e", model, earlier=True)
+            before, before_mib = measured(*gwm, "segment", many, folder / "e", model, checkout=EARLIER)
             spent = rounded(earlier_s=before, mib=mib, earlier_mib=before_mib)
             report(
                 "commands",

@@ -63,9 +63,11 @@ def side_by_side(
     )
 
 
-def measured(*words: object, earlier: bool = False) -> tuple[float, float]:
-    """Wall seconds and peak MiB of a command of Python that ends well, by this version of gwm or by the EARLIER one."""
-    environment = os.environ | ({"PYTHONPATH": f"{EARLIER}:{EARLIER}/pipeline"} if earlier else {})
+def measured(*words: object, checkout: str | None = None) -> tuple[float, float]:
+    """Wall seconds and peak MiB of a command of Python that ends well, by this gwm or that of another checkout."""
+    environment = os.environ | (
+        {"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/pipeline"} if checkout else {}
+    )
     began, command = time.perf_counter(), [sys.executable, "-P", *map(str, words)]
     kib = subprocess.check_output([sys.executable, "-S", "-c", PEAK_OF_COMMAND, *command], env=environment)
     return time.perf_counter() - began, int(kib) / 1024

@@ -111,10 +111,10 @@ def earlier_seconds(name: str, num_frames: int, work: Path) -> float:
     """The EARLIER version's learning, and its time for all frames, projected from the first ones."""
     model, output, part = fresh(work / "earlier-model"), fresh(work / "earlier"), work / "part.mp4"
     learning_s, _ = measured(
-        "-m", "gwm", "adapt", LONG / f"{name}.mp4", model, "report.num_samples=0", earlier=True
+        "-m", "gwm", "adapt", LONG / f"{name}.mp4", model, "report.num_samples=0", checkout=EARLIER
     )
     write_video(part, np.stack([*islice(frames_of(name), FRAMES_PROJECTED)]))
-    measured("-m", "gwm", "segment", part, output, f"model={model}", earlier=True)
+    measured("-m", "gwm", "segment", part, output, f"model={model}", checkout=EARLIER)
     spent = json.loads((output / "summary.json").read_text())["seconds"]
     frames_s = sum(spent[stage] for stage in ("load_chunk", "segment_images", "write_overlay"))
     return float(learning_s + frames_s * num_frames / FRAMES_PROJECTED)

@@ -4,28 +4,19 @@ An argument names another checkout, whose default command is then the reference;
 """
 
 import json
-import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from commands import photographs, seconds
-from common import DATA, report, rounded, side_by_side
+from common import DATA, measured, report, rounded, side_by_side
 
 
 def run(name: str, given: Path, output: Path, *options: str, checkout: str | None = None) -> float:
     """Runs a command into a new output; returns its peak memory in MiB."""
     shutil.rmtree(output, ignore_errors=True)
-    source = {"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/pipeline"} if checkout else {}
-    command = [sys.executable, "-P", "-m", "gwm", name, str(given), str(output), *options]
-    process = subprocess.Popen(
-        command, env=os.environ | source, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    )
-    _, status, usage = os.wait4(process.pid, 0)
-    assert status == 0, command
-    return usage.ru_maxrss / 1024
+    return measured("-m", "gwm", name, given, output, *options, checkout=checkout)[1]
 
 
 def mean_j(masks: Path) -> float:
