@@ -250,7 +250,7 @@ class RefineConfig:
     """How the mask follows the image's edges: by the `decoder` on the network's device, or by `guided_filter` on CPUs.
 
     `photo_decoder` is the first for photographs and the second for videos. `auto` means that; but `guided_filter` where
-    one of the steps below is set, and in outputs that were begun with it.
+    one of the steps below is set, for examples of small objects, and in outputs that were begun with it.
     `none` interpolates between the cells. `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that
     name. With `sam2`, SAM 2, which has learned from labels, redraws the masks of `guided_filter`; it needs the extra
     `sam`.
@@ -315,8 +315,15 @@ class Supervision:
     steps_off: tuple[RefineStep, ...] = ()
     """Steps of postprocessing that made the examples' masks worse."""
 
-    def applied_to(self, refine: RefineConfig) -> RefineConfig:
-        """The resolved config, with those of these steps switched off that it leaves open."""
+    def applied_to(self, refine: RefineConfig, input_px: tuple[int, int] = (0, 0)) -> RefineConfig:
+        """The resolved config, with those of these steps switched off that it leaves open.
+
+        A probe with a larger input than usual was fitted to small objects, which the decoder leaves too wide.
+        """
+        usual = SegmenterConfig()
+        is_enlarged = input_px[0] * input_px[1] > usual.height_px * usual.width_px
+        if refine.method == "auto" and self.is_fitted and is_enlarged:
+            refine = replace(refine, method="guided_filter")
         refine = refine.resolved()
         return replace(refine, **{step: False for step in self.steps_off if getattr(refine, step) is None})  # type: ignore[arg-type]
 

@@ -122,8 +122,9 @@ class ObjectFinder:
     """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
 
     def __post_init__(self) -> None:
-        supervision = self.segmenter.supervision
-        refine = supervision.applied_to(self.refine) if supervision else self.refine.resolved()
+        supervision, config = self.segmenter.supervision, self.segmenter.config
+        size = config.height_px, config.width_px
+        refine = supervision.applied_to(self.refine, size) if supervision else self.refine.resolved()
         object.__setattr__(self, "refine", refine)
 
     def predict(

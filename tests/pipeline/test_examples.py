@@ -21,6 +21,8 @@ from gwm.learning.example_images import ExampleSearch, read_example
 from gwm.media.pictures import encode_mask_png, encode_png
 from gwm.media.sources import find_images
 from gwm.scoring.example_files import read_example_masks
+from gwm_model import Segmenter
+from gwm_model.config import BackboneConfig, SegmenterConfig, Supervision
 from tests.pipeline.inputs.test_archives import write_tar
 from tests.spotted import spotted
 
@@ -177,3 +179,27 @@ def test_sam_redraws_masks_in_the_command_and_in_python(
     assert (mask & truth).sum() / (mask | truth).sum() > 0.8
     assert not np.array_equal(mask, gwm.load(photo_model)(photo).mask)
     assert (mask != gwm.load(photo_model, refine={"method": "sam2"})(photo).mask).mean() < 1e-3
+
+
+@pytest.mark.parametrize(("height_px", "method"), [(252, "photo_decoder"), (378, "guided_filter")])
+def test_a_probe_of_small_objects_keeps_the_guided_filter_unless_another_method_is_named(
+    height_px: int, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    backbone = BackboneConfig(weights="none", blocks=(0,))
+    segmenter = Segmenter(SegmenterConfig(architecture="linear", height_px=height_px, backbone=backbone))
+    segmenter.supervision = Supervision(num_examples=5, is_fitted=True, j_before=0, j_expected=1, j_spread=0)
+    segmenter.save_pretrained("model")
+    image, truth = spotted(0)
+    storage.write_bytes(f"{tmp_path}/data/images/a.png", encode_png(image))
+    storage.write_bytes(f"{tmp_path}/data/masks/a.png", encode_mask_png(truth))
+
+    assert gwm.load_object_finder("model").refine.method == method
+    for output, named in (("masks", "auto"), ("decoded", "decoder")):
+        gwm.segment("data/images", output, model="model", refine={"method": named})
+        recorded = json.loads(Path(output, "dataset.json").read_text())["config"]["refine.method"]
+        assert recorded == named.replace("auto", method)
+    for named in ("auto", method):
+        assert main(["evaluate", "model", "data", f"output={named}", f"refine.method={named}"]) == 0
+    by_default, by_name = (json.loads(Path(each, "summary.json").read_text()) for each in ("auto", method))
+    assert by_default["fingerprint"] == by_name["fingerprint"]

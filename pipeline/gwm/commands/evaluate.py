@@ -6,7 +6,7 @@ from typing import Any
 from gwm.common import storage
 from gwm.common.console import say
 from gwm.config import EvaluateConfig
-from gwm.datasets.model import Model, check_finder
+from gwm.datasets.model import Model, check_finder, refinement_for
 from gwm.report.scores import write_evaluate_report
 from gwm.run import SharedOptions, open_run
 from gwm.runtime.engine import Workload, in_rounds
@@ -38,8 +38,9 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     if config.model is not None:
         check_finder(config)
         folder = model_folder(config.model, config.tracking, config.output)
-        config = replace(config, model=folder, refine=config.refine.resolved())
-        model = Model.open(str(config.model), config.input_scales)
+        model = Model.open(folder, config.input_scales)
+        refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
+        config = replace(config, model=folder, refine=refine)
     job = resolve(
         "evaluate",
         config,

@@ -12,7 +12,7 @@ from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.ledger import PartWriter
-from gwm.datasets.model import Model, check_finder, read_supervision, read_validation, write_cached_logits
+from gwm.datasets.model import Model, check_finder, read_validation, refinement_for, write_cached_logits
 from gwm.datasets.names import CUTOUTS
 from gwm.datasets.to_do import JobInputs, lost_files
 from gwm.job import Job
@@ -23,7 +23,7 @@ from gwm.report.masks import write_segment_report
 from gwm.report.overlays import videos_of, write_overlays
 from gwm.run import Run, SharedOptions, open_run
 from gwm.runtime.engine import Workload, execute
-from gwm.runtime.job_run import JobRun, for_workers, resolve, with_refinement
+from gwm.runtime.job_run import JobRun, for_workers, refinement_as_begun, resolve
 from gwm.runtime.registered_model import model_folder
 from gwm.scoring.example_files import examples_digest, read_example_masks
 from gwm.stage import Stage
@@ -211,9 +211,8 @@ def masks_job(
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
         contents["examples_sha256"] = examples_sha256
-    config = with_refinement(config)
-    if model is not None and (supervision := read_supervision(model.url)):
-        config = replace(config, refine=supervision.applied_to(config.refine))
+    refine = refinement_as_begun(config)
+    config = replace(config, refine=refinement_for(model.url, refine) if model else refine.resolved())
     config = replace(config, model=model.url if model else own_model(config))
     return resolve("segment", config, contents, model=model, sources=images)
 

@@ -4,8 +4,8 @@ import hashlib
 import json
 import os
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -182,9 +182,25 @@ def read_validation(url: str) -> dict[str, Any]:
 
 def read_supervision(url: str) -> Supervision | None:
     """What a model in a folder records of examples; None if it has seen none."""
+    with _description(url) as description:
+        return Supervision.of(description)
+
+
+def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
+    """The postprocessing that `ObjectFinder` gives the model in a folder, without reading its weights."""
+    with _description(url) as description:
+        if (supervision := Supervision.of(description)) is None:
+            return refine.resolved()
+        config = description["segmenter"]
+        return supervision.applied_to(refine, (config["height_px"], config["width_px"]))
+
+
+@contextmanager
+def _description(url: str) -> Iterator[Any]:
+    """The content of a model's segmenter.json; GwmError where it is not what its reader expects."""
     try:
-        return Supervision.of(json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE))))
-    except (ValueError, TypeError, AttributeError, RecursionError) as error:
+        yield json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE)))
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
 
 

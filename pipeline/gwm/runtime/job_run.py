@@ -27,6 +27,7 @@ from gwm.runtime.engine import Stages, execute, in_rounds
 from gwm.runtime.progress import JobProgress, UnitTotals, write_summary
 from gwm.runtime.resources import network_stage, torch_device, with_devices
 from gwm.runtime.tracking import Tracker
+from gwm_model.config import RefineConfig
 from gwm_model.released import add_former_names
 
 Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
@@ -89,15 +90,14 @@ def with_values_as_begun(
     return replace(config, fast_path=bool(is_fast)), values | ({"fast_path": True} if is_fast else {})
 
 
-def with_refinement(config: SegmentConfig) -> SegmentConfig:
-    """Resolves refine.method=auto, in a begun output to the one of its two meanings that this has."""
-    if config.refine.method != "auto":
-        return config
-    begun = Dataset.found(config.output)
+def refinement_as_begun(config: SegmentConfig) -> RefineConfig:
+    """The postprocessing; in a begun output, refine.method=auto is the one of its two meanings that this has."""
+    begun = Dataset.found(config.output) if config.refine.method == "auto" else None
     method: Any = begun and begun.description()["config"].get("refine.method")
-    is_kept = method in ("photo_decoder", "guided_filter")
-    return replace(
-        config, refine=replace(config.refine, method=method) if is_kept else config.refine.resolved()
+    return (
+        replace(config.refine, method=method)
+        if method in ("photo_decoder", "guided_filter")
+        else config.refine
     )
 
 
