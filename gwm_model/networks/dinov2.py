@@ -13,7 +13,7 @@ from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.networks.int8 import QuantizableLinear, is_mixed
+from gwm_model.networks.int8 import QuantizableLinear, is_mixed, version_of
 
 PATCH_PX = 14
 TRAINED_GRID = 37
@@ -116,6 +116,7 @@ class DinoV2(nn.Module):
             Block(size, QuantizableLinear if number else nn.Linear) for number in range(num_blocks)
         )
         self.norm = nn.LayerNorm(size.channels, eps=1e-6)
+        self._last_positions: tuple[object, Tensor] | None = None
 
     def forward(
         self, images: Float[Tensor, "B 3 H W"], after: tuple[int, ...]
@@ -132,7 +133,15 @@ class DinoV2(nn.Module):
         return outputs
 
     def positions(self, height: int, width: int) -> Float[Tensor, "1 N C"]:
-        """Position embeddings, interpolated to this grid."""
+        """Position embeddings on this grid. Frozen ones are kept for the next image, which spares a CPU 2 %."""
+        if torch.compiler.is_compiling() or self.pos_embed.requires_grad:
+            return self._interpolated_positions(height, width)
+        key, last = (height, width, version_of(self.pos_embed)), self._last_positions
+        if last is None or last[0] != key:
+            self._last_positions = last = key, self._interpolated_positions(height, width).detach()
+        return last[1]
+
+    def _interpolated_positions(self, height: int, width: int) -> Float[Tensor, "1 N C"]:
         if not torch.compiler.is_exporting() and (height, width) == (TRAINED_GRID, TRAINED_GRID):
             return self.pos_embed
         learned = self.pos_embed[:, 1:].view(1, TRAINED_GRID, TRAINED_GRID, -1).permute(0, 3, 1, 2)

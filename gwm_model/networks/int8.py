@@ -46,7 +46,7 @@ class QuantizableLinear(nn.Linear):
             return super().forward(x)
         with _lock:
             weight = _quantized.get(self)
-            if weight is None or weight.version != _version(self.weight):
+            if weight is None or weight.version != version_of(self.weight):
                 weight = _quantized[self] = _Int8Weight(self.weight)
         return weight.times(x.float()).add_(self.bias.detach())
 
@@ -56,7 +56,7 @@ class _Int8Weight:
 
     @torch.no_grad()
     def __init__(self, weight: Float[Tensor, "D C"]) -> None:
-        self.version = _version(weight)
+        self.version = version_of(weight)
         self._scales = weight.abs().amax(1).clamp_min(1e-12) / MAX_WEIGHT
         levels = (weight / self._scales[:, None]).round_()
         self._sums = levels.sum(1) * self._scales
@@ -93,7 +93,7 @@ _quantized = WeakKeyDictionary[nn.Linear, _Int8Weight]()
 _lock = Lock()
 
 
-def _version(weight: Tensor) -> tuple[int, int]:
+def version_of(weight: Tensor) -> tuple[int, int]:
     """A key that changes when a weight is replaced or trained."""
     return weight.data_ptr(), 0 if weight.is_inference() else weight._version
 

@@ -46,6 +46,16 @@ def test_features_are_those_of_timm(weights: Path, size: tuple[int, int]) -> Non
         torch.testing.assert_close(maps, wanted, atol=1e-4, rtol=1e-4)
 
 
+def test_kept_positions_follow_the_grid_and_the_weights(weights: Path) -> None:
+    config = BackboneConfig(name=NAME, weights=str(weights), blocks=(0,))
+    used, images = load_backbone(config), torch.rand(1, 3, 28, 42)
+    used(images.mT)
+    assert torch.equal(used(images)[0], load_backbone(config)(images)[0])
+    other = load_backbone(BackboneConfig(name=NAME, weights="none", blocks=(0,)))
+    used.load_state_dict(other.state_dict())
+    assert torch.equal(used(images)[0], other(images)[0])
+
+
 def test_weights_in_other_shapes_are_converted(weights: Path, tmp_path: Path) -> None:
     """Positions of smaller training images, as timm can resize them."""
     state = load_file(weights)
