@@ -5,11 +5,13 @@ Photographs are those of ECSSD, and ten of them enlarged to the 12 megapixels of
 
 import shutil
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import cv2
 import numpy as np
-from common import DATA, EARLIER, measured, report, rounded
+from common import DATA, EARLIER, measured, report, rounded, side_by_side
 
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.hub import published_dinov2
@@ -21,6 +23,21 @@ PEER = Path(__file__).with_name("rembg_way.py")
 def seconds(*words: str | Path) -> float:
     """Wall seconds of a command of Python that ends well."""
     return measured(*words)[0]
+
+
+def peak_mib(output: Path, *words: str | Path, checkout: str | None = None) -> float:
+    """Runs a command anew."""
+    shutil.rmtree(output, ignore_errors=True)
+    return measured(*words, checkout=checkout)[1]
+
+
+def beside(name: str, peer: Callable[[], float], ours: Callable[[], float], at_least: float) -> None:
+    """Prints the median ratio of three rounds: single runs differ by a tenth."""
+    runs = side_by_side(peer, ours, warmup=0)
+    spent = rounded(peer_s=runs.reference_s, gwm_s=runs.ours_s, peer_mib=runs.expected, mib=runs.result)
+    report(
+        "commands", "100 photographs", f"times the speed of {name}", runs.ratio, at_least=at_least, **spent
+    )
 
 
 def photographs(folder: Path, count: int, size_px: tuple[int, int] | None = None) -> Path:
@@ -71,21 +88,11 @@ def main() -> None:
         report("commands", "10 photographs of 12 megapixels", "seconds", at_once)
 
         u2net.write_onnx(f"{folder}/u2net.onnx")
-        theirs = seconds(PEER, folder / "u2net.onnx", many, folder / "c")
-        ours, mib = measured(*gwm, "segment", many, folder / "d", model)
-        faster, spent = theirs / ours, rounded(rembg_s=theirs, gwm_s=ours)
-        report("commands", "100 photographs", "times the speed of rembg's way", faster, at_least=4, **spent)
+        peer = partial(peak_mib, folder / "c", PEER, folder / "u2net.onnx", many, folder / "c")
+        ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
+        beside("rembg's way", peer, ours, at_least=4)
         if EARLIER:
-            before, before_mib = measured(*gwm, "segment", many, folder / "e", model, checkout=EARLIER)
-            spent = rounded(earlier_s=before, mib=mib, earlier_mib=before_mib)
-            report(
-                "commands",
-                "100 photographs",
-                "times the earlier speed",
-                before / ours,
-                at_least=1.25,
-                **spent,
-            )
+            beside("the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1.25)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ from gwm.config import SegmentConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.to_do import JobInputs
 from gwm_model import Segmenter
+from gwm_model.config import RefineConfig
 
 
 class TimeInTorch(TorchFunctionMode):
@@ -54,10 +55,15 @@ class TimeInTorch(TorchFunctionMode):
         return result
 
 
-def measure(case: str, images: Path, model: str, output: Path) -> None:
+def measure(case: str, images: Path, model: str, output: Path, method: Any) -> None:
     """Prints the row of the first chunk of these images."""
     config = SegmentConfig(
-        images=str(images), model=model, output=str(output), batch_size=64, precision="float32"
+        images=str(images),
+        model=model,
+        output=str(output),
+        batch_size=64,
+        precision="float32",
+        refine=RefineConfig(method=method),
     )
     inputs = JobInputs(config)
     job = check(config, inputs).job.begin(inputs.root)
@@ -65,7 +71,10 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
     plan, load, network, refine, _ = stages_of(replace(job, config=on_gpu))
     network.load("cpu", 1)
     (chunk, *_), *_ = (run for some in inputs.to_do(job.output, Ledger([])) for run in plan(some))
+    next(load(replace(chunk)))  # starts the decoding process
+    began = time.perf_counter()
     arrived = pickle.dumps(next(load(chunk)), protocol=5)
+    load_s = time.perf_counter() - began
     next(network(pickle.loads(arrived)))  # a worker's first chunk also pays for mapping its memory
     began = time.thread_time()
     with (
@@ -78,6 +87,7 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
     after_ms = 1000 * (time.thread_time() - between) / count
     report("gpu_worker", case, "CPU ms an image after the network", after_ms, at_most=10)
     details = rounded(
+        load_ms=1000 * load_s / count,
         network_python_ms=1000 * in_torch.network_python_s / count,
         torch_calls=in_torch.num_calls / count,
         kb_in=len(arrived) / 1000 / count,
@@ -88,7 +98,7 @@ def measure(case: str, images: Path, model: str, output: Path) -> None:
 
 
 def main() -> None:
-    """Prints a row for photographs, and one for the worst case: a video whose crops have many shapes."""
+    """Prints rows for photographs, and for the worst case: a video whose crops have many shapes."""
     cv2.setNumThreads(1)
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
@@ -96,8 +106,10 @@ def main() -> None:
         if not models:
             models = [f"{folder}/model"]
             seconds("-m", "gwm", "adapt", photos, *models)
-        measure("photographs", photos, models[0], folder / "a")
-        measure("frames with a small object", davis_frames("parkour")[0].parent, models[-1], folder / "b")
+        frames = davis_frames("parkour")[0].parent
+        for method in ("decoder", "guided_filter"):
+            measure(f"photographs, {method}", photos, models[0], folder / f"a-{method}", method)
+            measure(f"frames, {method}", frames, models[-1], folder / f"b-{method}", method)
 
 
 if __name__ == "__main__":
