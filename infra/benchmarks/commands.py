@@ -26,7 +26,7 @@ def seconds(*words: str | Path) -> float:
 
 
 def peak_mib(output: Path, *words: str | Path, checkout: str | None = None) -> float:
-    """Runs a command anew."""
+    """Peak memory of a command of Python, whose output is deleted first."""
     shutil.rmtree(output, ignore_errors=True)
     return measured(*words, checkout=checkout)[1]
 

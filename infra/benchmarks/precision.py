@@ -9,14 +9,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from commands import photographs, seconds
-from common import DATA, measured, report, rounded, side_by_side
+from commands import peak_mib, photographs, seconds
+from common import DATA, report, rounded, side_by_side
 
 
 def run(name: str, given: Path, output: Path, *options: str, checkout: str | None = None) -> float:
     """Runs a command into a new output; returns its peak memory in MiB."""
-    shutil.rmtree(output, ignore_errors=True)
-    return measured("-m", "gwm", name, given, output, *options, checkout=checkout)[1]
+    return peak_mib(output, "-m", "gwm", name, given, output, *options, checkout=checkout)
 
 
 def mean_j(masks: Path) -> float:
