@@ -75,7 +75,6 @@ class Teacher:
         self._source_px = decode_image(footage.pictures[0][0]).shape[:2]
         self.native_zoom = math.sqrt(math.prod(self._source_px) / math.prod(STUDENT_PX))
         self.seen: dict[int, Seen] = {}
-        self._probe: tuple[Tensor, Tensor] | None = None
 
     def set_zoom(
         self, zoom: float, views: Sequence[np.ndarray], earlier: Sequence[Image | None] = ()
@@ -124,16 +123,16 @@ class Teacher:
         self._probe = weights / response, (y.mean() - centre @ weights) / response
 
     def masks(self, frames: Sequence[int]) -> list[Map]:
-        """The pseudo-labels of frames, at the student's size."""
+        """The pseudo-labels of frames, at the student's size; after `fit_probe`."""
         masks = []
         for frame, logits in zip(frames, self.rough(frames), strict=True):
-            if self._probe is not None:  # it takes half of the general model's say
-                answer = (self._patches(frame) @ self._probe[0] + self._probe[1]).cpu().numpy()
-                likeness = cv2.resize(answer, logits.shape[::-1], interpolation=cv2.INTER_CUBIC).clip(
-                    0, MOST_LIKENESS
-                )
-                prior = PRIOR_WEIGHT * self._logits[frame][1].clip(*PRIOR_RANGE)
-                logits = logits + PROBE_WEIGHT * (likeness - 0.5) - prior / 2
+            answer = (self._patches(frame) @ self._probe[0] + self._probe[1]).cpu().numpy()
+            likeness = cv2.resize(answer, logits.shape[::-1], interpolation=cv2.INTER_CUBIC).clip(
+                0, MOST_LIKENESS
+            )
+            # The probe takes half of the general model's say.
+            prior = PRIOR_WEIGHT * self._logits[frame][1].clip(*PRIOR_RANGE)
+            logits = logits + PROBE_WEIGHT * (likeness - 0.5) - prior / 2
             logits = sure_pieces(logits, LEAST_PEAK)
             peaks = cv2.dilate(logits, np.ones((3, 3), np.uint8)).clip(0)
             logits = cv2.resize(logits - PEAK_WEIGHT * peaks, self.size_px[::-1])

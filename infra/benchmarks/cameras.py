@@ -11,25 +11,23 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import cycle, islice
+from itertools import islice
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
-import av
 import cv2
 import numpy as np
 import psutil
 import pyarrow.parquet as pq
-from common import DATA, EARLIER, measured, report, rounded
+from common import DATA, EARLIER, LONG, frames_of, measured, recording, report, rounded
 
 from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
 from gwm.media.scenes import write_video
 from gwm.scoring.metrics import jaccard
 
-LONG = DATA / "footage/long"
 TUNING = ("badminton", "sbi-caviar1", "sbi-cavignal", "sbi-highwayii")
 OTHERS = ("canoe", "highway", "sbi-candela", "sbi-humanbody2")
 EMPTY = {
@@ -78,11 +76,6 @@ def rows_of(video: Path, work: Path) -> dict[int, MaskRow]:
     if (way := json.loads(summary.read_text())["ways"][video.name]) != "direct":
         print(f"{video.name}: {way}")
     return {row.frame_index or 0: row for row in mask_rows(pq.read_table(summary.parent / "shards"))}
-
-
-def frames_of(video: Path) -> Iterable[np.ndarray]:
-    with av.open(video) as container:
-        yield from (frame.to_ndarray(format="rgb24") for frame in container.decode(video=0))
 
 
 def truths_of(name: str) -> dict[int, np.ndarray]:
@@ -160,16 +153,7 @@ def full_hd(work: Path, minutes: int = 2) -> Path:
     if minutes > 2:
         ffmpeg("-stream_loop", minutes // 2 - 1, "-i", full_hd(work), "-c", "copy", path)
         return path
-    frames, random = [*frames_of(LONG / "room-people.mp4")], np.random.default_rng(0)
-    grains = cycle([random.integers(0, 5, (1080, 1920, 3), np.uint8) for _ in range(7)])
-    with av.open(path, "w") as container:
-        stream = container.add_stream("libx264", 25, {"preset": "veryfast", "crf": "25", "g": "50"})
-        stream.width, stream.height = 1920, 1080
-        for frame in islice(cycle(frames + frames[::-1]), 3000):
-            large = cv2.add(cv2.resize(frame, (1920, 1080)), next(grains))
-            container.mux(stream.encode(av.VideoFrame.from_ndarray(large)))
-        container.mux(stream.encode())
-    return path
+    return recording(path, 3000, 1920, 1080)
 
 
 def ffmpeg(*words: object) -> None:

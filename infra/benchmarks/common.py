@@ -5,11 +5,13 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+import av
 import cv2
 import numpy as np
 import numpy.typing as npt
@@ -17,6 +19,7 @@ import numpy.typing as npt
 from gwm.datasets.units import Outcome
 
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
+LONG = DATA / "footage/long"
 EARLIER = os.environ.get("GWM_EARLIER")
 """A checkout of another version, beside which whole commands are timed."""
 PEAK_OF_COMMAND = """
@@ -146,3 +149,25 @@ def read_frames(paths: list[Path], height_px: int, width_px: int) -> npt.NDArray
         for path in paths
     ]
     return np.ascontiguousarray(np.stack(frames))
+
+
+def frames_of(video: Path) -> Iterator[np.ndarray]:
+    """RGB, one at a time."""
+    with av.open(video) as container:
+        yield from (frame.to_ndarray(format="rgb24") for frame in container.decode(video=0))
+
+
+def recording(file: Path, num_frames: int, width_px: int, height_px: int) -> Path:
+    """room-people, played to and fro at this size, with grain."""
+    if file.exists():
+        return file
+    frames = [*frames_of(LONG / "room-people.mp4")]
+    grain = np.random.default_rng(0).integers(0, 5, (7, height_px, width_px, 3), np.uint8)
+    with av.open(file, "w") as container:
+        stream = container.add_stream("libx264", 25, {"preset": "veryfast", "crf": "25", "g": "50"})
+        stream.width, stream.height = width_px, height_px
+        for frame, noise in islice(zip(cycle(chain(frames, frames[::-1])), cycle(grain)), num_frames):
+            pixels = np.asarray(cv2.add(cv2.resize(frame, (width_px, height_px)), noise), np.uint8)
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
+        container.mux(stream.encode())
+    return file

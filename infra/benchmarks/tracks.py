@@ -12,19 +12,16 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from importlib import import_module
-from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import Any
 
-import av
 import cv2
 import numpy as np
 import pyarrow.parquet as pq
-from common import DATA, measured, report, rounded
+from common import DATA, LONG, frames_of, measured, recording, report, rounded
 
 from gwm.datasets.masks import decode_mask
 
-LONG = DATA / "footage/long"
 TARGETS = {"tune": 55, "test": 48, "pets09-s2l1": 54, "flies-three": 35.1, "zebrafish-larvae": 42.3}
 TARGETS |= {"cells-gowt1-02": 69.6, "tud-stadtmitte": 27.7, "tud-campus": 37.8}
 
@@ -36,11 +33,6 @@ def tracked(video: Path, work: Path) -> Path:
 
 def rows_of(output: Path) -> list[dict[str, Any]]:
     return [*pq.read_table(output / "shards").sort_by("frame_index").to_pylist()]
-
-
-def frames_of(video: Path) -> Iterator[np.ndarray]:
-    with av.open(video) as container:
-        yield from (frame.to_ndarray(format="rgb24") for frame in container.decode(video=0))
 
 
 def classic(video: Path) -> Iterator[str]:
@@ -136,22 +128,6 @@ def mouse(work: Path) -> None:
     report(
         "tracks", "mouse-arena", "% of its frames under one number", share, at_least=99, objects=len(numbers)
     )
-
-
-def recording(file: Path, num_frames: int, width_px: int, height_px: int) -> Path:
-    """room-people, played to and fro at this size, with grain."""
-    if file.exists():
-        return file
-    frames = [*frames_of(LONG / "room-people.mp4")]
-    grain = np.random.default_rng(0).integers(0, 5, (7, height_px, width_px, 3), np.uint8)
-    with av.open(file, "w") as container:
-        stream = container.add_stream("libx264", 25, {"preset": "veryfast", "crf": "25", "g": "50"})
-        stream.width, stream.height = width_px, height_px
-        for frame, noise in islice(zip(cycle(chain(frames, frames[::-1])), cycle(grain)), num_frames):
-            pixels = np.asarray(cv2.add(cv2.resize(frame, (width_px, height_px)), noise), np.uint8)
-            container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
-        container.mux(stream.encode())
-    return file
 
 
 def timed(video: Path, *, objects: bool) -> tuple[float, float]:

@@ -216,7 +216,7 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
         segment(
             "chunk_images=8",
             "placement.segment_images.num_actors=2",
-            "placement.segment_images.num_cpus=0.5",
+            "placement.segment_images.num_cpus=0",
             "tracking.uri=none",
             output="whole",
         )

@@ -13,7 +13,7 @@ import yaml
 
 from gwm.cli.places import beside
 from gwm.common import storage
-from gwm.common.console import duration, print_result, printable, without_secrets
+from gwm.common.console import counted, duration, print_result, printable, without_secrets
 from gwm.datasets.dataset import Dataset
 from gwm.report.page import NAME
 from gwm.scoring.layouts import IMAGES
@@ -79,7 +79,7 @@ def _what_was_done(summary: Summary, source: str) -> str:
     match summary["command"]:
         case "prepare":
             still = summary.get("motionless_clips")
-            skipped = f", without {_counted(still, 'motionless clip')}" if still else ""
+            skipped = f", without {counted(still, 'motionless clip')}" if still else ""
             return f"Optical flow of {_things(**summary['dataset'])}{skipped}"
         case "segment":
             share = summary.get("fast_path", {}).get("student")
@@ -90,7 +90,7 @@ def _what_was_done(summary: Summary, source: str) -> str:
         case "export":
             return f"{source} as {summary['format']}"
     if "hota" in summary:
-        videos = _counted(len(summary["sequences"]), "video")
+        videos = counted(len(summary["sequences"]), "video")
         return (
             f"The tracks have HOTA {100 * summary['hota']:.1f} and IDF1 {100 * summary['idf1']:.1f}: {videos}"
         )
@@ -106,14 +106,10 @@ def _things(num_rows: int, num_photographs: int, num_videos: int, without: int =
     """`1,000 photographs and 2 videos (90 frames)`; images `without` a mask are first taken from the photographs."""
     num_rows -= without
     num_photographs -= min(without, num_photographs)
-    found = [_counted(num_photographs, "photograph")] if num_photographs else []
+    found = [counted(num_photographs, "photograph")] if num_photographs else []
     if num_videos:
-        found.append(f"{_counted(num_videos, 'video')} ({_counted(num_rows - num_photographs, 'frame')})")
+        found.append(f"{counted(num_videos, 'video')} ({counted(num_rows - num_photographs, 'frame')})")
     return " and ".join(found) or "nothing"
-
-
-def _counted(number: int, name: str) -> str:
-    return f"{number:,} {name}{'s' * (number != 1)}"
 
 
 def _problems(summary: Summary, output: str) -> list[str]:
@@ -123,7 +119,7 @@ def _problems(summary: Summary, output: str) -> list[str]:
         sentences.append(f"The model was not registered: {reason}. The same command tries it again.")
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
         sentences.append(
-            f"{_counted(untrusted, 'video')} cannot be trusted: an export to videos.csv says why."
+            f"{counted(untrusted, 'video')} cannot be trusted: an export to videos.csv says why."
         )
     if warning := summary.get("warning"):
         sentences.append(f"Warning: {warning}")
@@ -140,7 +136,7 @@ def _failures(summary: Summary, output: str) -> str:
     failed += sum(each.get("failed", 0) for each in overlays)
     if summary["command"] == "export" and (failed or summary.get("low_quality")):
         left_out = {"without a mask": failed, "below min_quality": summary.get("low_quality", 0)}
-        said = [f"{_counted(number, 'image')} {why}" for why, number in left_out.items() if number]
+        said = [f"{counted(number, 'image')} {why}" for why, number in left_out.items() if number]
         return f"Left out: {' and '.join(said)}."
     if failed:
         report = storage.join(output, NAME)
@@ -150,9 +146,9 @@ def _failures(summary: Summary, output: str) -> str:
             if "noai" in summary
             else ""
         )
-        return f"{_counted(failed, 'failure')}{noai}: {reasons} says why."
+        return f"{counted(failed, 'failure')}{noai}: {reasons} says why."
     if summary.get("gone"):
-        return f"{_counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
+        return f"{counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
     return ""
 
 

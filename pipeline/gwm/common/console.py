@@ -115,6 +115,11 @@ class Rate:
         return max(0, total - self._seen[-1][1]) / rate if rate and total is not None else None
 
 
+def counted(number: int, name: str) -> str:
+    """A number with its noun: `1 video`, `1,200 videos`."""
+    return f"{number:,} {name}{'s' * (number != 1)}"
+
+
 def duration(seconds: float) -> str:
     """A time as people say it: `40 s`, `5 min`, `2 h 10 min`."""
     minutes = round(seconds / 60)

@@ -342,17 +342,20 @@ def _read_shards(shards: Sequence[tuple[str, int]]) -> Iterator[ShardEntry]:
                 progress.advance()
 
 
+def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
+    """The entry in a record that `Dataset.quarantine` wrote."""
+    return ShardEntry(
+        unit=str(record["unit"]),
+        source=str(record["source"]),
+        keys=base64.b64decode(record["inputs"]),
+        video_units=int(record["video_units"]),
+    )
+
+
 def _read_record(url: str) -> ShardEntry | None:
     """The entry of a unit in quarantine; none where it is there by no fault of its own, or the record is damaged."""
     try:
         record = json.loads(storage.read_bytes(url))
-        if OWN_FAULT not in record["traceback"]:
-            return None
-        return ShardEntry(
-            unit=record["unit"],
-            source=record["source"],
-            keys=base64.b64decode(record["inputs"]),
-            video_units=int(record["video_units"]),
-        )
+        return quarantine_entry(record) if OWN_FAULT in record["traceback"] else None
     except (ValueError, KeyError, TypeError, RecursionError):
         return None

@@ -186,12 +186,19 @@ def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
     return bytes(coco.encode(columns.T)["counts"])
 
 
+def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
+    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
+    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height_px * width_px), "b")
+    runs = {"size": [height_px, width_px], "counts": counts.tolist()}
+    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])
+
+
 def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:
     """The mask [H, W] of COCO run lengths. ValueError if they cover more than H x W pixels.
 
     pycocotools warns in every call with NumPy 2, and takes three times as long in HD.
     """
-    runs, num_pixels = _run_lengths(rle), height_px * width_px
+    runs, num_pixels = run_lengths(rle), height_px * width_px
     if (rest := num_pixels - runs.sum()) < 0 or ((runs < 0) | (runs > num_pixels)).any():
         raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
     values = np.append(np.arange(len(runs)) % 2, 0).astype(np.uint8)
@@ -201,7 +208,7 @@ def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.boo
     )
 
 
-def _run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
+def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
     """COCO's signed numbers: a character has five bits of one, lowest first, and a sixth that says if more follow."""
     codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
     ends = np.flatnonzero(codes & 32 == 0)

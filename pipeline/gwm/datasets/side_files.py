@@ -126,8 +126,7 @@ class SideFiles:
 
     def remove_parts(self, videos: Iterable[str]) -> None:
         """Once the overlays of these videos are joined."""
-        with ThreadPoolExecutor(READERS) as threads:
-            list(threads.map(storage.delete, [url for name in videos for url in self.parts_of(name)]))
+        storage.delete_all(url for name in videos for url in self.parts_of(name))
 
     def remove(self, entries: Collection[ShardEntry]) -> None:
         """Removes all of the videos with these shards. Do so before these go: after a kill, they tell what is left."""
@@ -143,9 +142,7 @@ class SideFiles:
 
     def remove_drawings(self, video: Source) -> None:
         """Removes what shows the numbers of a video's objects, before these change."""
-        drawn = (
-            url for url in self._by_hash.get(name_digest(video.name), ()) if url.split("/")[-2] != TRACKS
-        )
+        drawn = (url for url in self.of(video.name) if url.split("/")[-2] != TRACKS)
         for url in (*drawn, overlay_url(video, self._output), storage.join(self._output.url, "report.html")):
             storage.delete(url)
 

@@ -74,8 +74,10 @@ def teach_cameras(
 
 def records_of(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> list[list[StudentRecord]]:
     """The `camera_records` of each video."""
+    if not is_direct(job):
+        return [[] for _ in videos]
     with ThreadPoolExecutor(READERS) as threads:
-        return [*threads.map(lambda video: camera_records(job, video) if is_direct(job) else [], videos)]
+        return [*threads.map(lambda video: camera_records(job, video), videos)]
 
 
 def drop_stale_students(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> None:

@@ -2,9 +2,9 @@
 
 import cv2
 import numpy as np
-from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
+from gwm.datasets.masks import encode_edges, run_lengths
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import Labels
 
@@ -14,9 +14,14 @@ class MaskRuns:
 
     def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
         """UnitError if the runs do not cover this size."""
-        self._rle, self._size, counts = rle, (height_px, width_px), _counts(rle)
+        damaged = "one of its masks is damaged, which gwm verify --repair removes"
+        try:
+            counts = run_lengths(rle)
+        except ValueError as error:
+            raise UnitError(damaged) from error
         if counts.sum() != height_px * width_px or (counts < 0).any():
-            raise UnitError("one of its masks is damaged, which gwm verify --repair removes")
+            raise UnitError(damaged)
+        self._rle, self._size = rle, (height_px, width_px)
         self._edges = counts.cumsum()[: len(counts) // 2 * 2]
         """Where each run of foreground starts and stops."""
 
@@ -45,26 +50,11 @@ class MaskRuns:
         for label in range(1, labels.max() + 1):
             own = places[owners == label]
             breaks = np.flatnonzero(np.diff(own) > 1)
-            edges = np.r_[
-                0, own[:1], np.c_[own[breaks] + 1, own[breaks + 1]].ravel(), own[-1:] + 1, height * width
-            ]
-            runs = {"size": [height, width], "counts": np.trim_zeros(np.diff(edges), "b").tolist()}
-            rles.append(bytes(coco.frPyObjects(runs, height, width)["counts"]))
+            edges = np.r_[own[:1], np.c_[own[breaks] + 1, own[breaks + 1]].ravel(), own[-1:] + 1]
+            rles.append(encode_edges(edges, height, width))
         return rles
 
 
 def _centres(count: int, other: int) -> np.ndarray:
     """For each of so many cells, the one of `other` cells that has its centre."""
     return (2 * np.arange(count) + 1) * other // (2 * count)
-
-
-def _counts(rle: bytes) -> np.ndarray:
-    """COCO's text has signed numbers of five bits a letter; from the fourth on, each adds to the last but one."""
-    letters = np.frombuffer(rle, np.uint8).astype(np.int64) - 48
-    ends = np.flatnonzero(letters & 32 == 0)
-    lengths = np.diff(ends, prepend=-1)
-    digits = np.arange(lengths.sum()) - np.repeat(ends + 1 - lengths, lengths)
-    sums = ((letters[: len(digits)] & 31) << 5 * digits).cumsum()[ends]
-    counts: np.ndarray = np.diff(sums, prepend=0) - ((letters[ends] >> 4 & 1) << 5 * lengths)
-    counts[1::2], counts[2::2] = counts[1::2].cumsum(), counts[2::2].cumsum()
-    return counts

@@ -1,6 +1,5 @@
 """How far the result of each video can be trusted. `empty` is said only of one that is whole and was checked."""
 
-import base64
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,7 +10,7 @@ from gwm.common import storage
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.datasets.dataset import Dataset
+from gwm.datasets.dataset import Dataset, quarantine_entry
 from gwm.datasets.ledger import READERS, Ledger, ShardEntry
 from gwm.datasets.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source
@@ -92,12 +91,7 @@ def _quarantined(output: Dataset) -> dict[ShardEntry, str]:
     def read(url: str) -> tuple[ShardEntry, str] | None:
         try:
             record = json.loads(storage.read_bytes(url))
-            return ShardEntry(
-                unit=str(record["unit"]),
-                source=str(record["source"]),
-                keys=base64.b64decode(record["inputs"]),
-                video_units=int(record["video_units"]),
-            ), str(record["reason"])
+            return quarantine_entry(record), str(record["reason"])
         except (ValueError, KeyError, TypeError, RecursionError):
             return None
 

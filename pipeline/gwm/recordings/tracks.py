@@ -25,7 +25,7 @@ from gwm.common.errors import UnitError
 from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry, content_digest
+from gwm.datasets.ledger import ShardEntry, content_digest, parquet_bytes
 from gwm.datasets.side_files import TRACKS, side_url
 from gwm.media.sources import Source
 from gwm.recordings.videos import read_shard, shards_by_video
@@ -138,9 +138,8 @@ def write_detections(url: str, frames: Detections) -> None:
         [found.tobytes() for found, _ in frames.values()],
         [rles for _, rles in frames.values()],
     ]
-    sink = pa.BufferOutputStream()
-    pq.write_table(pa.table(columns, schema=DETECTIONS), sink, compression="zstd", write_page_checksum=True)
-    storage.write_bytes(url, sink.getvalue().to_pybytes())
+    table = pa.table(columns, schema=DETECTIONS)
+    storage.write_bytes(url, parquet_bytes(table, compression="zstd", write_page_checksum=True))
 
 
 def read_detections(url: str) -> Detections:

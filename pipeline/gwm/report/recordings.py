@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from functools import partial
 
 from gwm.common import storage
-from gwm.common.console import duration, version
+from gwm.common.console import counted, duration, version
 from gwm.common.fingerprint import digest
 from gwm.datasets.side_files import PAGES, remove_pages
 from gwm.report.page import NAME, Days, Hour, Recordings, Report, Timeline, update_report
@@ -53,7 +53,7 @@ def with_recordings(report: Report, timelines: Sequence[Timeline], output: str) 
     embedded = {path: storage.read_bytes(storage.join(output, path)) for path in shown if path}
     return replace(
         report,
-        title=f"{_counted(_num_events(timelines), 'event')} in {_counted(len(timelines), 'video')}",
+        title=f"{counted(_num_events(timelines), 'event')} in {counted(len(timelines), 'video')}",
         lead=_found(timelines),
         about_samples=report.lead,
         recordings=replace(first, embedded=embedded),
@@ -120,7 +120,7 @@ def _latest(days: Days) -> Days:
 def _title(page: Sequence[Timeline]) -> str:
     line = page[0]
     start = f"{line.camera} {line.began:%Y-%m-%d %H:%M}".strip() if line.began else line.video
-    return f"From {start}: {_counted(_num_events(page), 'event')}"
+    return f"From {start}: {counted(_num_events(page), 'event')}"
 
 
 def _found(timelines: Sequence[Timeline]) -> str:
@@ -132,7 +132,3 @@ def _found(timelines: Sequence[Timeline]) -> str:
 
 def _num_events(timelines: Sequence[Timeline]) -> int:
     return len({each.number for line in timelines for each in line.moments})
-
-
-def _counted(number: int, name: str) -> str:
-    return f"{number:,} {name}{'s' * (number != 1)}"

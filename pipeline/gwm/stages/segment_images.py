@@ -14,13 +14,12 @@ from typing import Any
 import cv2
 import numpy as np
 import torch
-from pycocotools import mask as coco
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.common.torch_setup import keep_memory, set_up_torch
 from gwm.config import SegmentConfig
-from gwm.datasets.masks import MaskRow, decode_mask, encode_mask
+from gwm.datasets.masks import MaskRow, decode_mask, encode_edges, encode_mask
 from gwm.datasets.model import check_refinement, open_object_finder, read_cached_logits
 from gwm.datasets.units import Chunk, LoadedImages, Regions
 from gwm.job import Job
@@ -306,9 +305,7 @@ def student_columns(output: NetworkOutput, size_px: tuple[int, int], watched: Ma
         if watched is not None:
             columns &= cv2.transpose(watched[:, left:right].view(np.uint8)).view(np.bool_)
         edges = left * height + np.flatnonzero(np.diff(columns.ravel(), prepend=False, append=False))
-    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height * width), "b")
-    rle = bytes(coco.frPyObjects({"size": size_px, "counts": counts.tolist()}, height, width)["counts"])
-    area = int(counts[1::2].sum())
+    rle, area = encode_edges(edges, height, width), int((edges[1::2] - edges[::2]).sum())
     return {
         "height_px": size_px[0],
         "width_px": size_px[1],
