@@ -10,7 +10,7 @@
 for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -119,6 +119,8 @@ class ObjectFinder:
     """The precision of the networks; merging and postprocessing always compute in float32."""
     cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
     """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
+    progress: Callable[[int], None] | None = None
+    """Hears how many more images or crops have passed the network."""
 
     def __post_init__(self) -> None:
         supervision, config = self.segmenter.supervision, self.segmenter.config
@@ -301,6 +303,8 @@ class ObjectFinder:
         missing = {index: image.shape for index, image in enumerate(resized) if index not in outputs}
         for some in on_device(self.device, predict_batch, batches_by_key(missing, self._images_at_once)):
             outputs |= some
+            if self.progress:
+                self.progress(len(some))
         return [outputs[index] for index in range(len(resized))]
 
     def _predict_crops(self, decision: VideoDecision | None, crops: Sequence[Image]) -> list[Tensor]:

@@ -41,6 +41,10 @@ class Stage(Generic[In, Out]):
     def load(self, device: str, num_threads: int) -> None:
         """Gets what the stage holds, in the worker that will use it, before its first unit."""
 
+    def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
+        """Whether one process may do this unit in a thread, while later stages have the one before it in its run."""
+        return False
+
     def work(self, unit: In) -> Iterable[Out]:
         """What the stage makes of a unit. UnitError: the unit cannot be done, and goes to quarantine.
 

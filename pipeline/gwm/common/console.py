@@ -91,9 +91,9 @@ class Rate:
     """Units a second over the last few minutes."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, int]] = deque()
+        self._seen: deque[tuple[float, float]] = deque()
 
-    def see(self, now_s: float, done: int) -> None:
+    def see(self, now_s: float, done: float) -> None:
         """Records how many units are done at a time, and forgets what is older than a few minutes.
 
         Units that are reported within the first second were done by an earlier run and do not count.
@@ -152,6 +152,8 @@ class Progress:
         self._total = total
         self._unit = unit
         self._done = 0
+        self._begun = 0.0
+        """The fraction of the next unit that is done."""
         self._fields: dict[str, Field] = {}
         self._began = time.monotonic()
         self._last_line = self._began
@@ -190,9 +192,19 @@ class Progress:
 
     def reach(self, done: int, **fields: Field) -> None:
         """Sets the number of units done, as a resumed training does."""
-        self._done = done
+        self._done, self._begun = done, 0.0
         self._fields |= fields
-        self._rate.see(time.monotonic(), done)
+        self._show()
+
+    @classmethod
+    def within_unit(cls, fraction: float) -> None:
+        """Tells the innermost progress of this process, if it has any, how far a long unit is."""
+        for progress in cls._open[-1:]:
+            progress._begun = min(0.99, fraction)
+            progress._show()
+
+    def _show(self) -> None:
+        self._rate.see(time.monotonic(), done := self._done + self._begun)
         if self._bar is not None:
             self._bar.update(self._task, completed=done, total=self._total, words=self._words())
         elif time.monotonic() - self._last_line >= SECONDS_BETWEEN_LINES and self._has_news():
@@ -223,10 +235,10 @@ class Progress:
         """`320 of 1,000 photographs, 12 a second, 1 min left`."""
         counted_as = self._counted_as()
         if counted_as is None:
-            return ""
+            return f"{self._begun:.0%} of the first {self._unit.removesuffix('s')}" if self._begun else ""
         size, name = counted_as
         rate, left = self._rate.per_s(), self._rate.left_s(self._total)
-        done = f"{round(self._done * size):,}"
+        done = f"{round((self._done + self._begun) * size):,}"
         words = [
             f"{done} {name}" if self._total is None else f"{done} of {round(self._total * size):,} {name}",
             *([_pace_in_words(rate * size)] if rate else []),
@@ -237,7 +249,8 @@ class Progress:
 
     def _print_line(self) -> None:
         seconds = time.monotonic() - self._began
-        line = {"stage": self._stage, "unit": self._unit, "done": self._done, "total": self._total}
+        done = round(self._done + self._begun, 2) if self._begun else self._done
+        line = {"stage": self._stage, "unit": self._unit, "done": done, "total": self._total}
         say(json.dumps(line | {"seconds": round(seconds, 1)} | self._pace() | self._fields))
         self._last_line = Progress._any_line = time.monotonic()
         self._printed = self._done

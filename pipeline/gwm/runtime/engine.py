@@ -6,6 +6,7 @@ Where the devices of Ray's workers fail at units, the stages run again (`in_roun
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import chain, islice
@@ -16,6 +17,7 @@ import joblib
 from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.placement import StagePlacement, TaskPlacement
+from gwm.common.torch_setup import has_driver
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.to_do import MOST_KEPT, JobInputs
@@ -31,7 +33,9 @@ Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
 FEW_PHOTOGRAPHS = 512
 """One process does so many on all its cores before Ray's workers have caught up: these take 20 s to start."""
 FEW_VIDEO_BYTES = 8 * 2**20
-"""The same of videos, all together: clips of some seconds."""
+"""The same of videos, all together: clips of some seconds. With fewer than FEW_CORES and no GPU, it is so many times
+as much: there one process keeps the cores nearly as busy as Ray does."""
+FEW_CORES = 8
 USUAL_PHOTOGRAPH_BYTES = 50_000
 """In an archive that is not yet opened."""
 UNITS_COUNTED = 10_000
@@ -83,6 +87,7 @@ class Workload:
 def are_few(sources: Iterable[Source]) -> bool:
     """Whether one process does all of these sooner than Ray's workers."""
     photographs = num_bytes = 0
+    most_bytes = FEW_VIDEO_BYTES * (1 if has_driver() else max(1, FEW_CORES // max(2, joblib.cpu_count())))
     for source in sources:
         if source.kind == "image":
             photographs += 1
@@ -94,7 +99,7 @@ def are_few(sources: Iterable[Source]) -> bool:
             num_bytes += storage.size_bytes(source.url)
         else:
             return False
-        if photographs > FEW_PHOTOGRAPHS or num_bytes > FEW_VIDEO_BYTES:
+        if photographs > FEW_PHOTOGRAPHS or num_bytes > most_bytes:
             return False
     return True
 
@@ -141,11 +146,24 @@ def _in_process(
         return
     is_loaded = False
     for some in units:
-        for unit in some if isinstance(some, list) else [some]:
-            if not is_loaded and not isinstance(unit, Ended):
-                stage.load(device, joblib.cpu_count(only_physical_cores=True))
-                is_loaded = True
-            yield from stage(unit)
+        run = some if isinstance(some, list) else [some]
+        left = [unit for unit in run if not isinstance(unit, Ended)]
+        if left and not is_loaded:
+            stage.load(device, joblib.cpu_count(only_physical_cores=True))
+            is_loaded = True
+        is_ahead = len(left) > 1 and all(map(stage.works_ahead, left))
+        yield from _one_ahead(stage, run) if is_ahead else chain.from_iterable(map(stage, run))
+
+
+def _one_ahead(stage: Stage[Any, Any], run: Sequence[Any]) -> Iterator[Any]:
+    """What the stage makes of a run; it does each unit while that before it is in use."""
+    with ThreadPoolExecutor(1, thread_name_prefix="gwm-ahead") as thread:
+        made = [*stage(run[0])]
+        for unit in run[1:]:
+            upcoming = thread.submit(list, stage(unit))
+            yield from made
+            made = upcoming.result()
+    yield from made
 
 
 def in_rounds(run: Callable[[], Iterable[Any]]) -> Iterator[Any]:

@@ -40,6 +40,10 @@ class LoadChunk(Stage[Chunk, Chunk]):
         """Nothing; with a machine of its own, it reads photographs on all cores."""
         self._loader.num_threads = num_threads
 
+    def works_ahead(self, unit: Chunk) -> bool:
+        """A video decodes on one core, and no later stage calls the sandbox that holds it open."""
+        return unit.is_video
+
     def work(self, unit: Chunk) -> Iterator[Chunk]:
         """The chunk with `loaded`."""
         unit.loaded = self._loader.load(unit)

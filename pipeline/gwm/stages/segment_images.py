@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from gwm.common import storage
+from gwm.common.console import Progress
 from gwm.common.errors import UnitError
 from gwm.common.torch_setup import keep_memory, set_up_torch
 from gwm.config import SegmentConfig
@@ -43,6 +44,8 @@ QUICK_MODEL_USED = (
     "gwm: some inputs get their masks from a quick model, which was learned in seconds from fixed cameras. gwm adapt "
     "learns a better one from them: give it as model=, with a new output."
 )
+PASSES = 2.3
+"""The work on an image, in passes through the network: itself, its crop, and postprocessing."""
 OPACITIES = 16
 """Steps from nothing to opaque, so that the edges of an object take few bytes."""
 
@@ -68,13 +71,14 @@ class SegmentImages(Stage[Chunk, Chunk]):
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job, self._config = job, job.config
+        self._num_images = self._num_passes = 0
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the segmenter."""
         set_up_torch(num_threads, device)
         self._device, self._num_threads = device, num_threads
         if not is_direct(self._job):  # else students may do all
-            self._finder = finder_of(self._job, device, num_threads)
+            self._finder = self._load_finder()
         self._notes = [QUICK_MODEL_USED] if is_quick(str(self._config.model)) else []
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
         """The last window of a video, and what the object is in its shots: the window's other chunks need it too."""
@@ -85,7 +89,15 @@ class SegmentImages(Stage[Chunk, Chunk]):
 
     @cached_property
     def _finder(self) -> ObjectFinder:
-        return finder_of(self._job, self._device, self._num_threads)
+        return self._load_finder()
+
+    def _load_finder(self) -> ObjectFinder:
+        return replace(finder_of(self._job, self._device, self._num_threads), progress=self._count)
+
+    def _count(self, num_passes: int) -> None:
+        """On CPUs, a chunk takes most of a minute."""
+        self._num_passes += num_passes
+        Progress.within_unit(self._num_passes / (PASSES * self._num_images))
 
     def work(self, unit: Chunk) -> Iterator[Chunk]:
         """The chunk with `masks` instead of its images; or with `regions`, for `RefineMasks`."""
@@ -101,6 +113,7 @@ class SegmentImages(Stage[Chunk, Chunk]):
     def _add_regions(self, chunk: Chunk) -> None:
         """Gives a chunk the network's outputs, and drops what only the network needs."""
         loaded = images_of(chunk)
+        self._num_images, self._num_passes = len(loaded.errors), 0
         outputs = self._predict(chunk, loaded)
         written = slice(None if self._config.write_segments else 0)
         chunk.regions = Regions(

@@ -45,6 +45,18 @@ def test_lines_of_json_when_nobody_looks(
     assert (last["done"], last["loss"], last["clips_per_s"]) == (3, 0.5, 1.0)
 
 
+def test_a_long_unit_advances_before_it_ends(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(console, "SECONDS_BETWEEN_LINES", 0.0)
+    Progress.within_unit(0.5)  # as in a worker, which shows none
+    with Progress("masks", unit="chunks", total=1) as shown:
+        Progress.within_unit(0.25)
+        Progress.within_unit(1.5)
+        shown.advance()
+    assert [json.loads(line)["done"] for line in capsys.readouterr().err.splitlines()] == [0.25, 0.99, 1]
+
+
 @pytest.mark.parametrize("num_steps", [0, 1000])
 def test_a_fast_job_prints_one_line_at_its_end(num_steps: int, capsys: pytest.CaptureFixture[str]) -> None:
     with Progress("training", unit="steps") as shown:

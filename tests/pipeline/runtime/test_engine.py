@@ -174,6 +174,7 @@ def test_a_bug_in_the_listing_is_named_with_its_place() -> None:
     assert "in listing_that_fails" in str(raised.value)
 
 
+@pytest.mark.slow
 def test_a_round_that_is_broken_off_lists_no_more() -> None:
     """The next one lists the same inputs."""
     has_ended = Event()
@@ -227,10 +228,36 @@ def test_a_cluster_that_is_not_there_and_actors_that_leave_no_room_are_refused(
         with_devices(SegmentConfig(images="i", model="m", output="o", placement=place))
 
 
+class WorksAhead(Stage[int, int]):
+    def __init__(self) -> None:
+        self.begun = [Event() for _ in range(4)]
+
+    def works_ahead(self, unit: int) -> bool:
+        return True
+
+    def work(self, unit: int) -> Iterator[int]:
+        self.begun[unit].set()
+        if unit == 3:
+            raise GwmError("The last one.")
+        yield unit
+
+
+def test_one_process_works_one_unit_ahead_and_loses_neither_order_nor_errors() -> None:
+    made = execute([stage := WorksAhead()], [[0, 1, 2, 3]], on_ray=False)
+    assert next(made) == 0
+    assert stage.begun[1].wait(PATIENCE_S)
+    assert not stage.begun[2].is_set()
+    assert [next(made), next(made)] == [1, 2]
+    with pytest.raises(GwmError, match="The last one"):
+        next(made)
+
+
 def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("gwm.run.is_running", lambda: False)
+    monkeypatch.setattr("gwm.runtime.engine.has_driver", lambda: False)
+    monkeypatch.setattr("joblib.cpu_count", lambda: 8)
     (tmp_path / "small.mp4").write_bytes(b"0" * 1000)
     photograph, video = Source(url="a", name="a", kind="image"), Source(url="b", name="b", kind="video")
     listed = replace(video, url=str(tmp_path / "small.mp4"))
@@ -245,6 +272,9 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
     ):
         assert uses_ray(Workload.of(sources), here) is not expected
         assert uses_ray(Workload.of(sources), cluster)
+    monkeypatch.setattr("joblib.cpu_count", lambda: 2)
+    sizes = [replace(video, size_bytes=mib * 2**20) for mib in (32, 33)]
+    assert [uses_ray(Workload.of([each]), here) for each in sizes] == [False, True]
     monkeypatch.setattr("gwm.run.is_running", lambda: True)
     assert uses_ray(Workload.of([photograph]), here)
     assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
