@@ -153,7 +153,12 @@ def test_demo_with_the_default_segmenter(
 ) -> None:
     monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
     output = small_demo / "demo"
-    assert demo(str(output))["units"]["quarantined"] == 0
+    summary = demo(str(output))
+    assert summary["units"]["quarantined"] == 0
+    recording = summary["recording"]
+    assert recording["events"] == recording["true_events"] == 3
+    assert recording["event_error_s"] < 1
+    assert recording["hota"] > 0.6
     assert (
         json.loads((output / "model/segmenter.json").read_text())["segmenter"]["architecture"] == "residual"
     )
@@ -161,6 +166,7 @@ def test_demo_with_the_default_segmenter(
     assert report.count("<figure") == 20
     assert "the default one, a residual head" in report
     assert "Training began with the built-in model" in report
+    assert 'href="recording/found/report.html"' in report
 
 
 @pytest.mark.slow

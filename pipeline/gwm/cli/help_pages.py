@@ -205,7 +205,7 @@ Common options:
 """
 
 DEMO = """
-The whole pipeline in small: trains on a few videos, segments and scores them.
+The whole pipeline in small: training, masks, events and tracks, all scored.
 
   gwm demo
   gwm demo --videos holiday.mp4 --output holiday

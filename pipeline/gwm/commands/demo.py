@@ -1,7 +1,8 @@
 """gwm demo: the four commands on rendered scenes, or on the user's videos, and a report to look at.
 
 It trains the default segmenter, for which DINOv2 is downloaded. It also works without a network: a small U-Net then
-learns from scratch. Flow comes from DIS, unless RAFT's weights are at hand.
+learns from scratch. Flow comes from DIS, unless RAFT's weights are at hand. With DINOv2, a rendered recording of a
+fixed camera follows, for events and tracks.
 """
 
 import os
@@ -12,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import cv2
+import numpy as np
 import torch
 from torchvision.models import get_model_weights
 
@@ -28,6 +31,7 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import (
     DecodeLimits,
     EvaluateConfig,
+    ExportConfig,
     PrepareConfig,
     SegmentConfig,
     TrainConfig,
@@ -37,7 +41,8 @@ from gwm.datasets.masks import Inputs
 from gwm.datasets.model import fresh_segmenter
 from gwm.datasets.names import sequence_name
 from gwm.datasets.samples import Sample
-from gwm.media.scenes import render_scene, write_davis_layout, write_video
+from gwm.export.times import arrow_table
+from gwm.media.scenes import RECORDING_FPS, render_recording, render_scene, write_davis_layout, write_video
 from gwm.report.curves import read_losses
 from gwm.report.draw import draw_samples
 from gwm.report.masks import RANKED_BY, overlay_links
@@ -52,6 +57,8 @@ from gwm_model.networks.hub import published_dinov2
 
 VALUES = "conf/demo"
 """The folder with the commands' values."""
+RECORDING = "recording"
+"""The folder of the fixed camera's part."""
 NUM_SCENES = 8
 NUM_SAMPLES = 24
 SEGMENTERS = {
@@ -99,9 +106,54 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
         say("4. gwm evaluate: masks and truth -> J")
         words = [f"data={below('truth')}", f"masks={below('masks')}", f"output={below('scores')}"]
         summaries["evaluate"] = evaluate(load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", words))
-    facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, "gwm": version()}
-    write_report(below(NAME), demo_report(source, summaries, below, facts))
-    return demo_summary(summaries, below, time.monotonic() - began)
+    recording = {}
+    if videos is None and training.segmenter.architecture == "residual":  # the labeller needs DINOv2 too
+        say("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
+        recording = demo_recording(below(RECORDING))
+    facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, **in_words(recording)}
+    write_report(below(NAME), demo_report(source, summaries, below, facts | {"gwm": version()}))
+    return demo_summary(summaries, below, time.monotonic() - began, recording)
+
+
+def demo_recording(folder: str) -> dict[str, float]:
+    """Finds the events and tracks of the rendered recording, and scores them against its truth."""
+    video, truth, found = (Path(folder, name) for name in ("visitors.mp4", "visitors.txt", "found"))
+    if not video.exists():
+        scene = render_recording()
+        storage.write_bytes(str(truth), mot_text(scene.object_ids).encode())
+        write_whole_video(video, scene.frames, RECORDING_FPS)
+    segment(SegmentConfig(images=str(video), output=str(found), write_objects=True))
+    scores = evaluate(EvaluateConfig(masks=str(found), data=str(truth), output=f"{folder}/scores"))
+    events = arrow_table(ExportConfig(format="events", masks=str(found), output="")).to_pylist()
+    shown = np.unique(np.loadtxt(truth, delimiter=",", usecols=0)) - 1
+    visits = np.split(shown, np.flatnonzero(np.diff(shown) > 1) + 1)
+    true_s = np.array([(frames[0], frames[-1] + 1) for frames in visits]) / RECORDING_FPS
+    found_s = np.array([(each["start_s"], each["end_s"]) for each in events] or [(0, 0)])
+    error_s = abs(true_s[:, None] - found_s).max(2).min(1).max()
+    counts = {"events": len(events), "true_events": len(visits)}
+    return {**counts, "event_error_s": round(float(error_s), 3), "hota": scores["hota"]}
+
+
+def mot_text(object_ids: np.ndarray) -> str:
+    """The boxes of label maps [T, H, W] as MOTChallenge's ground truth."""
+    lines = []
+    for frame, labels in enumerate(object_ids, 1):
+        for number in np.unique(labels[labels > 0]):
+            left, top, width, height = cv2.boundingRect((labels == number).view(np.uint8))
+            lines.append(f"{frame},{number},{left + 1},{top + 1},{width},{height},1,-1,-1,-1\n")
+    return "".join(lines)
+
+
+def in_words(recording: Mapping[str, float]) -> dict[str, str]:
+    """The scores of `demo_recording`, if any, as facts of the report."""
+    if not recording:
+        return {}
+    return {
+        "events of the recording": "{events} found, {true_events} true; times within {event_error_s:.1f} s".format_map(
+            recording
+        ),
+        "its tracks": f"HOTA {100 * recording['hota']:.1f}",
+    }
 
 
 def prepare_config(words: list[str]) -> PrepareConfig:
@@ -168,9 +220,14 @@ def write_scenes(videos: str, truth: str) -> None:
             continue
         scene = render_scene(seed)
         write_davis_layout(truth, {path.stem: scene})
-        temporary = path.with_name(f".gwm-{path.name}")
-        write_video(temporary, scene.frames)
-        temporary.replace(path)
+        write_whole_video(path, scene.frames)
+
+
+def write_whole_video(path: Path, frames: np.ndarray, fps: int = 24) -> None:
+    """As `write_video`, but a kill leaves no part of it under its name."""
+    temporary = path.with_name(f".gwm-{path.name}")
+    write_video(temporary, frames, fps)
+    temporary.replace(path)
 
 
 def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[str, str]) -> Report:
@@ -198,7 +255,8 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
         failures=quarantined_units(Dataset.read(below("flow"), kind="flow")) + quarantined_units(masks),
         num_failures=sum(summary["units"]["quarantined"] for summary in summaries.values()),
         commands=[*summaries.values()],
-        links=[f"masks/{link}" for link in overlay_links(masks)],
+        links=[*filter(lambda page: storage.exists(below(page)), [f"{RECORDING}/found/{NAME}"])]
+        + [f"masks/{link}" for link in overlay_links(masks)],
     )
 
 
@@ -209,7 +267,9 @@ def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -
     return replace(sample, score=j.get((name, index)), truth_url=truth_url)
 
 
-def demo_summary(summaries: Summaries, below: Below, seconds: float) -> dict[str, Any]:
+def demo_summary(
+    summaries: Summaries, below: Below, seconds: float, recording: Mapping[str, float] | None = None
+) -> dict[str, Any]:
     """Writes and returns summary.json: the units of all commands together, and J where there is a truth."""
     outcomes = ("done", "skipped", "quarantined")
     scored = summaries.get("evaluate", {})
@@ -219,6 +279,7 @@ def demo_summary(summaries: Summaries, below: Below, seconds: float) -> dict[str
         "units": {name: sum(each["units"][name] for each in summaries.values()) for name in outcomes},
         "seconds": round(seconds, 3),
         **{key: scored[key] for key in ("protocol", "j_mean", "sequences", "frames") if key in scored},
+        **({RECORDING: recording} if recording else {}),
     }
     write_json(below("summary.json"), summary)
     return summary

@@ -22,6 +22,14 @@ REFERENCE_HEIGHT_PX = 120
 OUTLINE_ANGLES = 720
 SUPERSAMPLING = 3
 """Samples of a pixel along each axis; odd, so that the middle one is the pixel's centre."""
+RECORDING_FPS, RECORDING_S = 10, 22
+VISITS = (
+    ((2, 6), (-0.1, 0.25), (1.1, 0.15)),
+    ((9, 14), (-0.1, 0.85), (1.1, 0.45)),
+    ((10, 14), (1.1, 0.85), (-0.1, 0.2)),
+    ((17, 20), (0.2, -0.2), (0.35, 1.2)),
+)
+"""Of each visitor of the recording: from when to when in seconds, and from where to where in fractions of x and y."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +59,29 @@ def render_scene(
 ) -> Scene:
     """A scene that depends on the arguments only."""
     layers = _draw_layers(np.random.default_rng(seed), num_frames, height_px, width_px, num_objects)
+    return _render(layers, height_px, width_px)
+
+
+def render_recording(height_px: int = 144, width_px: int = 256) -> Scene:
+    """What a fixed camera records of four visitors, of which two meet; it has RECORDING_FPS."""
+    rng, times_s = np.random.default_rng(0), np.arange(RECORDING_S * RECORDING_FPS) / RECORDING_FPS
+    ones = np.ones_like(times_s)
+    still = _similarities(0 * ones, ones, np.zeros((len(ones), 2)))
+    layers = [Layer(texture=_draw_texture(rng, _draw_palette(rng, hue=0.3)), poses=still)]
+    for number, (span_s, *ends) in enumerate(VISITS):
+        places = np.stack([np.interp(times_s, span_s, axis) for axis in zip(*ends, strict=True)], 1)
+        layers.append(
+            Layer(
+                texture=_draw_texture(rng, _draw_palette(rng, hue=0.6 + 0.15 * number)),
+                poses=_similarities(0.3 * times_s, ones, places * (width_px, height_px)),
+                outline_px=_draw_outline(rng) * 0.11 * height_px,
+            )
+        )
+    return _render(layers, height_px, width_px)
+
+
+def _render(layers: list[Layer], height_px: int, width_px: int) -> Scene:
+    num_frames = len(layers[0].poses)
     frames = np.empty((num_frames, height_px, width_px, 3), np.uint8)
     object_ids = np.empty((num_frames, height_px, width_px), np.uint8)
     for t in range(num_frames):
@@ -224,8 +255,10 @@ def _render_frame(
         u, v = (row[0] * x + row[1] * y + row[2] for row in np.linalg.inv(layer.poses[t])[:2])
         covered = np.ones(x.shape, bool)
         if layer.outline_px is not None:
-            radius = np.interp(np.arctan2(v, u), angles, layer.outline_px, period=2 * np.pi)
-            covered = np.hypot(u, v) < radius
+            covered = u * u + v * v <= layer.outline_px.max() ** 2
+            near = v[covered], u[covered]
+            radius = np.interp(np.arctan2(*near), angles, layer.outline_px, period=2 * np.pi)
+            covered[covered.copy()] = np.hypot(*near) < radius
         column, row = (np.asarray(c * texture_scale % TEXTURE_SIZE, np.float32) for c in (u, v))
         colour = cv2.remap(layer.texture, column, row, cv2.INTER_LINEAR, borderMode=cv2.BORDER_WRAP)
         image[covered] = colour[covered]
