@@ -48,6 +48,7 @@ os.environ.setdefault("LOKY_MAX_CPU_COUNT", "1")  # torch's threads would wait f
 os.environ.setdefault("MLFLOW_TRACKING_URI", "none")  # a store of its own takes ten seconds of each command
 os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
 os.environ.setdefault("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false")  # three processes that no test needs
+os.environ.pop("GWM_RAFT_WEIGHTS", None)  # tests name their own
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -65,13 +66,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests on the session's Ray or MLflow go to one process of `infra/scripts/test`, and begin first: one is enough.
+    """Tests of the session's Ray, MLflow or learned model go to one process, and begin first: one is enough.
 
     The other process does the rest. Tests on a cluster are slow.
     """
 
     def is_on_servers(item: pytest.Item) -> bool:
-        return not {"ray_local", "mlflow_server"}.isdisjoint(getattr(item, "fixturenames", ()))
+        return not {"ray_local", "mlflow_server", "photo_model"}.isdisjoint(getattr(item, "fixturenames", ()))
 
     for item in items:
         if is_on_servers(item):

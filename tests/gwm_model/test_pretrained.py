@@ -70,6 +70,7 @@ for environment in json.loads(sys.argv[1]):
 """Each environment has a process of its own, as the hub's settings are read once; all begin with torch imported."""
 
 
+@pytest.mark.slow
 def test_models_and_backbones_come_from_the_hub_then_from_its_cache_and_else_are_named(
     segmenter: Segmenter, tmp_path: Path
 ) -> None:

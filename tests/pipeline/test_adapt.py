@@ -44,6 +44,7 @@ def photos(dinov2_weights: str, test_data: Path, tmp_path: Path, monkeypatch: py
     return test_data / "ECSSD" / "masks"
 
 
+@pytest.mark.slow
 def test_photographs_have_masks_without_a_model_and_what_they_taught_serves_others(
     photos: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -213,6 +214,7 @@ def test_a_short_clip_is_learned_in_small_steps_unless_an_earlier_version_began_
     assert not motion.is_short(48, trained)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("agreement", "loss", "is_kept"), [(0.55, 0.2, True), (0.2, 0.05, True), (0.9, 0.2, False)]
 )

@@ -40,6 +40,7 @@ def test_each_row_gets_its_mask_or_its_error_and_keeps_its_columns(
         assert row["quality"] == pytest.approx(found.quality, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_the_example_of_the_guide_runs_on_ray(
     ray_local: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

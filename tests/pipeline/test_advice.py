@@ -63,6 +63,7 @@ def stop_after(num_shards: int, config: SegmentConfig) -> None:
             segment(config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["photographs", "videos", "archives"])
 def test_after_out_of_memory_segment_goes_on_with_smaller_chunks_and_batches(
     kind: str, segment_stages: Any, make_video: Any, without_ray: None, tmp_path: Path

@@ -54,6 +54,7 @@ def test_stages_on_a_server_that_fails_now_and_then_change_no_byte(
     assert sum(proxy.counts.values()) > 5, proxy.counts
 
 
+@pytest.mark.slow
 def test_a_session_that_expires_ends_the_job_and_costs_no_video(
     s3_server: str, s3: Any, stages: Any, make_video: Callable[..., Path], use_server: Callable[..., None]
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_session_that_expires_ends_the_job_and_costs_no_video(
     assert len(Dataset(url=config.output).entries()) == 12
 
 
+@pytest.mark.slow
 def test_videos_that_are_replaced_while_they_are_read_get_the_flow_of_what_is_there_then(
     s3_server: str, s3: Any, stages: Any, make_video: Callable[..., Path], use_server: Callable[..., None]
 ) -> None:

@@ -46,6 +46,7 @@ def test_it_segments_without_learning_as_in_python_and_is_scored() -> None:
     assert summary("builtin-scores")["j_mean"] == pytest.approx(summary("masks-scores")["j_mean"], abs=0.01)
 
 
+@pytest.mark.slow
 def test_adapt_starts_from_it() -> None:
     assert main(["adapt", "photos", "model", "model=builtin", "max_photographs=2", NO_REPORT]) == DONE
     assert summary("model")["measured"]["agreement"].keys() == {"before", "after"}

@@ -115,6 +115,7 @@ def test_a_wrong_example_is_named_before_anything_is_written(
         assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_the_report_names_images_whose_masks_put_it_right(
     spotted_masks: Path, without_ray: None, tmp_path: Path
 ) -> None:
@@ -181,6 +182,7 @@ def test_sam_redraws_masks_in_the_command_and_in_python(
     assert (mask != gwm.load(photo_model, refine={"method": "sam2"})(photo).mask).mean() < 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("height_px", "method"), [(252, "photo_decoder"), (378, "guided_filter")])
 def test_a_probe_of_small_objects_keeps_the_guided_filter_unless_another_method_is_named(
     height_px: int, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

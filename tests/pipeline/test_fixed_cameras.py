@@ -37,6 +37,8 @@ from gwm_model.scene.views import thumbnail
 from tests.fixed_camera import SIZE, footage
 from tests.pretended_gpu import pretended_gpu
 
+COMMAND = sys.executable, "-m", "gwm", "segment", "videos", "masks", "report.num_samples=0"
+
 
 @pytest.fixture
 def clips(tmp_path, monkeypatch, dinov2_weights):
@@ -115,6 +117,7 @@ def test_clips_share_a_student_with_later_ones_until_the_last_is_pruned(capsys):
     assert not students()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_an_interruption_and_more_threads_change_no_byte(monkeypatch):
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 1)
@@ -185,6 +188,7 @@ def test_that_nothing_moves_is_a_result_and_a_later_visitor_is_found():
     assert iou(masks_of("c.mp4"), footage(60)[1]) > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_on_a_gpu_frames_pass_the_backbone_in_batches():
     frames, sizes = footage(60)[0], []
@@ -223,27 +227,30 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
         == DONE
     )
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    command = [
-        sys.executable,
-        "-m",
-        "gwm",
-        "segment",
-        "videos",
-        "masks",
-        "report.num_samples=0",
-        "chunk_images=8",
-    ]
-    for sign in (
-        "students/progress/*",
-        "students/*.json",
-        "model/segmenter.json",
-        "shards/*.parquet",
-        "*.mp4",
-    ):
-        with psutil.Popen(command) as process:
-            while process.poll() is None and not any(Path("masks").glob(sign)):
-                time.sleep(0.02)
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-    subprocess.run(command, check=True)
+    signs = "students/progress/*", "students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"
+    for sign in signs:
+        kill_at(sign, "chunk_images=8")
+    subprocess.run([*COMMAND, "chunk_images=8"], check=True)
     assert result() == result("whole")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("clips", "without_ray")
+def test_a_kill_while_distilling_changes_no_byte():
+    Path("videos/b.mp4").unlink()
+    write_video(Path("videos/a.mp4"), footage(520, visit=range(100, 400))[0])
+    kill_at("students/progress/*", "model=builtin")
+    assert not students()
+    subprocess.run([*COMMAND, "model=builtin"], check=True)
+    assert json.loads(Path("masks/summary.json").read_text())["ways"] == {"a.mp4": "distilled"}
+    assert segment("model=builtin", output="whole") == DONE
+    assert result() == result("whole")
+
+
+def kill_at(sign, *options):
+    """Runs the command until such a file is in its output."""
+    with psutil.Popen([*COMMAND, *options]) as process:
+        while process.poll() is None and not any(Path("masks").glob(sign)):
+            time.sleep(0.02)
+        with suppress(psutil.NoSuchProcess):
+            process.kill()

@@ -78,6 +78,7 @@ def summary_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(done.stdout.splitlines()[-1]))
 
 
+@pytest.mark.slow
 def test_photographs_and_a_video_have_their_masks_and_are_scored(run: Run, tmp_path: Path) -> None:
     """One photograph is broken."""
     shutil.copytree(RELEASED / "photos", tmp_path / "photos")

@@ -264,6 +264,7 @@ def files_of(output):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_segments")
 def test_an_interrupted_distillation_ends_in_the_same_bytes(monkeypatch):
     record()

@@ -111,6 +111,7 @@ def test_every_step_of_learning_decodes_with_the_users_options(
     assert 123 <= min(timeouts_s) <= max(timeouts_s) < 124  # large files get a little more
 
 
+@pytest.mark.slow
 def test_training_sees_deep_frames_in_the_users_value_range(
     folder: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +124,7 @@ def test_training_sees_deep_frames_in_the_users_value_range(
     assert 40 < stop_before_training(config, monkeypatch) < 70
 
 
+@pytest.mark.slow
 def test_too_low_a_limit_stops_the_flow_and_a_rerun_without_it_goes_on(
     folder: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,6 +221,7 @@ def callers_threads() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
+@pytest.mark.slow
 def test_python_callers_keep_their_settings_of_torch_and_their_environment(
     folder: Path, tiny_model: str, without_ray: None, callers_threads: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

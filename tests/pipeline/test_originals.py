@@ -198,6 +198,7 @@ def write_video(
             container.mux([*audio.encode(samples), *audio.encode()])
 
 
+@pytest.mark.slow
 def test_films_keep_rate_length_size_sound_and_transparency(
     tiny_model: str, without_ray: None, tmp_path: Path, capfd: Any
 ) -> None:

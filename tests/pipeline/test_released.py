@@ -242,6 +242,7 @@ def test_a_video_whose_masks_were_stopped_gets_the_others(run: Run, residual_mod
     assert verify(output) == []
 
 
+@pytest.mark.slow
 def test_a_video_whose_learning_was_stopped_goes_on_with_its_flow(
     run: Run,
     learned: list[dict[str, float]],

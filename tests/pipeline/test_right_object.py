@@ -61,6 +61,7 @@ def with_bars(frames: np.ndarray) -> np.ndarray:
     return np.pad(frames, [(0, 0), (0, 0), (60, 60), (0, 0)][: frames.ndim])
 
 
+@pytest.mark.slow
 def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
     run: Run, dinov2_weights: str, test_data: Path
 ) -> None:
@@ -114,6 +115,7 @@ def test_one_odd_video_among_many_is_named_without_a_warning() -> None:
     assert result == {"motion_agreement": 0.64, "disagreeing_videos": ["lake.mp4"]}
 
 
+@pytest.mark.slow
 def test_a_training_that_was_begun_with_the_former_default_goes_on_with_it(
     run: Run, rendered_flow: str, dinov2_weights: str
 ) -> None:

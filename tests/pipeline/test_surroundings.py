@@ -48,6 +48,7 @@ def attempts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], li
     return lambda: log.read_text().splitlines()
 
 
+@pytest.mark.slow
 def test_a_command_executes_no_file_of_its_folder_and_asks_no_other_machine(
     tiny_model: str, attempts: Callable[[], list[str]], tmp_path: Path
 ) -> None:

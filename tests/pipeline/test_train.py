@@ -24,6 +24,7 @@ from gwm_model.networks.segmenter import build_segmenter
 SMALL = SegmenterConfig(architecture="unet", height_px=48, width_px=80, hidden_channels=8)
 
 
+@pytest.mark.slow
 def test_one_worker_of_this_machine_needs_no_ray(
     train_config: TrainConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +112,7 @@ def test_a_run_is_not_continued_with_another_configuration_model_or_flow(
     assert before == {path: path.read_bytes() for path in Path(config.output).rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_with_its_own_shards_while_the_flow_grows(
     train_config: TrainConfig,
     tmp_path: Path,

@@ -116,8 +116,8 @@ def make_app(session: ReviewSession, host: str) -> web.Application:
     routes, app = _Routes(session), web.Application(middlewares=[_guard(host)], client_max_size=2**23)
     app.add_routes(
         [
-            web.get("/", lambda _: _file("review.html")),
-            web.get("/review.js", lambda _: _file("review.js")),
+            web.get("/", _file),
+            web.get("/review.js", _file),
             web.get("/pictures", routes.pictures),
             web.get("/pictures/{id}/image", routes.image),
             web.get("/pictures/{id}/mask", routes.mask),
@@ -131,8 +131,8 @@ def make_app(session: ReviewSession, host: str) -> web.Application:
     return app
 
 
-async def _file(name: str) -> web.FileResponse:
-    return web.FileResponse(FILES / name)
+async def _file(request: web.Request) -> web.FileResponse:
+    return web.FileResponse(FILES / ("review.html" if request.path == "/" else "review.js"))
 
 
 def _guard(host: str) -> Any:

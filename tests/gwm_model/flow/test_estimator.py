@@ -209,6 +209,7 @@ def newer_weights(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_newer_networks_give_the_flow_of_ptlflow(newer_weights: str) -> None:
     frames = textured_clip(4, 144, 176, dx=3)
     estimator = load_flow_estimator("neuflow2", newer_weights, pairs_per_batch=2)

@@ -39,6 +39,7 @@ def distilled(frames, masks, device="cpu"):
     )
 
 
+@pytest.mark.slow
 def test_one_student_serves_two_views_while_it_gets_dark():
     frames, masks = video([1] * 24 + [2] * 24, np.linspace(1, 0.3, 48))
     made = distilled(frames, masks)
@@ -65,6 +66,7 @@ def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
     assert sum(shapes) < 0.3 * whole.size
 
 
+@pytest.mark.slow
 def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
     frames, masks = video([1] * 48, [1.0] * 48)
     for number in range(16, 32):  # something that the frames do not show
@@ -79,6 +81,7 @@ def test_a_moving_camera_asks_nothing_of_the_teacher():
     assert (made.student, made.is_usable) == (None, [False, False])
 
 
+@pytest.mark.slow
 def test_a_student_learns_and_predicts_on_a_gpu(monkeypatch):
     monkeypatch.setattr(distillation, "FEWEST_STEPS", 4)
     monkeypatch.setattr(distillation, "STEPS_A_FRAME", 0)

@@ -42,6 +42,7 @@ def j_on_others(segmenter: Segmenter) -> float:
     )
 
 
+@pytest.mark.slow
 def test_examples_turn_the_model_to_the_spot_and_it_stays_so(
     start: Segmenter, learner: ExampleLearner, tmp_path: Path
 ) -> None:

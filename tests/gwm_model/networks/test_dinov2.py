@@ -29,6 +29,7 @@ def weights(tmp_path: Path) -> Path:
     return tmp_path / "timm.safetensors"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [(518, 518), (112, 196)])
 def test_features_are_those_of_timm(weights: Path, size: tuple[int, int]) -> None:
     config = BackboneConfig(name=NAME, weights=str(weights), blocks=(2, 5))
@@ -114,6 +115,7 @@ def test_the_published_weights_are_understood(dinov2_weights: str) -> None:
     assert weights_digest(load_backbone(BackboneConfig(weights=weights))) == "b6648320fff2290b"
 
 
+@pytest.mark.slow
 def test_a_model_with_its_weights_needs_no_timm(weights: Path) -> None:
     code = (
         "import sys; from gwm_model.networks.backbone import load_backbone\n"

@@ -67,6 +67,7 @@ def test_auto_follows_the_cpu(features: str, expected: str, monkeypatch: pytest.
         inference_precision(QuantizableLinear(8, 8), torch.device("cuda"), "int8")
 
 
+@pytest.mark.slow
 def test_masks_are_near_float32_and_depend_on_neither_batch_nor_threads(
     photo_model: str, test_data: Path
 ) -> None:

@@ -29,6 +29,7 @@ def test_an_untrained_default_segmenter_is_the_general_model(dinov2_weights: str
         torch.testing.assert_close(segmenter(images)[:, 1:], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_a_small_object_is_learned_that_the_general_model_takes_for_scenery(seed: int) -> None:
     torch.manual_seed(seed)

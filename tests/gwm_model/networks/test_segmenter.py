@@ -219,6 +219,7 @@ def two_colours(count: int = 4) -> TrainBatch:
     return TrainBatch(images=pixels, features=[], flow=flow)
 
 
+@pytest.mark.slow
 def test_training_separates_what_moves() -> None:
     torch.manual_seed(0)
     module = SegmenterLoss(build_segmenter(replace(UNET, num_masks=2)), ObjectiveConfig())

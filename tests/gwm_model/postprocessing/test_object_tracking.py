@@ -66,6 +66,7 @@ def test_objects_keep_their_numbers_through_a_video(seed: int, num_objects: int)
     assert identity_switches(numbers, scene.object_ids) == 0
 
 
+@pytest.mark.slow
 def test_an_object_that_another_hides_keeps_its_number() -> None:
     scene = render_scene(564, num_frames=40, num_objects=2)
     assert min((ids == 1).sum() for ids in scene.object_ids) < 10
@@ -75,6 +76,7 @@ def test_an_object_that_another_hides_keeps_its_number() -> None:
     assert identity_switches(numbers, scene.object_ids) == 0
 
 
+@pytest.mark.slow
 def test_an_object_that_the_masks_miss_for_a_while_keeps_its_number_and_a_flicker_gets_none() -> None:
     scene = render_scene(6, num_frames=24, num_objects=2)
     masks = scene.masks.copy()
@@ -92,6 +94,7 @@ def test_an_object_that_the_masks_miss_for_a_while_keeps_its_number_and_a_flicke
         assert len(np.unique(numbers[15:][scene.object_ids[15:] == number])) == 1
 
 
+@pytest.mark.slow
 def test_an_object_that_a_pole_cuts_in_two_stays_one() -> None:
     scene = render_scene(1, num_frames=16, num_objects=2)
     middle = round(np.argwhere(scene.object_ids[8] == 2)[:, 1].mean())
@@ -107,6 +110,7 @@ def test_an_object_that_a_pole_cuts_in_two_stays_one() -> None:
     assert identity_switches(numbers, scene.object_ids) == 0
 
 
+@pytest.mark.slow
 def test_an_object_that_comes_later_gets_the_next_number() -> None:
     scene = render_scene(6, num_frames=MIN_FRAMES + 6, num_objects=2)
     masks = scene.masks.copy()

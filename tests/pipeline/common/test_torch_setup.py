@@ -31,6 +31,7 @@ other.join()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="of glibc")
 def test_the_memory_of_large_tensors_is_used_again() -> None:
     """In the main thread, and in another, as Ray Train's: by default each round maps all the tensor's pages anew."""
@@ -40,6 +41,7 @@ def test_the_memory_of_large_tensors_is_used_again() -> None:
     assert len(done.stdout.split()) == 2
 
 
+@pytest.mark.slow
 def test_a_command_that_has_learned_ends_without_messages_of_libraries() -> None:
     program = """
 from gwm.common.torch_setup import collect_garbage_rarely

@@ -213,6 +213,7 @@ def test_learning_takes_photographs_of_all_archives(jpegs: list[bytes], tmp_path
     )
 
 
+@pytest.mark.slow
 def test_videos_in_a_tar_give_the_flow_and_masks_of_their_files(
     run_segment: Any, stages: Any, make_video: Any, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def test_lists_beside_photographs_only_describe_them(jpegs: list[bytes], tmp_pat
     assert [source.name for source in find_images(str(tmp_path), archives=True)] == ["b.jpg"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".txt", ".csv", ".jsonl", ".parquet"])
 def test_a_long_list_is_not_held(suffix: str, tmp_path: Path) -> None:
     urls, path = (

@@ -108,6 +108,7 @@ def test_a_unit_that_kills_every_worker_ends_the_job() -> None:
     assert "died again when the work was repeated" in sentence_of(CrashOnThree())
 
 
+@pytest.mark.slow
 def test_an_actor_that_cannot_start_ends_the_job_and_is_named() -> None:
     assert sentence_of(CannotStart()).startswith("A worker of cannot_start died")
     assert sentence_of(RefusesToStart()) == "This machine has no GPU."
@@ -119,6 +120,7 @@ def test_a_worker_that_dies_once_loses_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "crashed").exists()
 
 
+@pytest.mark.slow
 def test_a_stage_that_hangs_is_named(tmp_path: Path) -> None:
     released = tmp_path / "released"
     released.touch()

@@ -189,6 +189,7 @@ assert answer["mask_rle"]
 """
 
 
+@pytest.mark.slow
 def test_the_requirements_are_all_that_a_served_model_needs(tiny_model: str, images: Path) -> None:
     """In a process that has them, what they need, and the two packages, and nothing else that is installed."""
     allowed = needed(REQUIREMENTS)

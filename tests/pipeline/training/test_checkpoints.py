@@ -78,6 +78,7 @@ def test_a_run_falls_back_to_the_checkpoint_before_and_says_so(
     assert left == ["step_000000009", "step_000000012"]
 
 
+@pytest.mark.slow
 def test_without_a_whole_checkpoint_a_run_starts_anew_and_says_so(
     train_config: TrainConfig, one_process
 ) -> None:

@@ -74,6 +74,7 @@ def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
     assert (model(images)[:, 1:] - logits).norm() < 0.05 * (logits - prior).norm()
 
 
+@pytest.mark.slow
 def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1))
     config = replace(on_cpu, output=str(tmp_path / "model"), placement=place)

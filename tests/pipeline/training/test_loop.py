@@ -84,6 +84,7 @@ def test_an_interrupted_run_ends_as_an_uninterrupted_one(
     assert all(torch.equal(weights[name], tensor) for name, tensor in weights_of(whole).items())
 
 
+@pytest.mark.slow
 def test_a_full_disk_changes_nothing_and_no_run_leaves_a_file(
     train_config: TrainConfig, one_process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +118,7 @@ def test_a_frame_passes_the_frozen_backbone_once(
     assert len(seen) - len(set(seen)) <= 6  # the pictures of the last step look at the frames anew
 
 
+@pytest.mark.slow
 def test_bfloat16_learns_as_float32_does(
     train_config: TrainConfig, maskformer: SegmenterConfig, one_process
 ) -> None:
@@ -140,6 +142,7 @@ def test_a_bad_batch_is_skipped_and_counted(train_config: TrainConfig, one_proce
     assert all(torch.isfinite(tensor).all() for tensor in weights_of(train_config).values())
 
 
+@pytest.mark.slow
 def test_too_many_bad_batches_end_the_run_where_an_interrupted_one_ends_too(
     train_config: TrainConfig, one_process, poisoned
 ) -> None:
