@@ -1,8 +1,6 @@
 # Flow shards -> segmenter: a U-Net from scratch, no pretrained weights anywhere in training.
 #
 #   gwm train s3://bucket/flow s3://bucket/model --config conf/train_unet.yaml
-#
-# Measured on 777 frames of 12 DAVIS sequences, one CPU core: 15 to 23 minutes; infra/quality.md has its masks' quality.
 
 segmenter:
   architecture: unet
