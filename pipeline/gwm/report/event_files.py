@@ -22,7 +22,7 @@ from gwm.datasets.masks import MaskRow, mask_rows, own_column
 from gwm.datasets.side_files import CLIPS, side_url
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import Image
-from gwm.media.pictures import encode_jpeg, overlay, picture_size, voc_palette
+from gwm.media.pictures import DARKER_AND_GREYER, encode_jpeg, overlay, picture_size, voc_palette
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source
 from gwm.media.video import Clock, VideoIndex, close_video, probe
@@ -187,6 +187,8 @@ class DrawEvents(Stage[Drawings, str]):
             watched := RegionsOfInterest.of(self._output).watched(video.name, video.size_px, size_px)
         ) is not None:
             picture = overlay(picture, watched, colour=WATCHED_COLOUR)
+        elif self._config.write_objects:  # so that paths stand out
+            picture = cv2.transform(picture, DARKER_AND_GREYER)
         boxes, scale = own_column(self._output, "object_boxes"), size_px[1] / video.size_px[1]
         colours, last = (voc_palette() * 1.8 + 25).clip(0, 255).tolist(), dict[int, tuple[int, int]]()
         for rows in video.rows(["object_ids", boxes]) if self._config.write_objects else ():
