@@ -386,8 +386,8 @@ class AdaptConfig:
     max_photographs: int = 400
     """The most photographs to learn from, sampled evenly; twice as many gain half a point of J."""
     max_frames: int = 320
-    """The most video frames to learn from, in short clips: three quarters with motion, the others without. Videos of
-    512 frames or more give half as many."""
+    """The most video frames to learn from, in short clips: three quarters with motion, the others without. Long videos,
+    and a few short ones, give half as many."""
     num_steps: int = 200
     """Training steps on the videos' motion. Videos of up to 64 frames in all take three fifths of them, in smaller
     batches."""

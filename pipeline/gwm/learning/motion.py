@@ -22,7 +22,7 @@ from gwm.job import Job
 from gwm.learning.flow import compute_flow, flow_job
 from gwm.learning.photographs import Measured
 from gwm.learning.plan import CLIP_FRAMES, LearningPlan, flow_estimator
-from gwm.learning.sampled_motion import LARGER_SCALE, are_long, has_small_objects
+from gwm.learning.sampled_motion import LARGER_SCALE, has_small_objects, lengths
 from gwm.media.sources import Source
 from gwm.roi import RegionsOfInterest
 from gwm.run import Run
@@ -42,6 +42,7 @@ FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
 SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
 """So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
 the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
+LONG_FRAMES = 512
 FLOW_SIDE_PX = 240
 MOVING_SHARE = 0.75
 CANDIDATES = 16
@@ -90,8 +91,8 @@ def flow_of_videos(
 ) -> FlowDataset:
     """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
 
-    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is. Long videos
-    give as many clips of half the length: their neighbouring frames add little to what other clips teach.
+    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is. Where only
+    a sample is taken, the clips have half the length: neighbouring frames add little to what other clips teach.
     """
     clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
     decode = DecodeConfig(
@@ -113,7 +114,7 @@ def flow_of_videos(
     if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
         clips = {key: begun.record.section("decode")[key] for key in ("max_clips", "clip_frames")}
     else:
-        clips = {"clip_frames": CLIP_FRAMES // 2} if are_long(videos, config.decode) else {}
+        clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
     prepare = replace(prepare, decode=replace(prepare.decode, **clips))
     max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
@@ -128,6 +129,15 @@ def flow_of_videos(
             f"None of the videos gave optical flow{first}: {prepare.output}/quarantine has the reasons."
         )
     return open_flow_dataset(prepare.output)
+
+
+def are_sampled(videos: Sequence[Source], config: AdaptConfig) -> bool:
+    """Whether short clips do: for long videos, and where each gets two and they cannot cover all frames."""
+    if not (found := lengths(videos, config.decode)):
+        return False
+    num_frames = config.max_frames // 2
+    gets_two = CLIP_FRAMES * len(videos) <= num_frames
+    return min(found) >= LONG_FRAMES or (gets_two and float(np.mean(found)) * len(videos) > num_frames)
 
 
 def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:

@@ -31,7 +31,6 @@ PATCH_PX, CELLS = 14, 4
 INPUTS = InputSize((252, 448), PATCH_PX)
 """Those of the default head, whose masks have CELLS along a patch: the labeller was tuned at this size."""
 VIDEOS_MEASURED, FRAMES_MEASURED = 3, 6
-LONG_FRAMES = 512
 SMALL_CELLS = 8 * CELLS**2
 """What seems to cover no more than eight patches is small: the labeller takes in some of its surroundings."""
 LEAST_PIXELS, LARGER_SCALE = 1280 * 720, 1.5
@@ -48,13 +47,13 @@ class SampledMotion(NamedTuple):
     """Where the background always stirs, as leaves and water do, and the labeller is not sure of an object."""
 
 
-def are_long(videos: Sequence[Source], decode: FrameSelection) -> bool:
-    """Whether each of some videos has far more frames than learning takes."""
+def lengths(videos: Sequence[Source], decode: FrameSelection) -> list[int]:
+    """The numbers of frames of some of the videos; none if one cannot be read."""
     try:
         some = (videos[place] for place in anchor_positions(len(videos), VIDEOS_MEASURED))
-        return all(len(sandboxed(decode, probe, video).selected(decode)) >= LONG_FRAMES for video in some)
+        return [len(sandboxed(decode, probe, video).selected(decode)) for video in some]
     except UnitError:  # a stage reports it
-        return False
+        return []
 
 
 def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, decode: FrameSelection) -> bool:
