@@ -221,7 +221,6 @@ def callers_threads() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-@pytest.mark.slow
 def test_python_callers_keep_their_settings_of_torch_and_their_environment(
     folder: Path, tiny_model: str, without_ray: None, callers_threads: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +233,7 @@ def test_python_callers_keep_their_settings_of_torch_and_their_environment(
     assert torch.equal(torch.get_rng_state(), generator)
 
 
+@pytest.mark.slow
 def test_python_callers_keep_their_settings_of_ray_data(
     folder: Path, tiny_model: str, ray_local: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
