@@ -148,12 +148,8 @@ def in_words(recording: Mapping[str, float]) -> dict[str, str]:
     """The scores of `demo_recording`, if any, as facts of the report."""
     if not recording:
         return {}
-    return {
-        "events of the recording": "{events} found, {true_events} true; times within {event_error_s:.1f} s".format_map(
-            recording
-        ),
-        "its tracks": f"HOTA {100 * recording['hota']:.1f}",
-    }
+    events = "{events} found, {true_events} true; times within {event_error_s:.1f} s".format_map(recording)
+    return {"events of the recording": events, "its tracks": f"HOTA {100 * recording['hota']:.1f}"}
 
 
 def prepare_config(words: list[str]) -> PrepareConfig:
@@ -225,7 +221,7 @@ def write_scenes(videos: str, truth: str) -> None:
 
 def write_whole_video(path: Path, frames: np.ndarray, fps: int = 24) -> None:
     """As `write_video`, but a kill leaves no part of it under its name."""
-    temporary = path.with_name(f".gwm-{path.name}")
+    temporary = path.with_name(storage.TEMPORARY_PREFIX + path.name)
     write_video(temporary, frames, fps)
     temporary.replace(path)
 
@@ -241,6 +237,7 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
         samples = [with_truth(sample, j, truth) for sample in samples]
     is_default = facts.get("segmenter") == SEGMENTERS["residual"][1]
     start = " Training began with the built-in model, which finds many objects by their looks already."
+    recording, overlays = f"{RECORDING}/found/{NAME}", [f"masks/{link}" for link in overlay_links(masks)]
     return Report(
         title="Guess What Moves: objects learned from motion",
         lead="A segmenter was trained on videos without any label: it guesses from a single frame which regions "
@@ -255,8 +252,7 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
         failures=quarantined_units(Dataset.read(below("flow"), kind="flow")) + quarantined_units(masks),
         num_failures=sum(summary["units"]["quarantined"] for summary in summaries.values()),
         commands=[*summaries.values()],
-        links=[*filter(lambda page: storage.exists(below(page)), [f"{RECORDING}/found/{NAME}"])]
-        + [f"masks/{link}" for link in overlay_links(masks)],
+        links=[recording, *overlays] if storage.exists(below(recording)) else overlays,
     )
 
 

@@ -10,6 +10,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -116,8 +117,8 @@ def make_app(session: ReviewSession, host: str) -> web.Application:
     routes, app = _Routes(session), web.Application(middlewares=[_guard(host)], client_max_size=2**23)
     app.add_routes(
         [
-            web.get("/", _file),
-            web.get("/review.js", _file),
+            web.get("/", partial(_file, "review.html")),
+            web.get("/review.js", partial(_file, "review.js")),
             web.get("/pictures", routes.pictures),
             web.get("/pictures/{id}/image", routes.image),
             web.get("/pictures/{id}/mask", routes.mask),
@@ -131,8 +132,8 @@ def make_app(session: ReviewSession, host: str) -> web.Application:
     return app
 
 
-async def _file(request: web.Request) -> web.FileResponse:
-    return web.FileResponse(FILES / ("review.html" if request.path == "/" else "review.js"))
+async def _file(name: str, _: web.Request) -> web.FileResponse:
+    return web.FileResponse(FILES / name)
 
 
 def _guard(host: str) -> Any:
