@@ -4,7 +4,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from threading import Lock
+from itertools import chain
+from queue import SimpleQueue
+from threading import Event, Lock
 from typing import Any, TypeVar
 
 import torch
@@ -40,16 +42,40 @@ def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> It
 
     The numbers are the same as one after another.
     """
+    return chained_on_all_cores(lambda item: [compute(item)], given)
+
+
+def chained_on_all_cores(
+    compute: Callable[[Given], Iterable[Made]], given: Iterable[Given]
+) -> Iterator[Made]:
+    """As `on_all_cores`, where an item makes many results: each comes as soon as those before it have."""
     every, num_threads = [*given], torch.get_num_threads()
     at_once = min(len(every), num_threads, MOST_AT_ONCE)
     if at_once < 2 or not _dividing.acquire(blocking=False):
-        yield from map(compute, every)
+        yield from chain.from_iterable(map(compute, every))
         return
+
+    def work(item: Given, results: SimpleQueue[tuple[Made] | None]) -> None:
+        try:
+            for made in compute(item):
+                results.put((made,))
+                if is_over.is_set():
+                    break
+        finally:
+            results.put(None)
+
     torch.set_num_threads(num_threads // at_once)  # new threads take it over
+    threads, is_over = ThreadPoolExecutor(at_once), Event()
     try:
-        with ThreadPoolExecutor(at_once) as threads:
-            yield from threads.map(compute, every)
+        queues = [SimpleQueue[tuple[Made] | None]() for _ in every]
+        futures = [threads.submit(work, *each) for each in zip(every, queues, strict=True)]
+        for results, future in zip(queues, futures, strict=True):
+            while result := results.get():
+                yield result[0]
+            future.result()
     finally:
+        is_over.set()
+        threads.shutdown(cancel_futures=True)
         torch.set_num_threads(num_threads)
         _dividing.release()
 

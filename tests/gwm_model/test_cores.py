@@ -1,9 +1,10 @@
+import itertools
 import threading
 
 import pytest
 import torch
 
-from gwm_model.cores import MOST_AT_ONCE, on_all_cores
+from gwm_model.cores import MOST_AT_ONCE, chained_on_all_cores, on_all_cores
 
 
 @pytest.fixture
@@ -68,3 +69,15 @@ def test_overlapping_callers_give_all_threads_back():
     first, second = on_all_cores(str, range(2)), on_all_cores(str, range(2))
     assert [next(first), next(second), *first, *second] == ["0", "0", "1", "1"]
     assert torch.get_num_threads() == 4
+
+
+@pytest.mark.usefixtures("four_threads")
+def test_long_items_give_their_results_on_the_way_and_stop_when_nobody_listens():
+    def compute(name: str):
+        return ((name, number) for number in itertools.count())
+
+    made = chained_on_all_cores(compute, "ab")
+    assert [next(made), next(made)] == [("a", 0), ("a", 1)]
+    made.close()  # it waits for both endless items
+    assert torch.get_num_threads() == 4
+    assert [*chained_on_all_cores(range, [2, 0, 3])] == [0, 1, 0, 1, 2]

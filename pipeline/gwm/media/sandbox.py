@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
-from threading import Semaphore
+from threading import Semaphore, get_ident
 from typing import IO, ParamSpec, TypeVar, cast
 
 import numpy as np
@@ -60,9 +60,9 @@ SERVE = "import sys; sys.path[:] = sys.argv[2:]; from gwm.media.sandbox import s
 CALLS_OF_A_CHILD = 8
 """Calls that are worth another child, which takes half a second to start."""
 
-_idle: dict[tuple[int, int], list[tuple[Child, dict[str, str]]]] = {}
+_idle: dict[tuple[int, int], dict[int, tuple[Child, dict[str, str]]]] = {}
 """Children without a call, by process, as a forked one needs its own, and by memory limit; each with the environment
-that it has for life. The latest is taken first: of calls one after another, it gets all, and may keep a video open."""
+that it has for life. A thread takes its own last child, which may keep a video open, or else the latest."""
 
 TIMED_OUT = -getattr(signal, "SIGALRM", -1)
 """How the child ends when its time is over; without alarms, as on Windows, faulthandler ends it with 1."""
@@ -96,7 +96,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
             child.kill()
             child.wait()
             raise
-        _idle.setdefault((os.getpid(), limits.max_bytes), []).append((child, environment))
+        _idle.setdefault((os.getpid(), limits.max_bytes), {})[get_ident()] = child, environment
         if error is not None:
             raise error
         return cast("T", result)
@@ -156,10 +156,10 @@ def _end_in(seconds: float) -> None:
 
 
 def _running_child(max_bytes: int, environment: dict[str, str]) -> Child:
-    idle = _idle.get((os.getpid(), max_bytes), [])
-    with suppress(IndexError):
+    idle = _idle.get((os.getpid(), max_bytes), {})
+    with suppress(KeyError):
         while True:
-            child, has_environment = idle.pop()
+            child, has_environment = idle.pop(get_ident(), None) or idle.popitem()[1]
             if child.poll() is None and has_environment == environment:
                 return child
             child.kill()  # its connections to storage keep the credentials that they were opened with

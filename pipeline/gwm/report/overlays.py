@@ -53,7 +53,7 @@ def write_overlays(
             f"gwm: {len(missing):,} videos are not drawn with their objects marked: write_files=true does so."
         )
         missing = []
-    if missing and run.on_ray and not cut_out:
+    if missing and not cut_out:
         _draw_parts(run, missing, side_files, is_small=not is_asked)
     num_frames = 0
     for overlay in _drawn(run, missing, WriteOverlay(job, cut_out=cut_out, is_small=not is_asked), total):
@@ -99,7 +99,7 @@ def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
 
 
 def _draw_parts(run: JobRun, videos: list[Source], side_files: SideFiles, *, is_small: bool) -> None:
-    """Lets all workers draw the videos that lack more parts than one of them would take."""
+    """Lets all workers, or all cores, draw the videos that lack more parts than one of them would take."""
     shards = Counter(entry.source for entry in run.job.output.entries())
     few = RUN_FRAMES // run.job.config.chunk_images
     if long := [each for each in videos if shards[each.name] - len(side_files.parts_of(each.name)) > few]:

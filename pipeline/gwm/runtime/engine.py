@@ -139,10 +139,10 @@ def _in_process(
     """The stage in this process; it gets what it holds before the first unit that it works on."""
     device = torch_device(resources) if isinstance(resources, StagePlacement) else "cpu"
     if stage.is_shared and device == "cpu":
-        from gwm_model.cores import on_all_cores  # torch takes seconds to import
+        from gwm_model.cores import chained_on_all_cores  # torch takes seconds to import
 
         stage.load(device, joblib.cpu_count(only_physical_cores=True))
-        yield from chain.from_iterable(on_all_cores(lambda unit: [*stage(unit)], units))
+        yield from chained_on_all_cores(stage, units)
         return
     is_loaded = False
     for some in units:
@@ -158,12 +158,11 @@ def _in_process(
 def _one_ahead(stage: Stage[Any, Any], run: Sequence[Any]) -> Iterator[Any]:
     """What the stage makes of a run; it does each unit while that before it is in use."""
     with ThreadPoolExecutor(1, thread_name_prefix="gwm-ahead") as thread:
-        made = [*stage(run[0])]
+        upcoming = thread.submit(list, stage(run[0]))
         for unit in run[1:]:
-            upcoming = thread.submit(list, stage(unit))
+            made, upcoming = upcoming.result(), thread.submit(list, stage(unit))
             yield from made
-            made = upcoming.result()
-    yield from made
+        yield from upcoming.result()
 
 
 def in_rounds(run: Callable[[], Iterable[Any]]) -> Iterator[Any]:

@@ -182,6 +182,8 @@ class PlanDetection(_TrackingStage[Video]):
 class DetectObjects(_TrackingStage[ShardRun]):
     """Writes the detections of shards. Frames without foreground are not read."""
 
+    is_shared = True
+
     def _work(self, unit: ShardRun) -> Iterator[Tracked]:
         detector, network = Detector.read(unit.detector_url), None
         if detector.weights:

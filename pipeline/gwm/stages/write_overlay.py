@@ -193,7 +193,7 @@ class PlanParts(_OverlayStage[tuple[Part, ...]]):
 class DrawParts(Stage[tuple[Part, ...], Overlay]):
     """Writes the missing parts of a run."""
 
-    placed_as = "write_overlay"
+    placed_as, is_shared = "write_overlay", True
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._output, self._limits = job.output, job.config.decode

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -186,3 +187,11 @@ def test_many_calls_are_answered_in_order_by_several_children(tmp_path):
     *found, missing = each_sandboxed(LIMITS, read_image, paths, num_threads=3)
     assert [image.max() for image in found] == [*range(16)]
     assert isinstance(missing, UnitError)
+
+
+def test_threads_keep_their_own_children_and_with_them_their_open_videos():
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
+        together = [each.submit(sandboxed, LIMITS, time.sleep, 1) for each in (one, other)]
+        assert [each.result() for each in together] == [None, None]
+        pids = [each.submit(sandboxed, LIMITS, os.getpid).result() for each in (one, other) * 2]
+    assert pids[0] == pids[2] != pids[1] == pids[3]
