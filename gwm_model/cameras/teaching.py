@@ -173,6 +173,8 @@ class _Training:
         self.learn(
             others[np.argsort(doubts)[::-1][: min(DOUBTFUL, len(others) // 2)]].tolist(), FURTHER_STEPS
         )
+        if not any(self._areas):  # pasted shapes alone do not tell it how bold to be
+            self.student.calibrate([sample[:-1] for sample in self._samples[-len(self._taught) :]])
 
     def learn(self, frames: Sequence[int], num_steps: int) -> None:
         """Fits the student to these frames and those that it was taught before."""

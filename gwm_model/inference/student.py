@@ -5,6 +5,7 @@ finds things that it was not shown. Its teacher is the labeller (`cameras/teachi
 (`learning/distillation.py`).
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Self
 
@@ -28,6 +29,8 @@ Window = tuple[slice, slice]
 WHOLE: Window = slice(None), slice(None)
 WIDTHS = (16, 24, 32, 48)
 SURE, FEWEST_SURE_PX, SURE_SHARE = 0.8, 4, 0.25
+MOST_LOWERED = 2.0
+"""Calibration takes at most so much off the logits, or one error could blind a student."""
 RUN_FRAMES, GPU_FRAMES = 16, 64
 NOISE_LEVELS, MARGIN_PX = 6, 20
 """The network sees so much around a change, and the inner half of that is renewed."""
@@ -94,6 +97,13 @@ class Student(nn.Module):
     def forward(self, inputs: Float[Tensor, "B 6 h w"]) -> Float[Tensor, "B h w"]:
         """The logits; both sides are even."""
         return F.pixel_shuffle(self.network(inputs), 2)[:, 0]
+
+    @torch.no_grad()
+    def calibrate(self, empty: Sequence[Float[Tensor, "6 h w"]]) -> None:
+        """Lowers the logits until it is sure of no pixel in these `inputs`, which show no object."""
+        peak = torch.stack([self(each[None].float()).max() for each in empty]).max()
+        bias = self.network.get_parameter("output.bias")
+        bias -= (peak - math.log(SURE / (1 - SURE))).clamp(0, MOST_LOWERED)
 
     def predict(self, frames: Sequence[Frame]) -> list[NetworkOutput]:
         """As `ObjectFinder.predict`, for frames in their order; on a CPU, each core follows a run of them."""
