@@ -164,7 +164,7 @@ class VideoMasks:
         """
         if self.clock.stamps == "some":
             say_once(
-                f"gwm: some frames of {printable(self.name)} have no time stamp, so their times are estimated."
+                f"gwm: some frames of {printable(self.name)} have no valid time stamp, so their times are estimated."
             )
         pts_s = own_column(self._output, "pts_s")
         wanted = dict.fromkeys([*names, "frame_index", "error", *[pts_s] * self._output.record.has_times])

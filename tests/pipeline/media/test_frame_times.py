@@ -4,12 +4,14 @@ import json
 import shutil
 import subprocess
 from fractions import Fraction
+from types import SimpleNamespace
 
 import av
 import numpy as np
 import pytest
 
 from gwm.config import FrameSelection
+from gwm.media.ffmpeg.clock import counted_times
 from gwm.media.sources import Source
 from gwm.media.video import probe
 
@@ -107,3 +109,19 @@ def test_missing_time_stamps_are_known_as_such(tmp_path):
     assert record(tmp_path / "a.mpg", "libx264", range(30)).stamps == "all"
     index = record(tmp_path / "gap.mpg", "libx264", [*range(15), *range(200, 215)])
     assert (index.stamps, index.times_s[-1]) == ("some", pytest.approx(214 / 25))
+
+
+@pytest.mark.parametrize(
+    ("pts", "stamps"),
+    [
+        ([0, 1, 2, 3, 4, 5], "all"),
+        ([0, 1, 2, 0, 1, 2], "all"),
+        ([0, 1, 2, 3, 2, 5], "some"),
+        ([0, 1, 1, 3, 4, 5], "some"),
+    ],
+)
+def test_stamps_that_repeat_or_go_back_between_keyframes_are_known_as_wrong(pts, stamps):
+    found = SimpleNamespace(pts=np.array(pts), dts=np.array(pts), keyframes=np.array([[0], [3]]))
+    times_s, known = counted_times(found, 1.0, 1.0, has_pts=True)
+    assert known == stamps
+    assert (np.diff(times_s) > 0).all()

@@ -119,7 +119,9 @@ def counted_times(found: Counted, tick_s: float, frame_s: float, *, has_pts: boo
     before = np.maximum(0, np.searchsorted(known, number, side="right") - 1)
     times_s = known_s[before] + (number - known[before]) * after_s[before]
     is_unsure = has_pts and len(known) < len(stamps) and (np.abs(steps_s - frame_s) > ROUNDING_S).any()
-    return steady_times(times_s, found.keyframes[:, 0], frame_s), "some" if is_unsure else "all"
+    keyframes = found.keyframes[:, 0]  # only there may a clock begin again
+    is_disordered = not np.isin(np.flatnonzero(np.diff(times_s) <= 0) + 1, keyframes).all()
+    return steady_times(times_s, keyframes, frame_s), "some" if is_unsure or is_disordered else "all"
 
 
 def steady_times(times_s: Seconds, keyframes: Numbers, frame_s: float) -> Seconds:
