@@ -59,10 +59,17 @@ class Statuses:
 
 
 def incomplete_videos(
-    output: Dataset, entries: Sequence[ShardEntry], sources: Iterable[Source] = ()
+    output: Dataset,
+    entries: Sequence[ShardEntry],
+    sources: Iterable[Source] = (),
+    *,
+    with_reasons: bool = True,
 ) -> dict[str, Status]:
-    """The videos and archives that lack the mask of any frame."""
-    failed, skipped = _quarantined(output), output.skipped()
+    """The videos and archives that lack the mask of any frame.
+
+    Without reasons no record of quarantine is read, and what is there counts as unfinished.
+    """
+    failed, skipped = _quarantined(output) if with_reasons else {}, output.skipped()
     units = [each for each in (*entries, *skipped, *failed) if each.video_units]
     num_units, ledger, found = Counter(each.keys for each in units), Ledger(units), {}
     for entry in (each for each in skipped if each.is_video):

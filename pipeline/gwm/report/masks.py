@@ -19,7 +19,7 @@ from gwm.datasets.validation import Checks
 from gwm.inputs.kinds import Source
 from gwm.job import Job
 from gwm.media.lists import name_today
-from gwm.recordings.status import Statuses
+from gwm.recordings.status import Statuses, incomplete_videos
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, update_report
 from gwm.report.recordings import with_recordings
@@ -57,23 +57,23 @@ def write_segment_report(
     entries = output.entries() if entries is None else entries
     links = overlay_links(output, entries) if config.write_files else []
     has_videos = output.record.has_times and any(entry.is_video for entry in entries)
-    statuses = Statuses(output, entries, sources or ()) if has_videos else None
     shown = {
         "shards": content_digest(entries),
         "failures": str([*storage.list_files(storage.join(output.url, "quarantine"))]),
         "links": str(links),
         "events": str(config.events),
     }
-    if statuses:
-        shown["videos"] = str((sorted(statuses.incomplete.items()), Checks.read(output.url), config.clock))
+    if has_videos:
+        incomplete = incomplete_videos(output, entries, sources or (), with_reasons=False)
+        shown["videos"] = str((sorted(incomplete.items()), Checks.read(output.url), config.clock))
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
 
     def content() -> Report:
         report = _segment_report(config, output, summary, links, entries, sources, on_ray=on_ray)
-        if statuses is None:
+        if not has_videos:
             return report
         timelines = Timelines(config, output, entries, on_ray=on_ray).make(
-            statuses, lambda rows: inputs_of(config, output, rows, sources)
+            Statuses(output, entries, sources or ()), lambda rows: inputs_of(config, output, rows, sources)
         )
         return with_recordings(report, timelines, output.url)
 
