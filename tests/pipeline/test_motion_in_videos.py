@@ -27,11 +27,9 @@ def _here(without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("num_frames", "clip_frames"), [pytest.param(320, 16, marks=pytest.mark.slow), (512, 8)]
-)
+@pytest.mark.parametrize("num_frames", [pytest.param(320, marks=pytest.mark.slow), 512])
 def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
-    num_frames: int, clip_frames: int, tiny_model: str, monkeypatch: pytest.MonkeyPatch
+    num_frames: int, tiny_model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     visit = render_scene(5, num_frames=16, height_px=48, width_px=64).frames
     write_video("trap.mp4", np.concatenate([visit[[0] * 16], visit, visit[[-1] * (num_frames - 32)]]))
@@ -47,7 +45,7 @@ def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
             adapt(replace(config, num_steps=2))
         shards = [*map(pq.read_table, Path("model/work/flow/shards").iterdir())]
         taken.append(sorted(each["frame_index"][0].as_py() for each in shards))
-        assert {*map(len, shards)} == {clip_frames}
+        assert {*map(len, shards)} == {8}
     assert taken[0] == taken[1]
     assert 16 in taken[0]
     assert len(taken[0]) == 4

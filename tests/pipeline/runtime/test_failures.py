@@ -18,7 +18,7 @@ from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.runtime import failures
 from gwm.runtime.engine import execute
 from gwm.runtime.failures import failure_sentence, unwrap
-from gwm.runtime.ray_start import start_ray
+from gwm.runtime.ray_start import start_ray, using_ray
 from gwm.stage import Stage
 from gwm.stages.decode_clip import DecodeClip
 from tests.few_workers import words_of
@@ -27,11 +27,12 @@ TASK, POOL = TaskPlacement(num_cpus=0.5), StagePlacement(num_cpus=0.5, num_actor
 
 
 @pytest.fixture(autouse=True)
-def _settings(ray_local: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def _settings(ray_local: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Those that every command makes, with fewer repetitions."""
     monkeypatch.setattr(failures, "MAX_TASK_RETRIES", 1)
     monkeypatch.setattr(failures, "MAX_WORKER_RESTARTS", 1)
-    start_ray(ClusterPlacement())
+    with using_ray(ClusterPlacement()):  # later tests get their own settings back
+        yield
 
 
 class CrashOnThree(Stage[int, int]):
