@@ -72,6 +72,7 @@ def batch(seed: int, progress: float = 0.0, count: int = 2) -> TrainBatch:
     return TrainBatch(torch.rand(count, 3, 64, 96, generator=generator), [], flow, progress, labels)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "kind", "precision"),
     [

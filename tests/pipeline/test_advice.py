@@ -141,6 +141,7 @@ def test_frames_that_were_taken_for_a_video_become_photographs(
     assert json.loads(Path("masks/summary.json").read_text())["dataset"]["num_photographs"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "wrong"),
     [("prepare", "estimate_flow.estimator=raft_large"), ("adapt", "estimator=raft_large")],

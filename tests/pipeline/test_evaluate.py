@@ -14,7 +14,8 @@ from gwm_model.config import RefineConfig
 from tests import few_workers
 
 
-@pytest.mark.parametrize("method", ["matnet", pytest.param("cut", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["matnet", "cut"])
 def test_official_scores_of_published_masks(without_ray, test_data, tmp_path, capsys, method):
     """Every per-frame J and F that the DAVIS leaderboard lists (3 decimals, all frames but the ends)."""
     published = test_data / "davis_published"
@@ -55,6 +56,7 @@ def scenes(tmp_path, tiny_model):
     return config
 
 
+@pytest.mark.slow
 def test_a_model_gets_a_table_of_all_protocols(ray_local, scenes, tmp_path):
     summary = evaluate(scenes(protocol="paper"))
     table = pq.read_table(tmp_path / "scores" / "scores.parquet")
@@ -85,6 +87,7 @@ def test_what_cannot_be_scored_is_one_sentence(without_ray, scenes, tmp_path, mo
     assert not (tmp_path / "scores" / "summary.json").exists()
 
 
+@pytest.mark.slow
 def test_single_images_get_the_statistics_of_their_benchmarks(without_ray, scenes, tmp_path):
     """More images than a row has, so that the maximum of F_beta is one over several rows."""
     generator = np.random.default_rng(0)

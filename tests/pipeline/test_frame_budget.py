@@ -92,6 +92,7 @@ def test_motion_in_the_dark_counts_and_a_change_of_exposure_does_not() -> None:
     assert not is_motionless(dark, [0] * 8)
 
 
+@pytest.mark.slow
 def test_dry_runs_and_training_say_which_fraction_is_read(
     make_video: Any, rendered_flow: str, tmp_path: Path, capfd: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ def test_decoding_ends_in_time_without_alarms(run: Run) -> None:
     assert said.endswith("UnitError: decoding took longer than decode.timeout_s (0.5 s)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "package"),
     [

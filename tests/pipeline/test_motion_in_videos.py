@@ -27,7 +27,8 @@ def _here(without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("num_frames", [pytest.param(320, marks=pytest.mark.slow), 512])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_frames", [320, 512])
 def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
     num_frames: int, tiny_model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +53,7 @@ def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
     assert taken[0][-1] > 32  # long after the visit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size_px", "side_px", "is_small"),
     [((720, 1280), 50, True), ((720, 1280), 300, False), ((360, 640), 25, False)],

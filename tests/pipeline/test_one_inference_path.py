@@ -58,6 +58,7 @@ def expected(images: Path, photo_model: str) -> list[bytes]:
     return masks
 
 
+@pytest.mark.slow
 def test_ray(images: Path, photo_model: str, expected: list[bytes], ray_local: None, tmp_path: Path) -> None:
     assert segment(images, tmp_path, photo_model, *WORDS["segment"]) == expected
 
@@ -106,6 +107,7 @@ def test_evaluation(
     assert (summary["frames"], summary["j_mean"]) == (3, 1.0)
 
 
+@pytest.mark.slow
 def test_auto_is_int8_only_in_outputs_that_were_begun_with_it(
     images: Path, photo_model: str, without_ray: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def stop_before_training(config: AdaptConfig, monkeypatch: pytest.MonkeyPatch) -
     return int(FrameReader(open_flow_dataset("model/work/flow")).read(0).image.max())
 
 
+@pytest.mark.slow
 def test_every_step_of_learning_decodes_with_the_users_options(
     folder: Path, without_ray: None, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +181,7 @@ def test_an_output_of_another_model_is_refused_before_one_is_learned_for_it(
     assert not Path("masks/model").exists()
 
 
+@pytest.mark.slow
 def test_learning_and_segmenting_are_one_run_in_mlflow_which_a_rerun_finds(
     photos: None, mlflow_server: str, without_ray: None
 ) -> None:

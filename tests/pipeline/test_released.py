@@ -217,6 +217,7 @@ def test_masks_with_keys_go_on_with_one_archive_more(run: Run, residual_model: s
     assert verify(output) == []
 
 
+@pytest.mark.slow
 def test_a_stopped_training_of_the_residual_head_goes_on_from_its_checkpoint(
     run: Run, dinov2_weights: str
 ) -> None:

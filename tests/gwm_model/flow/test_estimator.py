@@ -129,6 +129,7 @@ def test_a_clip_has_flow_where_its_target_frames_are(name: str, random_weights: 
     assert all(flow.isnan().all() for flow in estimator(clip[:1], gaps=(1, -1)).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dis", "raft_small", "raft_large"])
 @pytest.mark.parametrize(("height", "width"), [(130, 71), (11, 200), (1, 1)])
 def test_any_frame_size_keeps_its_size(

@@ -49,6 +49,7 @@ def test_one_student_serves_two_views_while_it_gets_dark():
     assert np.mean([*map(iou, np.stack(student.probability(frames)) > 0.5, np.stack(masks) > 0)]) > 0.85
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gain", [1.0, 0.1])
 def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
     student = distilled(*video([1] * SECTION, [1.0] * SECTION)).student

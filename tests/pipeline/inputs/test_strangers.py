@@ -102,6 +102,7 @@ def test_an_own_list_is_read_with_one_warning_or_confined(
             read_input(source.url, max_bytes=1, timeout_s=1)
 
 
+@pytest.mark.slow
 def test_a_list_on_the_web_reaches_nothing_of_the_worker(
     run_segment: Any, jpegs: list[bytes], make_video: Any, tmp_path: Path, capfd: Any
 ) -> None:

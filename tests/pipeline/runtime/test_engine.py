@@ -69,6 +69,7 @@ class DoneBy(Stage[int, tuple[int, str]]):
         yield unit, ray.get_runtime_context().get_task_id()
 
 
+@pytest.mark.slow
 def test_work_begins_before_the_listing_ends_and_no_unit_is_lost(tmp_path: Path) -> None:
     begun, place = tmp_path / "begun", TaskPlacement(num_cpus=0.5)
     at = SimpleNamespace(plan=place, done_by=place)

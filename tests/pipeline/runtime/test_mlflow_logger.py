@@ -43,6 +43,7 @@ def runs(uri: str, output: str) -> list[Any]:
     return [run for run in found if run.data.tags["gwm.output"] == output]
 
 
+@pytest.mark.slow
 def test_a_local_run_is_kept_beside_its_output_and_found_again(tmp_path: Path) -> None:
     output, videos = str(tmp_path / "out"), "v" * 9000
     first = start(output, videos=videos)
@@ -97,6 +98,7 @@ def test_no_place_or_no_server_never_stops_the_job(
     assert "secret" not in printed
 
 
+@pytest.mark.slow
 def test_a_server_takes_many_values_and_pictures(
     mlflow_server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -170,7 +170,8 @@ def test_a_model_of_another_kind_is_refused(registry: Registry, tmp_path: Path) 
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize("command", ["train", pytest.param("segment", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["train", "segment"])
 def test_a_failed_registration_has_its_reason_and_a_rerun_repairs_it(
     command: str,
     mlflow_server: str,

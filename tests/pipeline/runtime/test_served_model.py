@@ -76,6 +76,7 @@ def sharp_model(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", ["photograph", "rendered"])
 def test_the_same_image_has_the_same_mask_everywhere(
     subject: str, sharp_model: str, segment_stages: Any, tmp_path: Path, request: pytest.FixtureRequest

@@ -35,6 +35,7 @@ def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_
         assert encode_mask(finder.find(read_image(folder / f"{name}.png")).numpy()) == mask.mask_rle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write_objects", "method"),
     [(False, "decoder"), (False, "guided_filter"), (True, "guided_filter"), (True, "auto")],

@@ -64,6 +64,7 @@ def flip_a_bit(content: bytes) -> bytes:
     return content[:-5] + bytes([content[-5] ^ 1]) + content[-4:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [cut, flip_a_bit])
 def test_a_run_falls_back_to_the_checkpoint_before_and_says_so(
     damage: Callable[[bytes], bytes], train_config: TrainConfig, one_process

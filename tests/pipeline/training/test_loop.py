@@ -52,7 +52,9 @@ def test_training_leaves_a_segmenter_losses_and_pictures(train_config: TrainConf
     assert load_segmenter(train_config.output).config == train_config.segmenter
 
 
-@pytest.mark.parametrize("network", ["frozen", "fine-tuned", "residual"])
+@pytest.mark.parametrize(
+    "network", ["frozen", pytest.param("fine-tuned", marks=pytest.mark.slow), "residual"]
+)
 def test_an_interrupted_run_ends_as_an_uninterrupted_one(
     network: str,
     train_config: TrainConfig,
