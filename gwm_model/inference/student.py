@@ -102,8 +102,8 @@ class Student(nn.Module):
     def calibrate(self, empty: Sequence[Float[Tensor, "6 h w"]]) -> None:
         """Lowers the logits until it is sure of no pixel in these `inputs`, which show no object."""
         peak = torch.stack([self(each[None].float()).max() for each in empty]).max()
-        bias = self.network.get_parameter("output.bias")
-        bias -= (peak - math.log(SURE / (1 - SURE))).clamp(0, MOST_LOWERED)
+        excess = peak - math.log(SURE / (1 - SURE))
+        self.network.get_parameter("output.bias").sub_(excess.clamp(0, MOST_LOWERED))
 
     def predict(self, frames: Sequence[Frame]) -> list[NetworkOutput]:
         """As `ObjectFinder.predict`, for frames in their order; on a CPU, each core follows a run of them."""

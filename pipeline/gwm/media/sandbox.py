@@ -159,7 +159,8 @@ def _running_child(max_bytes: int, environment: dict[str, str]) -> Child:
     idle = _idle.get((os.getpid(), max_bytes), {})
     with suppress(KeyError):
         while True:
-            child, has_environment = idle.pop(get_ident(), None) or idle.popitem()[1]
+            own = idle.pop(get_ident(), None)
+            child, has_environment = own or idle.popitem()[1]
             if child.poll() is None and has_environment == environment:
                 return child
             child.kill()  # its connections to storage keep the credentials that they were opened with
