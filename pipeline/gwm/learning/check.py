@@ -89,7 +89,7 @@ def check_videos(running: JobRun, images: JobInputs, known: Mapping[str, float |
     before = Checks.read(job.output.url)
     if not (names := {name for name in shards if name not in before}):
         return
-    names -= incomplete_videos(job.output, running.entries, with_reasons=False).keys()
+    names -= incomplete_videos(job.output, running.entries).keys()
     found, known = dict[str, float | None](), known or {}
     sources = (each for each in videos_of(images, job.output) if each.name in names)
     units = [ToCheck(each, shards[each.name], known.get(each.name)) for each in sources]

@@ -67,7 +67,7 @@ def incomplete_videos(
 ) -> dict[str, Status]:
     """The videos and archives that lack the mask of any frame.
 
-    Without reasons no record of quarantine is read, and what is there counts as unfinished.
+    Without reasons no record of quarantine is read: a video there, or its whole archive, counts as unfinished.
     """
     failed, skipped = _quarantined(output) if with_reasons else {}, output.skipped()
     units = [each for each in (*entries, *skipped, *failed) if each.video_units]
