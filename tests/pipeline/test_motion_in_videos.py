@@ -115,3 +115,13 @@ def test_the_masks_of_a_given_model_are_checked_against_each_videos_motion(
         assert summary["video_agreements"].keys() == {"my.mp4"}
         assert ("(my.mp4)" in summary.get("warning", "")) != is_right
     assert not verify("masks")
+
+
+@pytest.mark.parametrize(
+    ("lengths", "is_sampled"), [([160], False), ([161], True), ([80] * 11, False), ([512] * 11, True)]
+)
+def test_clips_stay_long_for_few_frames_and_for_many_short_videos(
+    lengths: list[int], is_sampled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(motion, "lengths", lambda videos, _: videos)
+    assert motion.are_sampled(lengths, AdaptConfig(images="videos", output="model")) is is_sampled
