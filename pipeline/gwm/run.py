@@ -7,11 +7,12 @@ with open_run(job, options, workload) as run:        after everything has been c
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 from typing import Any
 
+from gwm.common.console import Progress
 from gwm.common.local_ray import is_one_machine, is_running
 from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlacement
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
@@ -138,10 +139,14 @@ class Run:
         cluster = self.options.cluster
         on_ray = uses_ray(workload, cluster)
         if on_ray and self._ray is None:
-            from gwm.runtime.ray_start import using_ray  # Ray takes seconds to import
+            progress = Progress("starting Ray", unit="steps", total=2)
+            with progress if is_one_machine(cluster) and not is_running() else nullcontext():
+                from gwm.runtime.ray_start import using_ray  # Ray takes seconds to import
 
-            self._ray = ExitStack()
-            self._ray.enter_context(using_ray(cluster))
+                progress.advance()
+                self._ray = ExitStack()
+                self._ray.enter_context(using_ray(cluster))
+                progress.advance()
         return on_ray
 
     def execute(self, stages: Stages, units: Sequence[Any], workload: Workload) -> Iterator[Any]:

@@ -227,8 +227,8 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
         == DONE
     )
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    signs = "students/progress/*", "students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"
-    for sign in signs:
+    kill_within("teaching", "chunk_images=8")
+    for sign in ("students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"):
         kill_at(sign, "chunk_images=8")
     subprocess.run([*COMMAND, "chunk_images=8"], check=True)
     assert result() == result("whole")
@@ -239,12 +239,20 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
 def test_a_kill_while_distilling_changes_no_byte():
     Path("videos/b.mp4").unlink()
     write_video(Path("videos/a.mp4"), footage(520, visit=range(100, 400))[0])
-    kill_at("students/progress/*", "model=builtin")
+    kill_within("distillation", "model=builtin")
     assert not students()
     subprocess.run([*COMMAND, "model=builtin"], check=True)
     assert json.loads(Path("masks/summary.json").read_text())["ways"] == {"a.mp4": "distilled"}
     assert segment("model=builtin", output="whole") == DONE
     assert result() == result("whole")
+
+
+def kill_within(stage, *options):
+    """Runs the command until its progress shows that this stage is under way."""
+    with subprocess.Popen([*COMMAND, *options], stderr=subprocess.PIPE, text=True) as process:
+        lines = (json.loads(line) for line in process.stderr if line.startswith("{"))
+        assert any(each["stage"] == stage and 0 < each["done"] < each["total"] for each in lines)
+        process.kill()
 
 
 def kill_at(sign, *options):

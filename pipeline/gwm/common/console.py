@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from importlib.metadata import PackageNotFoundError
@@ -146,14 +146,20 @@ class Progress:
     """When the last line of any progress was printed."""
     _open: ClassVar[list["Progress"]] = []
     """Only the innermost prints lines: the others wait for it."""
+    relay: ClassVar[Callable[[float, str], None] | None] = None
+    """In a worker, what takes `within_unit` to the driver."""
 
-    def __init__(self, stage: str, *, unit: str, total: int | None = None) -> None:
+    def __init__(self, stage: str, *, unit: str, total: int | None = None, per_unit: int = 1) -> None:
+        """A unit of work that reports `within_unit` counts `per_unit` when it is done."""
+        self._per_unit = per_unit
         self._stage = stage
         self._total = total
         self._unit = unit
         self._done = 0
+        self._fractions: dict[str, float] = {}
+        """Of the units under way, by name."""
         self._begun = 0.0
-        """The fraction of the next unit that is done."""
+        """What these add to the count, which never goes back."""
         self._fields: dict[str, Field] = {}
         self._began = time.monotonic()
         self._last_line = self._began
@@ -192,18 +198,30 @@ class Progress:
 
     def reach(self, done: int, **fields: Field) -> None:
         """Sets the number of units done, as a resumed training does."""
-        self._done, self._begun = done, 0.0
+        self._fractions.pop("", None)
+        self._done, self._begun = done, max(0.0, self._begun - abs(done - self._done))
         self._fields |= fields
         self._show()
 
     @classmethod
-    def within_unit(cls, fraction: float) -> None:
-        """Tells the innermost progress of this process, if it has any, how far a long unit is."""
+    def within_unit(cls, fraction: float, name: str = "") -> None:
+        """Tells the innermost progress how far a long unit is. One with a `name` counts until it has `ended`."""
+        if Progress.relay is not None:
+            Progress.relay(fraction, name)
+            return
         for progress in cls._open[-1:]:
-            progress._begun = min(0.99, fraction)
+            progress._fractions[name] = min(0.99, fraction)
             progress._show()
 
+    def ended(self, name: str) -> None:
+        """Counts the unit with this name as done."""
+        self._fractions.pop(name, None)
+        self.advance(self._per_unit)
+
     def _show(self) -> None:
+        self._begun = max(self._begun, self._per_unit * sum([*self._fractions.values()]))
+        if self._total is not None:
+            self._begun = min(self._begun, max(0, self._total - self._done))
         self._rate.see(time.monotonic(), done := self._done + self._begun)
         if self._bar is not None:
             self._bar.update(self._task, completed=done, total=self._total, words=self._words())
@@ -235,6 +253,8 @@ class Progress:
         """`320 of 1,000 photographs, 12 a second, 1 min left`."""
         counted_as = self._counted_as()
         if counted_as is None:
+            if self._begun >= 1:  # of several workers
+                return f"{self._begun:.1f} {self._unit}"
             return f"{self._begun:.0%} of the first {self._unit.removesuffix('s')}" if self._begun else ""
         size, name = counted_as
         rate, left = self._rate.per_s(), self._rate.left_s(self._total)

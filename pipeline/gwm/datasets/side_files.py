@@ -29,7 +29,9 @@ from gwm.datasets.validation import keep_videos
 from gwm.inputs.kinds import Source
 
 STUDENTS, TRACKS, CLIPS = "students", "tracks", "events"
-OVERLAYS, NOTES = "overlays", f"{STUDENTS}/progress"
+OVERLAYS = "overlays"
+NOTES = f"{STUDENTS}/progress"
+"""A killed run of an earlier version may have left these."""
 PAGES = "report"
 PAGE = re.compile(rf"{PAGES}/(\d+|days|doubts|samples)\.html")
 HASHED_FOLDERS = (OVERLAYS, TRACKS, CLIPS)

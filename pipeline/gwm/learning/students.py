@@ -1,23 +1,21 @@
 """The steps that give videos their students: fixed cameras teach themselves, and a model is distilled for long ones."""
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from threading import Event, Thread
+from contextlib import contextmanager
 
 from gwm.common import storage
 from gwm.common.console import Progress, printable, say
-from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import READERS
 from gwm.datasets.model import Model, write_segmenter
-from gwm.datasets.side_files import NOTES, SideFiles, StudentRecord
+from gwm.datasets.side_files import SideFiles, StudentRecord
 from gwm.datasets.units import InputVideo
 from gwm.job import Job
 from gwm.recordings.cameras import Cohort, Surveyed, camera_records, cohorts_of, is_direct, record_url
-from gwm.recordings.students import NOTE_EVERY_S, ProgressNote, has_students, read_student
+from gwm.recordings.students import has_students, read_student
 from gwm.roi import RegionsOfInterest
 from gwm.run import Run
 from gwm.runtime.engine import Workload
@@ -58,9 +56,9 @@ def teach_cameras(
                 general.segmenter(), general.url, write_segmenter(general.segmenter(), general.url)
             )
         stages = [LoadCohort(job), TeachCamera(job, roi, general)]
-        with _followed("teaching", job.output, [each.name for each in left]) as ended:
+        with _followed("teaching", len(left)) as progress:
             for made in run.execute(stages, left, workload):
-                ended(getattr(made, "name", ""))
+                progress.ended(getattr(made, "name", ""))
     for segment in segments:
         segment.write_record(reason="the device has failed, or lacked memory")
     reasons = {each.source: each.reason for own in records_of(job, videos) for each in own if each.reason}
@@ -94,11 +92,11 @@ def distil(running: JobRun, videos: Sequence[InputVideo]) -> None:
     if not videos or not has_students(job := for_workers(running.job)):
         return
     if segments := [*running.execute([PlanSegments(job)], videos)]:
-        with _followed("distillation", job.output, [each.name for each in segments]) as ended:
+        with _followed("distillation", len(segments)) as progress:
             for made in running.execute([LoadSegment(job), DistilStudent(job)], segments):
                 running.totals.seconds.update(getattr(made, "seconds", {}))
                 running.progress.advance(0)
-                ended(getattr(made, "name", ""))
+                progress.ended(getattr(made, "name", ""))
     for failed in (each for each in segments if not read_student(each.url)):
         say(
             f"gwm: distilling has failed for {printable(failed.video.source.name)}: the full model takes over."
@@ -139,32 +137,8 @@ def _is_taught(cohort: Cohort) -> bool:
 
 
 @contextmanager
-def _followed(stage: str, output: Dataset, units: Sequence[str]) -> Iterator[Callable[[str], None]]:
-    """Shows progress within units, by the `ProgressNote` of each; yields what to call with one that has ended."""
-    folder, is_over = storage.join(output.url, NOTES), Event()
-    done = {ProgressNote(output, name).url: 0.0 for name in units}
-
-    def follow() -> None:
-        while not is_over.wait(NOTE_EVERY_S / 2):
-            with suppress(GwmError, OSError, ValueError):  # a note has just gone
-                for url in done.keys() & storage.list_folder(folder):
-                    done[url] = max(float(storage.read_bytes(url)), done[url])
-            progress.reach(round(100 * sum(done.values())))
-
-    def end(name: str) -> None:
-        if (url := ProgressNote(output, name).url) in done:
-            storage.delete(url)
-            done[url] = 1.0
-
-    for url in done.keys() & storage.list_folder(folder):  # of a run that was killed
-        storage.delete(url)
-    with Progress(stage, unit="steps", total=100 * len(units)) as progress:
-        (thread := Thread(target=follow, name="gwm-notes", daemon=True)).start()
-        try:
-            yield end
-        finally:
-            is_over.set()
-            thread.join()
-        progress.reach(100 * len(units))
-    with suppress(GwmError, OSError):  # another job is writing there
-        storage.delete_folder(folder)
+def _followed(stage: str, num_units: int) -> Iterator[Progress]:
+    """The progress of long units in hundredths; it is complete also where some have failed."""
+    with Progress(stage, unit="steps", total=100 * num_units, per_unit=100) as progress:
+        yield progress
+        progress.reach(100 * num_units)

@@ -4,9 +4,7 @@ The labeller teaches them (`stages/teach_camera.py`), or a model is distilled in
 """
 
 import math
-import time
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +15,7 @@ from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset, unit_id
 from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.side_files import NOTES, STUDENTS, SideFiles, StudentRecord
+from gwm.datasets.side_files import STUDENTS, SideFiles, StudentRecord
 from gwm.job import Job
 from gwm_model.images import InputSize, scaled_size
 
@@ -28,7 +26,6 @@ FEWEST_FRAMES = 512
 """Distilling takes as long as the full model does for some 150 frames, and may be in vain."""
 SEGMENT_FRAMES, SECTION_FRAMES = 12_288, 256
 """A student serves at most the first number of frames, and is checked once for each of the second."""
-NOTE_EVERY_S = 2.0
 INPUT_SCALE = 0.7
 """Relative to the model's input. With half of its pixels a student is as close to it, and twice as fast."""
 
@@ -49,20 +46,6 @@ def section_edges(num_frames: int, section_frames: int) -> list[list[int]]:
     edges = [*range(0, max(1, num_frames - section_frames // 2), section_frames), num_frames]
     parts = np.linspace(0, len(edges) - 1, math.ceil(num_frames / SEGMENT_FRAMES) + 1).round().astype(int)
     return [edges[first : last + 1] for first, last in pairwise(parts.tolist())]
-
-
-class ProgressNote:
-    """A file in which a worker says what fraction of a long unit it has done: its messages reach nobody."""
-
-    def __init__(self, output: Dataset, unit: str) -> None:
-        self.url, self._written_s = storage.join(output.url, NOTES, unit), -math.inf
-
-    def __call__(self, done: float) -> None:
-        """Writes it, unless that was done a moment ago."""
-        if time.monotonic() - self._written_s >= NOTE_EVERY_S:
-            self._written_s = time.monotonic()
-            with suppress(GwmError, OSError):  # another job has just removed the folder
-                storage.write_bytes(self.url, f"{done:.2f}".encode())
 
 
 def read_student(url: str) -> StudentRecord | None:

@@ -33,6 +33,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
 from gwm.datasets.units import Ended, Failure, Input, Postponed, Unit
 from gwm.runtime.failures import actor_options, task_options
+from gwm.runtime.progress_relay import ProgressRelay
 from gwm.runtime.resources import cpus_of, torch_device, torch_threads
 from gwm.stage import Stage, failed
 from gwm_model.errors import first_line
@@ -76,12 +77,14 @@ def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
     """What the last stage makes of the units, each stage at its place; `faulty_devices` failed in earlier rounds."""
-    has_result = Event()
-    with _as_dataset(units if isinstance(units, Sequence) else _paused(units, has_result)) as dataset:
+    has_result, relay = Event(), ProgressRelay()
+    units = units if isinstance(units, Sequence) else _paused(units, has_result)
+    with _as_dataset(units) as dataset, relay.receiving() as receive:
         for stage, place in stages:
-            dataset = _on_ray(stage, dataset, place, faulty_devices)
+            dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
         for row in dataset.iter_rows():
             has_result.set()
+            receive()
             yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
 
 
@@ -94,7 +97,11 @@ def _paused(units: Iterable[Any], has_result: Event) -> Iterator[Any]:
 
 
 def _on_ray(
-    stage: Stage[Any, Any], dataset: ray.data.Dataset, place: Place, faulty_devices: Mapping[str, int]
+    stage: Stage[Any, Any],
+    dataset: ray.data.Dataset,
+    place: Place,
+    faulty_devices: Mapping[str, int],
+    relay: ProgressRelay,
 ) -> ray.data.Dataset:
     """The stage as an operator, which Ray calls by the stage's name, and so its processes and errors."""
     if stage.has_network and isinstance(place, StagePlacement):
@@ -111,13 +118,15 @@ def _on_ray(
                 },
                 "faulty": dict(faulty_devices),
             },
+            fn_kwargs={"relay": relay},
             **pool,
         )
 
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
         for unit in pickle.loads(row["units"]):  # noqa: S301
-            yield from map(_row, stage(unit))
+            with relay.sending():
+                yield from map(_row, stage(unit))
 
     operator.__name__ = operator.__qualname__ = stage.name()
     return dataset.flat_map(operator, **tasks(place))
@@ -289,9 +298,10 @@ def is_too_large(error: Exception) -> bool:
 class _NetworkWorker(DeviceWorker):
     """A worker of a pool: one unit after another."""
 
-    def __call__(self, row: Row) -> Row:
+    def __call__(self, row: Row, relay: ProgressRelay) -> Row:
         (unit,) = pickle.loads(row["units"])  # noqa: S301
-        return _row(self.do(unit))
+        with relay.sending():
+            return _row(self.do(unit))
 
 
 def _row(made: object) -> Row:

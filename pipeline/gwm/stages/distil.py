@@ -12,6 +12,7 @@ import cv2
 import numpy as np
 
 from gwm.common import storage
+from gwm.common.console import Progress
 from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.datasets.side_files import StudentRecord
@@ -20,7 +21,7 @@ from gwm.job import Job
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import encode_image
 from gwm.media.video import MissingFramesError
-from gwm.recordings.students import ProgressNote, read_student, segments_of, student_file, student_inputs
+from gwm.recordings.students import read_student, segments_of, student_file, student_inputs
 from gwm.stage import Stage
 from gwm.stages.plan_chunks import index_of, input_unit, numbered_unit
 from gwm.stages.plan_clips import check_size
@@ -144,14 +145,14 @@ class DistilStudent(Stage[Segment, Segment]):
 
         sections = (np.searchsorted(segment.edges, [*segment.pictures], side="right") - 1).tolist()
         thumbnails = np.stack([thumbnail(frame_at(place)) for place in range(len(pictures))])
-        note, steps = ProgressNote(self._job.output, segment.name), itertools.count()
+        steps = itertools.count()
         made = distil(
             frame_at,
             thumbnails,
             sections,
             teacher,
             finder.device,
-            lambda: note(math.tanh(next(steps) / USUAL_STEPS)),
+            lambda: Progress.within_unit(math.tanh(next(steps) / USUAL_STEPS), segment.name),
         )
         if made.student is None:
             return {}

@@ -11,6 +11,7 @@ import cv2
 import numpy as np
 
 from gwm.common import storage
+from gwm.common.console import Progress
 from gwm.common.errors import UnitError
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
@@ -24,7 +25,7 @@ from gwm.media.sandbox import sandboxed
 from gwm.media.video import probe
 from gwm.media.video_writer import small_size
 from gwm.recordings.cameras import Cohort, Surveyed, record_url
-from gwm.recordings.students import ProgressNote, load_student, section_edges, student_file
+from gwm.recordings.students import load_student, section_edges, student_file
 from gwm.roi import RegionsOfInterest
 from gwm.stage import Stage
 from gwm.stages.plan_clips import check_size
@@ -99,7 +100,7 @@ class LoadCohort(Stage[Cohort, Cohort]):
     placed_as = "load_chunk"
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._output, self._limits, self._num_threads = job.output, job.config.decode, 1
+        self._limits, self._num_threads = job.config.decode, 1
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
         """Nothing; with a machine of its own, it decodes on several cores."""
@@ -107,7 +108,7 @@ class LoadCohort(Stage[Cohort, Cohort]):
 
     def work(self, unit: Cohort) -> Iterator[Cohort]:
         """The cohort with `pictures`."""
-        share, note = num_candidates(unit.num_frames) / unit.num_frames, ProgressNote(self._output, unit.name)
+        share = num_candidates(unit.num_frames) / unit.num_frames
         batches = []
         for number, segment in enumerate(unit.segments):
             places = anchor_positions(len(segment.positions), max(4, round(share * segment.num_frames)))
@@ -117,7 +118,7 @@ class LoadCohort(Stage[Cohort, Cohort]):
         with ThreadPoolExecutor(self._num_threads) as threads:
             for done, pictures in enumerate(threads.map(lambda batch: self._read(unit, *batch), batches), 1):
                 unit.pictures += pictures
-                note(LOADING_SHARE * done / len(batches))
+                Progress.within_unit(LOADING_SHARE * done / len(batches), unit.name)
         yield unit
 
     def _read(self, cohort: Cohort, number: int, places: Sequence[int]) -> list[tuple[int, int, list[bytes]]]:
@@ -174,8 +175,11 @@ class TeachCamera(Stage[Cohort, Cohort]):
             None if watched is None else watched.astype(np.float32),
         )
         earlier = load_student(self._url(cohort.earlier), "cpu") if cohort.earlier else None
-        note = ProgressNote(self._output, cohort.name)
-        return teach(footage, self._segmenter, earlier, lambda done: note(done + LOADING_SHARE * (1 - done)))
+
+        def show(done: float) -> None:
+            Progress.within_unit(done + LOADING_SHARE * (1 - done), cohort.name)
+
+        return teach(footage, self._segmenter, earlier, show)
 
     def _write(self, cohort: Cohort, sections: Sequence[tuple[int, int]], taught: "Taught") -> None:
         from safetensors.torch import save

@@ -57,6 +57,24 @@ def test_a_long_unit_advances_before_it_ends(
     assert [json.loads(line)["done"] for line in capsys.readouterr().err.splitlines()] == [0.25, 0.99, 1]
 
 
+def test_units_under_way_add_up_and_the_count_never_goes_back(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(console, "SECONDS_BETWEEN_LINES", 0.0)
+    with Progress("teaching", unit="steps", total=200, per_unit=100) as shown:
+        for fraction, name in ((0.5, "a"), (0.25, "b"), (0.0, "a")):
+            Progress.within_unit(fraction, name)
+        shown.ended("a")
+        shown.ended("b")
+    assert [json.loads(line)["done"] for line in capsys.readouterr().err.splitlines()] == [
+        50,
+        75,
+        75,
+        125,
+        200,
+    ]
+
+
 @pytest.mark.parametrize("num_steps", [0, 1000])
 def test_a_fast_job_prints_one_line_at_its_end(num_steps: int, capsys: pytest.CaptureFixture[str]) -> None:
     with Progress("training", unit="steps") as shown:

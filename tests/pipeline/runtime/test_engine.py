@@ -15,6 +15,7 @@ import pytest
 import ray
 import ray.data
 
+from gwm.common.console import Progress
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacement, TaskPlacement
 from gwm.config import SegmentConfig
@@ -77,6 +78,45 @@ def test_work_begins_before_the_listing_ends_and_no_unit_is_lost(tmp_path: Path)
     seen = dict(done)
     assert sorted(unit for unit, _ in done) == list(range(2 * NUM_INPUTS))
     assert all(seen[unit] == seen[unit + 1] for unit in range(0, 2 * NUM_INPUTS, 2)), "a run has one worker"
+
+
+class HalfDone(Stage[str, str]):
+    """Stays in the middle of its unit until the driver has seen that."""
+
+    def __init__(self, seen: Path) -> None:
+        self._seen = seen
+
+    def work(self, unit: str) -> Iterator[str]:
+        deadline = time.monotonic() + PATIENCE_S
+        while not self._seen.exists():
+            assert time.monotonic() < deadline, "the driver has heard nothing"
+            Progress.within_unit(0.5, unit)
+            time.sleep(0.05)
+        yield unit
+
+
+class HalfDoneInPool(HalfDone):
+    has_network = True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stage", "name"), [(HalfDone, "a-camera"), (HalfDoneInPool, "")])
+def test_the_driver_shows_how_far_a_worker_is_within_its_unit(
+    stage: type[HalfDone], name: str, tmp_path: Path
+) -> None:
+    counts = []
+
+    class Watched(Progress):
+        def _show(self) -> None:
+            super()._show()
+            counts.append(self._done + self._begun)
+            (tmp_path / "seen").touch()
+
+    at = SimpleNamespace(half_done_in_pool=StagePlacement(num_actors=1, num_cpus=0, num_gpus=0))
+    with Watched("work", unit="units", total=2) as progress:
+        for made in execute([stage(tmp_path / "seen")], [name], at, on_ray=True):
+            progress.ended(made)
+    assert (counts[0], counts[-1]) == (0.5, 1)
 
 
 def one_input(kind: Kind, size_bytes: int | None) -> Input:

@@ -26,6 +26,7 @@ from gwm.config import (
 )
 from gwm.media.scenes import render_scene, write_davis_layout
 from gwm.runtime import resources as found_resources
+from gwm.runtime.progress_relay import ProgressRelay
 from gwm.runtime.resources import (
     Machines,
     flow_network,
@@ -155,7 +156,7 @@ def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> N
     dataset: Any = SimpleNamespace(map=lambda _, **words: words)
     for stated, num_workers in ((None, 2), (4, 1), (1, 1)):
         place = StagePlacement(num_gpus=0.25, num_actors=stated)
-        words: Any = _on_ray(HasNetwork(), dataset, place, {"GPU 1": 1})
+        words: Any = _on_ray(HasNetwork(), dataset, place, {"GPU 1": 1}, ProgressRelay())
         assert (words["compute"], words["num_gpus"]) == (ActorPoolStrategy(size=num_workers), 1)
 
 
