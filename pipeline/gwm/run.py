@@ -36,7 +36,7 @@ def uses_ray(workload: Workload, cluster: ClusterPlacement) -> bool:
         return True
     if workload.training_workers:  # around a single one, Ray Train would start six processes, in 17 to 20 s
         return workload.training_workers > 1
-    return is_running() or (find_spec("ray") is not None and not workload.is_small())
+    return is_running() or (find_spec("ray") is not None and not workload.suits_one_process())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -228,7 +228,8 @@ def test_workers_of_ray_go_on_to_the_bytes_of_one_process(monkeypatch):
     interrupt(monkeypatch, "survey", 0)
     assert segment(OBJECTS) == 130
     shutil.copy("whole/validation.json", "masks")
-    program = "import gwm.runtime.engine as e, gwm.cli.main as m, sys; e.FEW_VIDEO_BYTES = 0; "
+    program = "import gwm.runtime.engine as e, gwm.cli.main as m, sys; "
+    program += "e.FEW_VIDEO_BYTES = e.FEWEST_CORES_FOR_VIDEOS = 0; "
     program += "assert m.main(sys.argv[1:]) == 0 and 'ray.data' in sys.modules"
     words = "model=model", "report.num_samples=0", "write_files=false", "chunk_images=16", "tracking.uri=none"
     subprocess.run(

@@ -105,7 +105,7 @@ def distil(running: JobRun, videos: Sequence[InputVideo]) -> None:
 
 
 def _few(is_small: bool) -> Workload:
-    return Workload(is_small=lambda: is_small)
+    return Workload(is_small=lambda: is_small, is_small_but_for_videos=lambda: True)
 
 
 def _teachable(segments: Sequence[Surveyed], earlier: dict[str, StudentRecord]) -> list[Cohort]:

@@ -36,6 +36,8 @@ FEW_VIDEO_BYTES = 8 * 2**20
 """The same of videos, all together: clips of some seconds. With fewer than FEW_CORES and no GPU, it is so many times
 as much: there one process keeps the cores nearly as busy as Ray does."""
 FEW_CORES = 8
+FEWEST_CORES_FOR_VIDEOS = 3
+"""With fewer and no GPU, Ray's workers never catch up on videos: on two, they have 3/4 of the speed of one process."""
 USUAL_PHOTOGRAPH_BYTES = 50_000
 """In an archive that is not yet opened."""
 UNITS_COUNTED = 10_000
@@ -56,11 +58,21 @@ class Workload:
     is_small: Callable[[], bool] = lambda: False
     """Whether one process is done before Ray's workers would be. It may list inputs, so a cluster never asks."""
     training_workers: int = 0
+    is_small_but_for_videos: Callable[[], bool] = lambda: False
+    """Whether it would be small if its videos were short."""
+
+    def suits_one_process(self) -> bool:
+        """Whether Ray's workers would be slower on this machine."""
+        has_few_cores = joblib.cpu_count() < FEWEST_CORES_FOR_VIDEOS and not has_driver()
+        return self.is_small() or (has_few_cores and self.is_small_but_for_videos())
 
     @staticmethod
     def of(sources: Iterable[Source]) -> "Workload":
         """That of these photographs and videos."""
-        return Workload(is_small=cache(lambda: are_few(sources)))
+        return Workload(
+            is_small=cache(lambda: are_few(sources)),
+            is_small_but_for_videos=cache(lambda: _are_few_but_for_videos(sources)),
+        )
 
     @staticmethod
     def of_images(count: int) -> "Workload":
@@ -71,7 +83,7 @@ class Workload:
     def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
         """That of the inputs which the job's output, begun or not, does not hold yet."""
 
-        def is_small() -> bool:
+        def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
             if job.config.retry_quarantined:
                 return False
             output = Dataset.found(job.output.url) or job.output
@@ -79,9 +91,12 @@ class Workload:
             if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
                 return False
             left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))
-            return are_few(source for each in left for source in each.sources)
+            return test(source for each in left for source in each.sources)
 
-        return Workload(is_small=cache(is_small))
+        return Workload(
+            is_small=cache(lambda: is_left(are_few)),
+            is_small_but_for_videos=cache(lambda: is_left(_are_few_but_for_videos)),
+        )
 
 
 def are_few(sources: Iterable[Source]) -> bool:
@@ -102,6 +117,12 @@ def are_few(sources: Iterable[Source]) -> bool:
         if photographs > FEW_PHOTOGRAPHS or num_bytes > most_bytes:
             return False
     return True
+
+
+def _are_few_but_for_videos(sources: Iterable[Source]) -> bool:
+    first = [*islice(sources, FEW_PHOTOGRAPHS + 1)]
+    others = (each for each in first if each.kind != "video" or not storage.is_local(each.url))
+    return len(first) <= FEW_PHOTOGRAPHS and are_few(others)
 
 
 def execute(stages: Stages, units: Iterable[Any], placement: object = None, *, on_ray: bool) -> Iterator[Any]:

@@ -1,6 +1,7 @@
 """The step of `gwm segment` that gives videos their tracks."""
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any
 
@@ -77,4 +78,4 @@ def with_tracking(
             each.source for each in videos if not each.is_done(config.tracks) and each.undetected()
         )
 
-    return Workload(is_small=cache(lambda: masks.is_small() and are_few_left()))
+    return replace(masks, is_small=cache(lambda: masks.is_small() and are_few_left()))

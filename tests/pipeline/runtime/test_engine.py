@@ -314,8 +314,19 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         assert uses_ray(Workload.of(sources), here) is not expected
         assert uses_ray(Workload.of(sources), cluster)
     monkeypatch.setattr("joblib.cpu_count", lambda: 2)
-    sizes = [replace(video, size_bytes=mib * 2**20) for mib in (32, 33)]
+    sizes = [replace(video, url="s3://bucket/b", size_bytes=mib * 2**20) for mib in (32, 33)]
     assert [uses_ray(Workload.of([each]), here) for each in sizes] == [False, True]
+    long, many = [replace(listed, size_bytes=2**32)], [photograph] * 512
+    assert not Workload.of(long).is_small(), "so it is recorded in MLflow"
+    assert [uses_ray(Workload.of(each), here) for each in (long, long + many, long * 513)] == [
+        False,
+        True,
+        True,
+    ]
+    for name, value in (("joblib.cpu_count", 3), ("gwm.runtime.engine.has_driver", True)):
+        with monkeypatch.context() as other_machine:
+            other_machine.setattr(name, lambda value=value: value)
+            assert uses_ray(Workload.of(long), here)
     monkeypatch.setattr("gwm.run.is_running", lambda: True)
     assert uses_ray(Workload.of([photograph]), here)
     assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
