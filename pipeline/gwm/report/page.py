@@ -201,7 +201,8 @@ def render(report: Report, state: str = "") -> str:
 
 
 def _rank(sample: Sample) -> tuple[float, str, int]:
-    score = -1.0 if sample.score is None else sample.score
+    """Errors come first, and what has no score for another reason comes last."""
+    score = (-1.0 if sample.note else 2.0) if sample.score is None else sample.score
     return score, sample.name, sample.frame_index or 0
 
 

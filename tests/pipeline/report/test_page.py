@@ -75,6 +75,7 @@ def filled(text: str) -> Report:
         samples=[
             Sample(name=text, frame_index=7, score=0.913, pictures=pictures),
             Sample(name="low.jpg", score=0.5, pictures=pictures),
+            Sample(name="a-first-frame.jpg", pictures=pictures),
             Sample(name="broken.jpg", note=text, pictures={}),
         ],
         ranked_by=text,
@@ -109,7 +110,7 @@ def test_the_page_says_everything_and_the_lowest_scores_come_first() -> None:
     ):
         assert words in page.text, words
     shown = [attrs["alt"] for attrs in page.found("img") if (attrs["alt"] or "").endswith(": mask")]
-    assert shown == ["low.jpg: mask", "plain, frame 7: mask"]
+    assert shown == ["low.jpg: mask", "plain, frame 7: mask", "a-first-frame.jpg: mask"]
     assert page.text.index("broken.jpg") < page.text.index("low.jpg")
     empty = Page(render(Report(title="t", lead="")))
     assert empty.found("section") == []
