@@ -347,6 +347,8 @@ class TrainConfig:
     precision: Precision = "auto"
     """The network's precision: auto is bfloat16 on GPUs. CPUs train in float32, and with AMX pass only a frozen
     backbone in bfloat16. The objective is always float32."""
+    int8_features: bool = False
+    """With precision=auto, a frozen backbone computes in int8 where that is faster, as in segment."""
     seed: int = 0
     num_workers: int = 1
     """DDP workers; without a cluster a single one trains in the command's own process."""
@@ -397,7 +399,7 @@ class AdaptConfig:
     segmenter: SegmenterConfig = SegmenterConfig()
     """The network to train, without `model`."""
     precision: InferencePrecision = "auto"
-    """The precision in which photographs pass the network, as in segment."""
+    """As in segment, for photographs; float32 and bfloat16 also keep the frames of videos from int8."""
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()

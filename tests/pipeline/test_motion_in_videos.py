@@ -19,6 +19,7 @@ from gwm.learning import motion, plan
 from gwm.learning.sampled_motion import has_small_objects
 from gwm.media.scenes import render_scene, write_video
 from gwm.media.sources import find_videos
+from gwm.training.job import Training
 from gwm_model.postprocessing import postprocess
 
 
@@ -125,3 +126,24 @@ def test_clips_stay_long_for_few_frames_and_for_many_short_videos(
 ) -> None:
     monkeypatch.setattr(motion, "lengths", lambda videos, _: videos)
     assert motion.are_sampled(lengths, AdaptConfig(images="videos", output="model")) is is_sampled
+
+
+@pytest.mark.parametrize(("first", "second"), [("auto", "float32"), ("float32", "auto")])
+def test_a_training_goes_on_in_the_precision_with_which_it_began(
+    first: str, second: str, tiny_model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One that began in float32 has the record of versions that knew no other."""
+    write_video("my.mp4", render_scene(5, num_frames=3, height_px=48, width_px=64).frames)
+    quantised = []
+
+    def interrupt(_: object, training: Training) -> None:
+        quantised.append(training.job.config.int8_features)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(motion, "train_segmenter", interrupt)
+    config = AdaptConfig(images="my.mp4", output="model", model=tiny_model, estimator="dis")
+    for precision in (first, second):
+        with pytest.raises(KeyboardInterrupt):
+            adapt(replace(config, precision=precision))
+    assert quantised == [first == "auto"] * 2
+    assert ("int8_features" in Path("model/work/model/dataset.json").read_text()) == (first == "auto")

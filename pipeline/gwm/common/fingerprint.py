@@ -58,6 +58,7 @@ ADDED: Mapping[str, Scalar] = {
     "max_frames": None,
     "examples": None,
     "write_alpha": False,
+    "int8_features": False,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},

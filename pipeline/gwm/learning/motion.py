@@ -178,9 +178,14 @@ def train_config(
             segmenter = fresh.config
             if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun goes on from the same head
                 write_segmenter(fresh, start)
+    begun, may_quantise = (
+        Dataset.found(output := storage.join(work, "model")),
+        config.precision in ("auto", "int8"),
+    )
     return TrainConfig(
         flow=flow.dataset.url,
-        output=storage.join(work, "model"),
+        output=output,
+        int8_features=bool(begun.record.number("int8_features")) if begun else may_quantise,
         initial_model=start,
         segmenter=segmenter,
         objective=objective,

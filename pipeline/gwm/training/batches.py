@@ -21,12 +21,13 @@ from gwm.roi import RegionsOfInterest
 from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
-from gwm_model.config import ObjectiveConfig
+from gwm_model.config import InferencePrecision, ObjectiveConfig
+from gwm_model.cores import one_thread_each
 from gwm_model.images import Image, anchor_positions
 from gwm_model.learning.labeller import prior_of, without_overlays
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.learning.training import TrainBatch
-from gwm_model.networks.precision import autocast
+from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
@@ -69,6 +70,9 @@ class BatchLoader:
         self.device = next(segmenter.parameters()).device
         backbone = segmenter.backbone
         self.keeps_features = backbone is not None and backbone.config.frozen
+        self.precision: InferencePrecision = config.precision
+        if config.int8_features:
+            self.precision = inference_precision(segmenter, self.device, config.precision)
         self.input_size = (
             segmenter.input_size() if segmenter.residual_head is None else self._usual_input_size()
         )
@@ -117,20 +121,10 @@ class BatchLoader:
 
     def batch(self, ids: list[int], step: int, share: Share, frames: Frames = NO_FRAMES) -> TrainBatch:
         """One rank's part of the batch of `step`, on the CPU; frames that are not among `frames` are read now."""
-
-        def made(some: Sequence[int]) -> list[Sample]:
-            read = [frames[id_].result() if id_ in frames else self.reader.read(id_) for id_ in some]
-            return self.samples(read, some)
-
         own = share.part(ids)
-        if not self.cache.like:  # it learns the size of a sample
-            self.cache.get(own[0], lambda id_: made([id_])[0])
-        together = [id_ for id_ in dict.fromkeys(own) if self._joins_batch(id_)]
-        # A core is faster with one frame at a time, whose activations stay in its caches.
-        size = torch.get_num_threads() if self.device.type == "cpu" else len(own)
-        groups = (together[first : first + size] for first in range(0, len(together), size))
-        ready = {id_: each for some in groups for id_, each in zip(some, made(some), strict=True)}
-        samples = [self.cache.get(id_, lambda id_: ready.get(id_) or made([id_])[0]) for id_ in own]
+        missing = [id_ for id_ in dict.fromkeys(own) if not self.cache.holds(id_)]
+        ready = dict(zip(missing, self._made(missing, frames), strict=True)) if missing else {}
+        samples = [self.cache.get(id_, ready.__getitem__) for id_ in own]
         flow = [
             self.shown_flow(each, step, place)
             for each, place in zip(samples, share.part(range(len(ids))), strict=True)
@@ -156,14 +150,20 @@ class BatchLoader:
             return sample.flow[[generator.choice(existing, min(2, len(existing)), replace=False).min()]]
         return sample.flow[np.resize(existing, len(sample.flow))]
 
-    def _joins_batch(self, frame_id: int) -> bool:
-        """Whether a frame passes the backbone together with the others of its step.
+    def _made(self, ids: Sequence[int], frames: Frames) -> list[Sample]:
+        """The samples of these frames: together on a GPU, and on a CPU each alone, in one thread.
 
-        Its last bits may depend on these. So on CPUs, where a resumed run is exact, one that the cache takes does not.
+        So the labeller uses all cores too, and no bit depends on a frame's company, which differs in a resumed run.
         """
-        if self.device.type == "cpu":
-            return not self.cache.has_place(frame_id)
-        return not self.cache.holds(frame_id)
+
+        def together(some: Sequence[int]) -> list[Sample]:
+            read = [frames[id_].result() if id_ in frames else self.reader.read(id_) for id_ in some]
+            return self.samples(read, some)
+
+        if self.device.type != "cpu":
+            return together(ids)
+        with one_thread_each(self.device) as on_cores:
+            return [*on_cores(lambda id_: together([id_])[0], ids)]
 
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
         """`samples` for one frame."""
@@ -177,7 +177,7 @@ class BatchLoader:
         ]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
         images = torch.cat([*map(self._resized, pictures)])
-        with autocast(self.device, self.config.precision):
+        with autocast(self.device, self.precision):
             maps = self.segmenter.features(images / 255.0) if self.keeps_features else []
         # Contiguous as in the cache: from another layout a convolution computes other last bits.
         features, pixels = (

@@ -198,12 +198,17 @@ class Rank:
         count = min(GATE_FRAMES, self.config.num_steps * self.config.batch_size)
         ids = anchor_positions(loader.flow.num_frames, count)
         patches = torch.zeros(len(ids), GATE_PATCHES, head.gate.prototypes.shape[1], device=loader.device)
-        for place in self.share.part(range(len(ids))):
-            self.tell({"prepared": place, "total": len(ids)})
-            (own,) = unit_patches(loader.batch([ids[place]], 0, Share()).features[-1])
-            patches[place] = own[np.random.default_rng(place).choice(len(own), GATE_PATCHES)].to(
-                loader.device
-            )
+        places = self.share.part(range(len(ids)))
+        num_batches = math.ceil(len(places) / max(1, self.config.batch_size // self.share.world_size))
+        for number in range(num_batches):
+            self.tell({"prepared": number * len(ids) // num_batches, "total": len(ids)})
+            some = places[
+                number::num_batches
+            ]  # far apart, or several cores would compute one clip's background
+            maps = loader.batch([ids[place] for place in some], 0, Share()).features[-1]
+            for place, (own,) in zip(some, map(unit_patches, torch.split(maps, 1)), strict=True):
+                drawn = np.random.default_rng(place).choice(len(own), GATE_PATCHES)
+                patches[place] = own[drawn].to(loader.device)
         if self.share.world_size > 1:
             torch.distributed.all_reduce(patches)
         head.gate.learn(patches)

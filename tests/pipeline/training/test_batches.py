@@ -11,12 +11,16 @@ import numpy as np
 import pytest
 import torch
 
+from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import SamplingConfig, TrainConfig
 from gwm.datasets.flow_reader import Frame, open_flow_dataset
+from gwm.datasets.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
 from gwm.training.sample_cache import Sample, SampleCache, nameless_file
-from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
+from gwm_model.config import ObjectiveConfig, SegmenterConfig
 from gwm_model.learning.training import TrainBatch
+from gwm_model.networks import precision
+from gwm_model.networks.int8 import int8_works
 from gwm_model.networks.segmenter import build_segmenter
 
 
@@ -125,18 +129,26 @@ def test_the_next_batch_is_made_while_one_is_in_use() -> None:
     assert seen == [0.0, 1.0, 2.0, 3.0]
 
 
-def test_frames_beyond_the_cache_pass_the_backbone_together(
-    train_config: TrainConfig, monkeypatch: pytest.MonkeyPatch
+def test_a_sample_depends_neither_on_its_batch_nor_on_the_cache_or_the_cores(
+    train_config: TrainConfig, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
-    backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
-    config = replace(train_config, segmenter=SegmenterConfig(height_px=64, width_px=96, backbone=backbone))
-    flow, segmenter = open_flow_dataset(config.flow), build_segmenter(config.segmenter).eval()
-    batches, sizes = [], list[int]()
+    """In int8, which would amplify any other rounding."""
+    if not int8_works():
+        pytest.skip("this CPU has no int8 kernels")
+    monkeypatch.setattr(precision, "_cpu_has", lambda *features: "avx2" in features)
+    config = replace(train_config, segmenter=SegmenterConfig(height_px=56, width_px=84), precision="auto")
+    flow, segmenter = open_flow_dataset(config.flow), fresh_segmenter(config.segmenter).eval()
+
+    def last_of(ids: list[int], max_bytes: int, num_threads: int, *, int8: bool = True) -> list[torch.Tensor]:
+        with keeping_torch_settings(), nameless_file(None) as file:
+            torch.set_num_threads(num_threads)
+            loader = BatchLoader(
+                flow, segmenter, SampleCache(file, max_bytes), replace(config, int8_features=int8)
+            )
+            return [each[-1] for each in loader.batch(ids, 0, Share()).tensors()]
+
+    alone = last_of([3], 10**9, 1)
     for max_bytes in (10**9, 0):
-        loader = BatchLoader(flow, segmenter, SampleCache(nameless_file(None), max_bytes), config)
-        with segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0]))):
-            batches.append(loader.batch([3, 17, 5, 3], 0, Share()))
-    assert sizes == [1, 1, 1, 1, 2, 1]
-    assert torch.equal(batches[0].flow, batches[1].flow)
-    torch.testing.assert_close(batches[0].features, batches[1].features, atol=1e-2, rtol=1e-2)
+        torch.testing.assert_close(last_of([17, 3, 5, 3], max_bytes, 2), alone, rtol=0, atol=0)
+    quantised, exact = (each[2].float() for each in (alone, last_of([3], 0, 1, int8=False)))
+    assert 0 < (quantised - exact).norm() < 0.2 * exact.norm()
