@@ -204,7 +204,10 @@ class PeakedProbe(LinearProbe):
 def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:
     """All feature maps as one, on the grid of the shallowest."""
     grid = features[0].shape[2:]
-    return torch.cat([F.interpolate(each, grid, mode="bilinear") for each in features], 1)
+    return torch.cat(
+        [each if each.shape[2:] == grid else F.interpolate(each, grid, mode="bilinear") for each in features],
+        1,
+    )
 
 
 def two_convolutions(inputs: int, outputs: int) -> nn.Sequential:

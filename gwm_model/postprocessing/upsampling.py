@@ -9,6 +9,8 @@ each other, and pixels of like colour however far apart, are drawn to the same r
 solves it by mean-field inference, on one CPU.
 """
 
+from itertools import product
+
 import cv2
 import numpy as np
 import torch
@@ -73,9 +75,15 @@ def guided_upsample(
 
 def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, "B *C h w"]:
     """Means over windows of (2 * radius + 1) squared cells; at the border over what is there of them."""
-    planes = maps.flatten(1, -3)
-    means = F.avg_pool2d(planes, 2 * radius + 1, stride=1, padding=radius, count_include_pad=False)
-    return means.view_as(maps)
+    return _window_sum(maps, radius) / _window_sum(maps.new_ones(maps.shape[-2:]), radius)
+
+
+def _window_sum(maps: Float[Tensor, "*C h w"], radius: int) -> Float[Tensor, "*C h w"]:
+    """Sums over windows, rounded as by `avg_pool2d`, which a CPU does not vectorise."""
+    (height, width), padded, sums = maps.shape[-2:], F.pad(maps, [radius] * 4), torch.zeros_like(maps)
+    for top, left in product(range(2 * radius + 1), repeat=2):
+        sums += padded[..., top : top + height, left : left + width]
+    return sums
 
 
 def _products(left: Float[Tensor, "B K h w"], right: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K C h w"]:

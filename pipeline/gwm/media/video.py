@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from av.container import InputContainer
 from av.video.frame import VideoFrame
+from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 
 from gwm.common import storage
@@ -180,7 +181,7 @@ class _Video:
 
     def __init__(self, url: str, version: str, timed: bool, num_threads: int, sizes_px: SizesPx) -> None:
         self.file, self.timed, self.sizes_px = (url, version), timed, sizes_px
-        self._passed = FROM_START
+        self._passed, self._reformatters = FROM_START, [VideoReformatter() for _ in sizes_px]
         self._held: dict[int, Sizes] = {}
         with ExitStack() as opened:
             file = opened.enter_context(_open_file(url, version))
@@ -217,9 +218,9 @@ class _Video:
                 _resized.add(url)
         if decoded is None:
             return False
-        for size in frame:
+        for size, reformatter in zip(frame, self._reformatters, strict=True):
             channels, height_px, width_px = size.shape
-            size[:] = upright(decoded, channels, height_px, width_px, value_range_here() or ())
+            size[:] = upright(decoded, channels, height_px, width_px, value_range_here() or (), reformatter)
         return True
 
     def close(self) -> None:

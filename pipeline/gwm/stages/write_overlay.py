@@ -213,6 +213,8 @@ class WriteOverlay(_OverlayStage[Overlay]):
     It has the frames that have a mask, at their own times; the others are left out.
     """
 
+    is_shared = True
+
     def work(self, unit: Source) -> Iterator[Overlay]:
         """Something for every few frames, as a long video takes its time, and the outcome last."""
         url = (cutout_url if self._cuts_out else overlay_url)(unit, self._output)

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from av.video.format import VideoFormat
 from av.video.frame import VideoFrame
-from av.video.reformatter import ColorRange, Colorspace, Interpolation
+from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoReformatter
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
@@ -63,12 +63,17 @@ def _in_8_bits(frame: VideoFrame, black: float, white: float) -> VideoFrame:
 
 
 def upright(
-    frame: VideoFrame, channels: int, height_px: int, width_px: int, value_range: Sequence[float] = ()
+    frame: VideoFrame,
+    channels: int,
+    height_px: int,
+    width_px: int,
+    value_range: Sequence[float] = (),
+    reformatter: VideoReformatter | None = None,
 ) -> npt.NDArray[np.uint8]:
     """The frame [channels, H, W]: RGB before a plain background, or RGBA.
 
     It is resized before the conversion, then rotated by the file's display matrix. `value_range` is black and white of
-    a frame that `is_deep`.
+    a frame that `is_deep`. A `reformatter` that is kept from frame to frame spares a quarter of the time.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)
@@ -78,7 +83,8 @@ def upright(
     shrinks = height < frame.height and width < frame.width
     kernel = Interpolation.AREA if shrinks else Interpolation.BICUBIC  # at equal size, chroma still grows
     is_unnamed_hd = frame.colorspace == UNNAMED_COLOURS and frame.height >= HD_LINES
-    resized = frame.reformat(
+    resized = (reformatter or VideoReformatter()).reformat(
+        frame,
         width,
         height,
         "rgba" if channels == 4 or has_alpha else "rgb24",
