@@ -140,10 +140,13 @@ class Run:
         on_ray = uses_ray(workload, cluster)
         if on_ray and self._ray is None:
             progress = Progress("starting Ray", unit="steps", total=2)
-            with progress if is_one_machine(cluster) and not is_running() else nullcontext():
+            starts = is_one_machine(cluster) and not is_running()
+            with progress if starts else nullcontext():
                 from gwm.runtime.ray_start import using_ray  # Ray takes seconds to import
 
                 progress.advance()
+                if starts:
+                    progress.flush()  # stderr is kept back while Ray starts
                 self._ray = ExitStack()
                 self._ray.enter_context(using_ray(cluster))
                 progress.advance()

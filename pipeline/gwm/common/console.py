@@ -4,6 +4,7 @@ Progress is a bar on a terminal, otherwise (in a file, a pipe, a dumb terminal) 
 """
 
 import json
+import math
 import os
 import re
 import sys
@@ -92,13 +93,15 @@ class Rate:
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, float]] = deque()
+        self._first_s = math.inf
 
     def see(self, now_s: float, done: float) -> None:
         """Records how many units are done at a time, and forgets what is older than a few minutes.
 
         Units that are reported within the first second were done by an earlier run and do not count.
         """
-        if len(self._seen) == 1 and now_s < self._seen[0][0] + 1.0:
+        self._first_s = min(self._first_s, now_s)
+        if now_s < self._first_s + 1.0:
             self._seen.clear()
         self._seen.append((now_s, done))
         while len(self._seen) > 2 and self._seen[0][0] < now_s - SECONDS_OF_RATE:
@@ -170,8 +173,8 @@ class Progress:
 
     def __enter__(self) -> "Progress":
         end_waiting()
-        if self._open and self._open[-1]._bar is None and self._open[-1]._printed < self._open[-1]._done > 0:
-            self._open[-1]._print_line()
+        if self._open:
+            self._open[-1].flush()
         self._open.append(self)
         self._began = self._last_line = time.monotonic()
         self._bar = _bar_on_terminal()
@@ -190,6 +193,11 @@ class Progress:
         if self._bar is not None:
             self._bar.stop()
         elif self._done != self._printed:
+            self._print_line()
+
+    def flush(self) -> None:
+        """Prints the count now if it is new, before a time in which this progress cannot."""
+        if self._bar is None and self._printed < self._done > 0:
             self._print_line()
 
     def advance(self, count: int = 1, **fields: Field) -> None:
@@ -215,8 +223,12 @@ class Progress:
 
     def ended(self, name: str) -> None:
         """Counts the unit with this name as done."""
-        self._fractions.pop(name, None)
+        self.forget(name)
         self.advance(self._per_unit)
+
+    def forget(self, name: str) -> None:
+        """Drops what a unit has reported, before it is counted in another way."""
+        self._fractions.pop(name, None)
 
     def _show(self) -> None:
         self._begun = max(self._begun, self._per_unit * sum([*self._fractions.values()]))

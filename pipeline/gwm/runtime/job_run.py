@@ -194,6 +194,7 @@ class JobRun:
             for outcome in _repeated(one_round, has_budget_left):
                 if outcome.entry is not None:
                     ledger.add(outcome.entry)
+                    self.progress.forget(outcome.entry.unit)
                 elif outcome.reason:
                     say(f"gwm: {outcome.source} is left for the next run: {outcome.reason}.")
                 for note in outcome.notes:

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Literal
 
 from gwm.common import storage
-from gwm.common.console import Field, Progress, say_once, version
+from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.local_ray import is_running
 from gwm.common.storage import write_json
 from gwm.datasets.units import Input, Outcome
@@ -245,6 +245,8 @@ class JobProgress(Progress):
             self._total = max(
                 done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
             )
+        if self._totals is not None and not self._totals.units["done"]:
+            self._rate = Rate()  # what earlier runs have done says nothing of the time left
         super().reach(done, **fields)
         loss = fields.get("loss")
         self._metrics.show(

@@ -3,6 +3,7 @@
 The reports pass through the key-value store of Ray's head, which costs no process. They are best effort.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,7 +17,12 @@ from ray.experimental import internal_kv
 from gwm.common.console import Progress
 
 SECONDS_BETWEEN_REPORTS = 2.0
-"""A unit that is done sooner, as on a GPU, reports nothing."""
+"""A unit that is done sooner, as on a GPU, reports nothing once the stages are under way."""
+STARTING_S = 60.0
+"""For so long quick units report too: they may wait for workers that are yet to start."""
+
+_sent_s = -math.inf
+"""When this process last reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,21 +30,24 @@ class ProgressRelay:
     """The reports of one pass through the stages; it travels to their workers."""
 
     prefix: str = field(default_factory=lambda: f"gwm/progress/{uuid4().hex}/")
+    began_s: float = field(default_factory=time.time)
 
     @contextmanager
     def sending(self) -> Iterator[None]:
         """In a worker, around its work on a unit. One without a name is reported under the worker's, until it ends."""
         context = ray.get_runtime_context()
-        worker, sent_s, has_sent = context.get_actor_id() or context.get_task_id(), time.monotonic(), False
+        worker, has_sent = context.get_actor_id() or context.get_task_id(), False
+        quiet_since_s = -math.inf if time.time() - self.began_s < STARTING_S else time.monotonic()
 
         def put(fraction: float, unit: str) -> None:
             with suppress(Exception):
                 internal_kv._internal_kv_put(f"{self.prefix}{unit or worker}", str(fraction))
 
         def send(fraction: float, unit: str) -> None:
-            nonlocal sent_s, has_sent
-            if time.monotonic() - sent_s >= SECONDS_BETWEEN_REPORTS:
-                sent_s, has_sent = time.monotonic(), True
+            global _sent_s
+            nonlocal has_sent
+            if time.monotonic() - max(_sent_s, quiet_since_s) >= SECONDS_BETWEEN_REPORTS:
+                _sent_s, has_sent = time.monotonic(), True
                 put(fraction, unit)
 
         Progress.relay = send

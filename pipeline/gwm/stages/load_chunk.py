@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from gwm.common.console import printable, without_secrets
+from gwm.common.console import Progress, printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
@@ -49,6 +49,8 @@ class LoadChunk(Stage[Chunk, Chunk]):
         unit.loaded = self._loader.load(unit)
         if self._config.placement.segment_images.num_gpus:
             unit.loaded = self._loader.for_gpu(unit.loaded)
+        if unit.student:  # beside so small a network, decoding is a third of the work
+            Progress.within_unit(1 / 3, unit.unit)
         yield unit
 
 

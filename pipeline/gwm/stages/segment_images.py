@@ -108,6 +108,8 @@ class SegmentImages(Stage[Chunk, Chunk]):
                 add_masks(unit, self._config, self._roi)
         except FloatingPointError as error:
             raise UnitError(str(error)) from error
+        if unit.student:
+            Progress.within_unit(1.0, unit.unit)
         yield unit
 
     def _add_regions(self, chunk: Chunk) -> None:

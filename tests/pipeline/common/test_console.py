@@ -127,3 +127,11 @@ def test_the_rate_is_that_of_the_last_minutes() -> None:
         rate.see(now_s, done)
     assert rate.per_s() == 0.5
     assert rate.left_s(900) == 0.0
+
+
+@pytest.mark.parametrize("per_s", [0.5, 2, 50])
+def test_the_time_left_is_known_however_often_the_count_advances(per_s: float) -> None:
+    rate = console.Rate()
+    for done in range(101):
+        rate.see(7 + done / per_s, done)
+    assert rate.left_s(300) == pytest.approx(200 / per_s)

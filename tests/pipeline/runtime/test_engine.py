@@ -27,6 +27,7 @@ from gwm.run import uses_ray
 from gwm.runtime import ray_start, workers
 from gwm.runtime.engine import Workload, execute
 from gwm.runtime.failures import unwrap
+from gwm.runtime.progress_relay import SECONDS_BETWEEN_REPORTS
 from gwm.runtime.ray_start import start_ray
 from gwm.runtime.resources import with_devices
 from gwm.runtime.workers import actor_pool
@@ -117,6 +118,23 @@ def test_the_driver_shows_how_far_a_worker_is_within_its_unit(
         for made in execute([stage(tmp_path / "seen")], [name], at, on_ray=True):
             progress.ended(made)
     assert (counts[0], counts[-1]) == (0.5, 1)
+
+
+class Quick(Stage[str, str]):
+    def work(self, unit: str) -> Iterator[str]:
+        Progress.within_unit(0.25, unit)
+        yield unit
+
+
+@pytest.mark.slow
+def test_a_quick_stage_is_seen_before_the_first_result(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm.common.console.SECONDS_BETWEEN_LINES", 0.0)
+    time.sleep(SECONDS_BETWEEN_REPORTS)  # its worker may have reported for another test
+    with Progress("work", unit="units", total=1):
+        assert [*execute([Quick()], ["a-chunk"], on_ray=True)] == ["a-chunk"]
+    assert '"done": 0.25' in capsys.readouterr().err
 
 
 def one_input(kind: Kind, size_bytes: int | None) -> Input:

@@ -3,10 +3,12 @@
 import json
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from gwm.cli.status import job_status, show_outputs
+from gwm.common import console
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
 from gwm.datasets.units import Input, Outcome, Status
@@ -73,3 +75,17 @@ def test_no_output_and_a_damaged_file_are_sentences(output: str) -> None:
     Path(output, "progress.json").write_text("[]")
     with pytest.raises(GwmError, match="is damaged"):
         job_status(output, "progress.json")
+
+
+def test_units_of_earlier_runs_do_not_shorten_the_time_left(
+    output: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    totals, now_s = UnitTotals(), [0.0]
+    monkeypatch.setattr(console, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    with JobProgress("prepare", output, unit="clips") as progress:
+        list(progress.counted(totals, [listed("a")]))
+        for unit in (outcome("skipped", input_units=15), *[outcome("skipped")] * 9, *[outcome("done")] * 2):
+            now_s[0] += 10.0 if unit.status == "done" else 0.5
+            totals.add(unit)
+            progress.advance()
+    assert json.loads(Path(output, "progress.json").read_text())["left_s"] == 30

@@ -48,7 +48,9 @@ class Seen:
         logger = SimpleNamespace(
             log_metrics=lambda metrics, step: self.logged.append({**metrics, "step": step})
         )
-        progress = SimpleNamespace(reach=lambda done, **_: None, counted=lambda totals, inputs: inputs)
+        progress = SimpleNamespace(
+            reach=lambda done, **_: None, forget=lambda name: None, counted=lambda totals, inputs: inputs
+        )
         config = PrepareConfig(videos="in", output=str(output))
         job = Job(command="prepare", config=config, output=Dataset(url=config.output), values={})
         parts: Any = {"logger": logger, "progress": progress}
