@@ -1,9 +1,9 @@
 """Fixed cameras, by whole default commands: their masks, and their speed beside DVR-Scan.
 
-    python infra/benchmarks/cameras.py WORK [quality] [model] [empty] [changes] [speed] [clips] [hour]
+    python infra/benchmarks/cameras.py WORK [quality] [model] [empty] [changes] [speed] [clips] [hour] [moving]
 
-WORK keeps the outputs that are scored. `speed` needs dvr-scan and ffmpeg on the PATH, and also times the checkout that
-GWM_EARLIER names.
+WORK keeps the outputs that are scored. `speed` needs dvr-scan and ffmpeg on the PATH. It and `moving` also time the
+checkout that GWM_EARLIER names.
 """
 
 import json
@@ -160,15 +160,25 @@ def ffmpeg(*words: object) -> None:
     subprocess.run(["ffmpeg", "-v", "error", "-y", *map(str, words)], check=True)
 
 
-def speed(work: Path) -> None:
-    ours = segment(LONG / "highway.mp4", work / "highway")
-    report("cameras", "highway", "s", ours.pop("wall_s"), **ours)
+def beside_earlier(videos: Path, work: Path, at_most: float) -> None:
+    ours = segment(videos, work / videos.stem)
+    report("cameras", videos.stem, "s", ours_s := ours.pop("wall_s"), **ours)
     if EARLIER:
         shutil.rmtree(work / "earlier", ignore_errors=True)
-        seconds, _ = measured(
-            "-m", "gwm", "segment", LONG / "highway.mp4", work / "earlier", checkout=EARLIER
-        )
-        report("cameras", "highway", "s of the earlier version", seconds)
+        seconds, _ = measured("-m", "gwm", "segment", videos, work / "earlier", checkout=EARLIER)
+        report("cameras", videos.stem, "times the earlier version's time", ours_s / seconds, at_most=at_most)
+
+
+def moving(work: Path) -> None:
+    """The full method, on the first five training videos of DAVIS."""
+    (folder := work / "videos/five-of-davis").mkdir(parents=True, exist_ok=True)
+    for video in sorted((DATA / "DAVIS2016-train/videos").iterdir())[:5]:
+        shutil.copy(video, folder)
+    beside_earlier(folder, work, 2 / 3)
+
+
+def speed(work: Path) -> None:
+    beside_earlier(LONG / "highway.mp4", work, 1 / 3)
     video, began = full_hd(work), time.perf_counter()
     subprocess.run(["dvr-scan", "-so", "-i", video], check=True, capture_output=True)
     theirs, ours = time.perf_counter() - began, segment(video, work / "timed")
@@ -207,7 +217,7 @@ def hour(work: Path) -> None:
         )
 
 
-PARTS = {each.__name__: each for each in (quality, model, empty, changes, speed, clips, hour)}
+PARTS = {each.__name__: each for each in (quality, model, empty, changes, speed, clips, hour, moving)}
 
 if __name__ == "__main__":
     for chosen in sys.argv[2:] or PARTS:

@@ -77,11 +77,11 @@ def frames_of(video: Path) -> np.ndarray:
 
 
 def together(name: str, videos: Path, truth: Path, runs: Path, options: Sequence[str]) -> Scores:
-    """One training on 16 frames of each video, with the flow of RAFT's Sintel weights as a GPU computes it."""
+    """One training on 16 frames of each video, with the flow of RAFT's Sintel weights."""
     work, model = runs.parents[2], runs / f"{name}-model"
     flow, scored = work / "cache" / name, work / "scored" / name
     if not (flow / "summary.json").exists():
-        clips = ("decode.clip_frames=4", "decode.max_clips=4", "estimate_flow.precision=bfloat16")
+        clips = ("decode.clip_frames=4", "decode.max_clips=4")
         gwm("prepare", videos, flow, *clips, raft="raft-sintel-fp16.pth")
     gwm("train", flow, model, *options)
     summary, scores = json.loads((model / "summary.json").read_text()), Scores()
