@@ -399,7 +399,7 @@ class AdaptConfig:
     segmenter: SegmenterConfig = SegmenterConfig()
     """The network to train, without `model`."""
     precision: InferencePrecision = "auto"
-    """As in segment, for photographs; float32 and bfloat16 also keep the frames of videos from int8."""
+    """The precision for photographs, as in segment. With auto or int8, videos are learned with int8_features."""
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()

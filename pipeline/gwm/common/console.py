@@ -206,7 +206,7 @@ class Progress:
 
     def reach(self, done: int, **fields: Field) -> None:
         """Sets the number of units done, as a resumed training does."""
-        self._fractions.pop("", None)
+        self.forget("")
         self._done, self._begun = done, max(0.0, self._begun - abs(done - self._done))
         self._fields |= fields
         self._show()

@@ -178,10 +178,8 @@ def train_config(
             segmenter = fresh.config
             if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun goes on from the same head
                 write_segmenter(fresh, start)
-    begun, may_quantise = (
-        Dataset.found(output := storage.join(work, "model")),
-        config.precision in ("auto", "int8"),
-    )
+    output = storage.join(work, "model")
+    begun, may_quantise = Dataset.found(output), config.precision in ("auto", "int8")
     return TrainConfig(
         flow=flow.dataset.url,
         output=output,

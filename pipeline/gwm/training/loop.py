@@ -202,9 +202,8 @@ class Rank:
         num_batches = math.ceil(len(places) / max(1, self.config.batch_size // self.share.world_size))
         for number in range(num_batches):
             self.tell({"prepared": number * len(ids) // num_batches, "total": len(ids)})
-            some = places[
-                number::num_batches
-            ]  # far apart, or several cores would compute one clip's background
+            # Far apart, or several cores would compute one clip's background.
+            some = places[number::num_batches]
             maps = loader.batch([ids[place] for place in some], 0, Share()).features[-1]
             for place, (own,) in zip(some, map(unit_patches, torch.split(maps, 1)), strict=True):
                 drawn = np.random.default_rng(place).choice(len(own), GATE_PATCHES)
