@@ -12,6 +12,7 @@ Later clips of a camera begin at step 4, with the student of its earlier ones.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import cv2
 import numpy as np
@@ -43,6 +44,8 @@ TAUGHT, CHECKED, COMPOSITES = 18, 4, 2
 SEARCHED, DOUBTFUL = 64, 4
 """Among so many frames, those of which the student is least sure are taught next."""
 STEPS, FURTHER_STEPS = 200, 80
+STEPS_A_FRAME = 8
+"""Labelling a frame takes about as long as so many training steps."""
 MEASURED, SMALL_AREA, MOST_ZOOM = 6, 0.012, 2.0
 """Objects that cover less of so many frames get a higher resolution."""
 SHAKEN_SHARE = 0.15
@@ -123,8 +126,10 @@ class _Training:
         mapper: Mapper,
         progress: Callable[[float], None],
     ) -> None:
-        self._footage, self._medians, self._map, self._progress = footage, medians, mapper, progress
-        self._teacher, self._ticks = Teacher(footage, segmenter, mapper, lambda: self._tick(8)), 0
+        self._footage, self._medians, self._map = footage, medians, mapper
+        # Not a method: in a reference cycle, each cohort's features would stay until a rare full garbage collection.
+        self._tick = _step_counter(len({*footage.sections}), progress)
+        self._teacher = Teacher(footage, segmenter, mapper, partial(self._tick, STEPS_A_FRAME))
         views, gains = nearest_views(footage.thumbnails, medians)
         changes = gains[:, None] * footage.thumbnails - medians[views]
         side = round(changes.shape[1] ** 0.5)
@@ -252,13 +257,17 @@ class _Training:
             return np.ones(size_px, np.float32)
         return np.asarray(cv2.resize(self._footage.watched, size_px[::-1], interpolation=cv2.INTER_AREA))
 
-    def _tick(self, steps: int = 1) -> None:
-        """Counts work in training steps. Further checks are not foreseen, so the last fifth fills ever more slowly."""
-        self._ticks += steps
-        done = self._ticks / (
-            STEPS + FURTHER_STEPS + 8 * (TAUGHT + DOUBTFUL + CHECKED + len({*self._footage.sections}))
-        )
-        self._progress(done if done < 0.8 else 1 - 0.16 / done)
+
+def _step_counter(num_sections: int, progress: Callable[[float], None]) -> Callable[..., None]:
+    """Counts work in training steps. Further checks are not foreseen, so the last fifth fills ever more slowly."""
+    expected, done = STEPS + FURTHER_STEPS + STEPS_A_FRAME * (TAUGHT + DOUBTFUL + CHECKED + num_sections), 0.0
+
+    def tick(steps: int = 1) -> None:
+        nonlocal done
+        done += steps / expected
+        progress(done if done < 0.8 else 1 - 0.16 / done)
+
+    return tick
 
 
 def _with_shapes(picture: Image, mask: Map, seed: int) -> tuple[Image, Map]:

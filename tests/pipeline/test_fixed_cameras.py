@@ -1,5 +1,6 @@
 """The direct way, with the real labeller and backbone: clips of a fixed camera teach their own student."""
 
+import gc
 import json
 import shutil
 import subprocess
@@ -200,6 +201,18 @@ def test_on_a_gpu_frames_pass_the_backbone_in_batches():
         taught = teaching.teach(teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda"))
         assert taught.student.backgrounds.is_cuda
         assert len(quick_model.stacked(taught.examples)["maps"]) == sum(sizes) > 2 * len(sizes)
+
+
+@pytest.mark.usefixtures("hasty")
+def test_a_teachers_features_are_freed_without_a_garbage_collection():
+    gc.collect()
+    gc.disable()
+    try:
+        assert segment() == DONE
+        assert students()
+        assert not sum(type(each) is teacher.Teacher for each in gc.get_objects())
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("size", [(96, 192), (50, 77), (12, 24)])
