@@ -36,3 +36,9 @@ def ious(some: Boxes, others: Boxes) -> Float[np.ndarray, "N M"]:
     """Intersection over union of each pair."""
     both = intersections(some, others)
     return np.asarray(both / np.maximum(area(some)[:, None] + area(others) - both, 1e-12))
+
+
+def gaps(some: Boxes, others: Boxes) -> np.ndarray:
+    """How far each box is from its partner, in sizes of the larger one; negative where they overlap."""
+    sides = np.maximum(some[..., :2], others[..., :2]) - np.minimum(some[..., 2:], others[..., 2:])
+    return np.asarray(sides.max(-1) / np.maximum(size(some), size(others)))

@@ -13,7 +13,7 @@ from scipy.optimize import linear_sum_assignment
 from scipy.sparse import csr_matrix
 from scipy.sparse.csgraph import min_weight_full_bipartite_matching
 
-from gwm_model.tracks.boxes import area, centre, intersections, ious, padded, size
+from gwm_model.tracks.boxes import area, centre, gaps, intersections, ious, padded, size
 from gwm_model.tracks.joins import END, MAX_COST, end_of, join_costs
 
 WINDOW_S, WINDOW_FRAMES = 40.0, (256, 4096)
@@ -32,6 +32,9 @@ MAX_SHIFT, MIN_SUPPORT = 0.35, 0.35
 """Two that always touch are one, unless they shift by so many sizes, or the separator is so sure on average."""
 KEEP, CLEAR_SHARE = 1.0, 0.85
 """The bonus of a link that is reconsidered; and the share of a track's best scores from which it is in clear view."""
+MIN_SWING, MAX_SUM, MAX_GAP = 30.0, 1.3, 0.75
+"""Pieces on both sides of a trunk: the change in the ratio of their areas; their sum, in the largest area of either;
+and the gap between them, in sizes."""
 CRUMB_SHARE = 0.08
 NEVER = 1e9
 
@@ -236,7 +239,7 @@ class _Window:
         """Makes one of simultaneous tracks that follow the same object."""
         kept, extents = list[Track](), np.zeros((len(tracks), 2, 3))
         for track in sorted(tracks, key=lambda each: (each[0] not in self.known, -len(each))):
-            corners = np.c_[padded(self.boxes[track], 0.15).reshape(-1, 2), self.times_s[track].repeat(2)]
+            corners = np.c_[padded(self.boxes[track], 0.4).reshape(-1, 2), self.times_s[track].repeat(2)]
             extents[len(kept)] = low, high = corners.min(0), corners.max(0)
             meets = (extents[: len(kept), 0] <= high) & (extents[: len(kept), 1] >= low)
             others = [kept[each] for each in np.flatnonzero(meets.all(1))]
@@ -263,6 +266,8 @@ class _Window:
             return 0.5
         if len(i) > min(self._count(0.3), len(track) / 3):
             ours, theirs, components = track[i], longer[j], self.found["component"]
+            if _are_pieces(self.found[ours], self.found[theirs]):
+                return 0.5
             if (components[ours] == components[theirs]).mean() < 0.95 or len(during) < 0.75 * len(track):
                 return 0.0
             shifts = centre(self.boxes[ours] - self.boxes[theirs]).std(0) / size(self.boxes[theirs]).mean()
@@ -362,6 +367,23 @@ class _Window:
         return hosts | {
             row: twin for row, twin in self.twins.items() if is_tracked[twin] and not is_tracked[row]
         }
+
+
+def _are_pieces(some: np.ndarray, others: np.ndarray) -> bool:
+    """Whether the simultaneous detections of two tracks show one object on both sides of something wide.
+
+    A companion who comes out from behind it also grows from a sliver, but then the two are twice as large as one.
+    """
+    areas = np.array([some["area"], others["area"]])
+    ratios = (areas[0] / areas[1])[~(some["at_border"] | others["at_border"])]
+    if ratios.max(initial=0) < MIN_SWING * ratios.min(initial=np.inf):
+        return False
+    ours, theirs = (each["area"].astype(float) @ each["look"] for each in (some, others))
+    return bool(
+        areas.sum(0).max() < MAX_SUM * areas.max()
+        and gaps(some["box"], others["box"]).max() < MAX_GAP
+        and ours @ theirs > 0.9 * np.linalg.norm(ours) * np.linalg.norm(theirs)
+    )
 
 
 def _matched(gains: dict[tuple[int, int], float]) -> dict[int, int]:

@@ -1,16 +1,21 @@
 """What a video's masks say of its objects: how large they are, whether they meet, and which components are single."""
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
 
-from gwm_model.tracks.boxes import Boxes, intersections, padded, size
+from gwm_model.tracks.boxes import Boxes, gaps, size
 from gwm_model.tracks.detection import Components, Mask
 
 MIN_FRAMES = 3
 """A component that lasts fewer frames is no evidence."""
+MIN_TRADE, TRADE_FRAMES = 1.5, 8
+"""Parts trade area if the ratio of their areas changes by this factor, within so many frames."""
+NEAR = 0.5
+"""The widest gap between pieces of one object, in sizes."""
 PEER_SHARE = 0.25
 """A component of less than this share of another's area may be a limb of it."""
 
@@ -39,7 +44,7 @@ class Survey(NamedTuple):
 
     object_px: float
     singles: list[Sighting]
-    """Components that no merge has made and no split ends."""
+    """Components that no merge has made and no split ends; where only pieces meet, those that are alone."""
     crowd_share: float
     """The share of the others: crowds, and pieces of one object."""
     has_company: bool
@@ -59,14 +64,17 @@ def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0) -> Survey:
     ]
     meetings = [(parts, whole) for parts, whole in changes if len(parts) > 1]
     crowds = {whole for _, whole in meetings}
-    if all(_are_pieces(*each) for each in meetings):  # no two objects meet, so the wholes are the single ones
-        crowds = {part for parts, _ in meetings for part in parts}
-    singles = [
-        each._replace(chain=number)
+    numbered = {
+        chain: [each._replace(chain=number) for each in chain.sightings]
         for number, chain in enumerate(objects)
-        if chain not in crowds
-        for each in chain.sightings
-    ]
+    }
+    if meetings and all(
+        _are_pieces(*each) for each in meetings
+    ):  # no two objects meet: neighbours are pieces
+        crowds = {part for parts, _ in meetings for part in parts}
+        singles = _alone([each for own in numbered.values() for each in own], chains)
+    else:
+        singles = [each for chain, own in numbered.items() if chain not in crowds for each in own]
     frames = [each.frame for each in singles]
     object_px = float(size(_usual(singles or [usual]).box))
     crowded = sum(len(chain.sightings) for chain in crowds)
@@ -79,12 +87,31 @@ def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0) -> Survey:
 
 
 def _are_pieces(parts: list[_Chain], whole: _Chain) -> bool:
-    """Whether they are briefer than the whole and never far from each other, as when a post cuts one object."""
-    if any(len(part.sightings) >= len(whole.sightings) for part in parts):
-        return False
-    boxes = [{each.frame: padded(each.box, 0.25) for each in part.sightings} for part in parts]
-    together = (np.array([each[frame] for each in boxes if frame in each]) for frame in boxes[0])
-    return all(intersections(each, each).all() for each in together)
+    """Whether they are brief and never far from each other, as when a post cuts one object.
+
+    Behind a row of posts the whole is brief too. There one piece soon gains what another loses, which animals in a
+    huddle do not.
+    """
+    seen = [{each.frame: each for each in part.sightings} for part in parts]
+    frames = set(seen[0]).intersection(*seen)
+    boxes = np.array([[part[frame].box for frame in frames] for part in seen])
+    areas = np.array([[part[frame].area for frame in frames] for part in seen])
+    trade_area = len(frames) < TRADE_FRAMES and np.ptp(np.log(areas / areas[0]), 1).max() > np.log(MIN_TRADE)
+    are_briefer = max(map(len, seen)) < len(whole.sightings)
+    return bool((are_briefer or trade_area) and gaps(boxes[:, None], boxes).max() < NEAR)
+
+
+def _alone(sightings: list[Sighting], chains: list[_Chain]) -> list[Sighting]:
+    """Those near which there is nothing but specks and limbs."""
+    frames = defaultdict[int, list[Sighting]](list)
+    for each in (each for chain in chains for each in chain.sightings):
+        frames[each.frame].append(each)
+
+    def is_alone(one: Sighting) -> bool:
+        peers = np.array([each.box for each in frames[one.frame] if each.area > PEER_SHARE * one.area])
+        return bool((gaps(one.box, peers) < NEAR).sum() == 1)
+
+    return [*filter(is_alone, sightings)]
 
 
 def _usual(sightings: list[Sighting]) -> Sighting:

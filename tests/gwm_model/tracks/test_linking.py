@@ -91,3 +91,11 @@ def test_fast_objects_need_not_overlap_themselves(rate):
 def test_the_front_of_an_object_comes_out_while_its_back_still_goes_in():
     numbers = linked(lambda t: [(20 * t, 0, 20)] * (t < 3) + [(20 * t + 26, 0, 20)] * (t > 2.4), 6)
     assert {*map(tuple, numbers)} == {(1,), (1, 1)}
+
+
+@pytest.mark.parametrize(("side", "numbers"), [(20, {1}), (40, {1, 2})])
+def test_a_head_beyond_a_trunk_is_no_object_but_a_companion_is(side, numbers):
+    def scene(time_s):
+        return [(0, 0, 40), *[(55, 0, min(side, 2 * 4 ** (time_s - 1)))] * (time_s >= 1)]
+
+    assert {*linked(scene, 6)[-1]} == numbers

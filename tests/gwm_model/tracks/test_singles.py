@@ -12,3 +12,11 @@ def test_halves_are_single_objects_only_if_they_move_apart(gaps, area):
     found = survey(enumerate(masks))
     assert found.crowd_share
     assert {each.area for each in found.singles} == {area}
+
+
+@pytest.mark.parametrize(("step_px", "are_pieces"), [(2, True), (0, False)])
+def test_parts_that_trade_area_are_pieces_however_brief_the_whole(step_px, are_pieces):
+    masks = np.ones((9, 40, 10), bool)
+    for number, mask in enumerate(masks[3:]):
+        mask[15 + step_px * number] = False
+    assert {each.area == 400 for each in survey(enumerate(masks)).singles} == {are_pieces}
