@@ -33,7 +33,14 @@ MOST_TICKS = 2**31 - 2**24
 """The same for a clock that ticks faster than TICKS_PER_S."""
 MAX_FPS = 1000
 """A higher rate is not taken over: its clock would overflow. The frames keep their times all the same."""
-X264 = {"preset": "veryfast", "crf": "21", "g": "64", "bf": "0", "mbtree": "0"}
+X264 = {
+    "preset": "veryfast",
+    "x264-params": "me=dia:partitions=i8x8,i4x4",  # a fifth faster, and 5 % larger at the same PSNR
+    "crf": "21",
+    "g": "64",
+    "bf": "0",
+    "mbtree": "0",
+}
 """Fast rather than small, with a keyframe every 64 frames, to which players can jump.
 
 With B-frames, an mp4 file states a wrong length if its frame rate varies. With mbtree, equal frames sometimes give
@@ -225,7 +232,7 @@ def _frame(image: Image, pixels: str) -> av.VideoFrame:
         format=pixels,
         dst_colorspace=Colorspace.ITU709,
         dst_color_range=ColorRange.MPEG,
-        interpolation=Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.BITEXACT,
+        interpolation=Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.BITEXACT,
         threads=1,
     )
 
