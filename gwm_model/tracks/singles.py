@@ -10,10 +10,12 @@ import numpy as np
 from gwm_model.tracks.boxes import Boxes, gaps, size
 from gwm_model.tracks.detection import Components, Mask
 
-MIN_FRAMES = 3
-"""A component that lasts fewer frames is no evidence."""
-MIN_TRADE, TRADE_FRAMES = 1.5, 8
-"""Parts trade area if the ratio of their areas changes by this factor, within so many frames."""
+MIN_LENGTH_S = 0.11
+"""A briefer component is no evidence."""
+MIN_TRADE, TRADE_S = 1.5, 0.32
+"""Parts trade area if the ratio of their areas changes by this factor, within this time."""
+FPS_RANGE = 25, 240
+"""Rates are clipped to it: evidence takes several frames, and a survey may see only 64 in a row."""
 NEAR = 0.5
 """The widest gap between pieces of one object, in sizes."""
 PEER_SHARE = 0.25
@@ -51,10 +53,10 @@ class Survey(NamedTuple):
     """Whether several objects are seen at once."""
 
 
-def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0) -> Survey:
+def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0, fps: float = 25) -> Survey:
     """Follows the components of masks that were shrunk by `zoom`, each with its position among the video's frames."""
-    chains = _chains(masks, zoom)
-    lasting = [chain for chain in chains if len(chain.sightings) >= MIN_FRAMES] or chains
+    chains, fps = _chains(masks, zoom), float(np.clip(fps, *FPS_RANGE))
+    lasting = [chain for chain in chains if len(chain.sightings) >= round(MIN_LENGTH_S * fps)] or chains
     if not lasting:
         return Survey(1.0, [], 0.0, has_company=False)
     usual = _usual([each for chain in lasting for each in chain.sightings])
@@ -68,9 +70,8 @@ def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0) -> Survey:
         chain: [each._replace(chain=number) for each in chain.sightings]
         for number, chain in enumerate(objects)
     }
-    if meetings and all(
-        _are_pieces(*each) for each in meetings
-    ):  # no two objects meet: neighbours are pieces
+    if meetings and all(_are_pieces(*each, fps) for each in meetings):
+        # No two objects meet, so neighbours are pieces.
         crowds = {part for parts, _ in meetings for part in parts}
         singles = _alone([each for own in numbered.values() for each in own], chains)
     else:
@@ -86,7 +87,7 @@ def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0) -> Survey:
     )
 
 
-def _are_pieces(parts: list[_Chain], whole: _Chain) -> bool:
+def _are_pieces(parts: list[_Chain], whole: _Chain, fps: float) -> bool:
     """Whether they are brief and never far from each other, as when a post cuts one object.
 
     Behind a row of posts the whole is brief too. There one piece soon gains what another loses, which animals in a
@@ -96,7 +97,8 @@ def _are_pieces(parts: list[_Chain], whole: _Chain) -> bool:
     frames = set(seen[0]).intersection(*seen)
     boxes = np.array([[part[frame].box for frame in frames] for part in seen])
     areas = np.array([[part[frame].area for frame in frames] for part in seen])
-    trade_area = len(frames) < TRADE_FRAMES and np.ptp(np.log(areas / areas[0]), 1).max() > np.log(MIN_TRADE)
+    is_brief = len(frames) < round(TRADE_S * fps)
+    trade_area = is_brief and np.ptp(np.log(areas / areas[0]), 1).max() > np.log(MIN_TRADE)
     are_briefer = max(map(len, seen)) < len(whole.sightings)
     return bool((are_briefer or trade_area) and gaps(boxes[:, None], boxes).max() < NEAR)
 

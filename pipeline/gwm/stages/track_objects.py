@@ -123,7 +123,8 @@ class TeachSeparator(_TrackingStage[Video]):
         size_px = _size(next(iter(rows.values())))
         zoom = min(1.0, SURVEY_PX / max(size_px))
         small = [max(1, round(zoom * side)) for side in size_px]
-        found = survey(((place, _runs(row).shrunk(*small)) for place, row in rows.items()), zoom)
+        step_s = VideoMasks(self._output, unit.entries, self._limits, self._config.images).clock.step_s
+        found = survey(((place, _runs(row).shrunk(*small)) for place, row in rows.items()), zoom, 1 / step_s)
         yield
         if found.crowd_share or (found.has_company and not is_whole):
             with _one_thread():

@@ -15,8 +15,10 @@ def test_halves_are_single_objects_only_if_they_move_apart(gaps, area):
 
 
 @pytest.mark.parametrize(("step_px", "are_pieces"), [(2, True), (0, False)])
-def test_parts_that_trade_area_are_pieces_however_brief_the_whole(step_px, are_pieces):
+@pytest.mark.parametrize("fps", [25, 50, 125])
+def test_parts_that_trade_area_are_pieces_however_brief_the_whole(step_px, are_pieces, fps):
     masks = np.ones((9, 40, 10), bool)
     for number, mask in enumerate(masks[3:]):
         mask[15 + step_px * number] = False
-    assert {each.area == 400 for each in survey(enumerate(masks)).singles} == {are_pieces}
+    found = survey(enumerate(masks.repeat(fps // 25, 0)), fps=fps)
+    assert {each.area == 400 for each in found.singles} == {are_pieces}
