@@ -7,7 +7,8 @@ residual model, masks with keys in int8, and three commands that were stopped: a
 video while it learned (half-learned) and while it wrote masks (half-masks). Its recordings/ has videos whose frames it
 numbered wrongly, with their masks and flow. tests/released-8bde639/ holds masks by a student with their tracks, masks
 with regions, and a command that was stopped while it tracked, each without its copy of the built-in model.
-These files never change.
+tests/released-5e56342/ holds two clips of a fixed camera with their flow under a frame budget, a model trained on it, a
+training that was stopped, masks by that model, and the clips as a recording with its student and tracks. These files never change.
 """
 
 import json
@@ -37,6 +38,7 @@ BUCKET = "s3://released"
 LATER_FOLDER, LATER = FOLDER.with_name("released-ff6732b"), "s3://released-ff6732b"
 THIRD_FOLDER, THIRD = FOLDER.with_name("released-b34fb3d"), "s3://released-b34fb3d"
 FOURTH_FOLDER, FOURTH = FOLDER.with_name("released-8bde639"), "s3://released-8bde639"
+FIFTH_FOLDER, FIFTH = FOLDER.with_name("released-5e56342"), "s3://released-5e56342"
 J_OF_MASKS = 0.188992
 """Mean overlap of the four masks with the truth, as the released version's PNGs have it."""
 
@@ -54,6 +56,7 @@ def _released(s3_server: str) -> None:
         (LATER, later),
         (THIRD, third),
         (FOURTH, FOURTH_FOLDER.iterdir()),
+        (FIFTH, FIFTH_FOLDER.iterdir()),
     ):
         client.create_bucket(Bucket=bucket.removeprefix("s3://"))
         for folder in filter(Path.is_dir, folders):
@@ -188,14 +191,20 @@ def test_a_linear_probe_is_not_learned_again(run: Run) -> None:
     assert summary["units"]["skipped"] == 1
 
 
-@pytest.fixture(scope="module")
-def residual_model(_released: None, dinov2_weights: str) -> str:
-    """The option that names it. Its 88 MB of DINOv2 are not kept here: outputs go on only if its hash is as then."""
+def with_backbone(folder: Path, url: str) -> str:
+    """Completes a model in the bucket. Its 88 MB of DINOv2 are not kept here, and its hash must be as it was."""
     weights = general_segmenter().state_dict()
     backbone = {name: each.contiguous() for name, each in weights.items() if name.startswith("backbone.")}
-    whole = save(backbone | load_file(THIRD_FOLDER / "model/head.safetensors"))
-    storage.write_bytes(f"{THIRD}/model/segmenter.safetensors", whole)
-    return f"model={THIRD}/model"
+    storage.write_bytes(
+        f"{url}/segmenter.safetensors", save(backbone | load_file(folder / "head.safetensors"))
+    )
+    return url
+
+
+@pytest.fixture(scope="module")
+def residual_model(_released: None, dinov2_weights: str) -> str:
+    """The option that names it."""
+    return "model=" + with_backbone(THIRD_FOLDER / "model", f"{THIRD}/model")
 
 
 def test_masks_with_keys_go_on_with_one_archive_more(run: Run, residual_model: str) -> None:
@@ -284,12 +293,7 @@ def test_finished_recordings_stay_and_a_lost_shard_comes_back_alike(
     storage.delete(next(Dataset(url=output).shards()))
     summary = segment_fourth(run, name, *options)
     assert (summary["units"]["done"], "fast_path" in summary) == (1, name == "student")
-    after = rows_of(output)
-    assert after.keys() == before.keys()
-    for key, row in after.items():
-        old, new = (decode_mask(each.mask_rle, 64, 96) for each in (before[key], row))
-        assert (old != new).sum() < 0.05 * old.sum()  # CPUs differ in their last digits
-        assert row.object_ids == before[key].object_ids
+    assert_similar_masks(before, rows_of(output))
 
 
 def test_a_video_whose_tracking_was_stopped_gets_its_tracks(run: Run, dinov2_weights: str) -> None:
@@ -298,3 +302,60 @@ def test_a_video_whose_tracking_was_stopped_gets_its_tracks(run: Run, dinov2_wei
     assert segment_fourth(run, "half-tracked", "write_objects=true")["units"]["done"] == 0
     for key, row in rows_of(output).items():
         assert (row.mask_rle, row.object_ids) == (before[key].mask_rle, [1])
+
+
+def assert_similar_masks(before: dict[Any, MaskRow], after: dict[Any, MaskRow]) -> None:
+    assert after.keys() == before.keys()
+    for key, row in after.items():
+        old, new = (decode_mask(each.mask_rle, 64, 96) for each in (before[key], row))
+        assert (old != new).sum() <= 0.05 * old.sum()  # CPUs differ in their last digits
+        assert row.object_ids == before[key].object_ids
+
+
+def test_flow_with_a_frame_budget_is_kept_and_grows_in_the_same_clips(run: Run) -> None:
+    flow = Dataset.read(f"{FIFTH}/flow", kind="flow")
+    before = {url: storage.read_bytes(url) for url in flow.shards()}
+    same = ("estimate_flow.estimator=dis", "estimate_flow.gaps=1", "decode.short_side_px=null")
+    assert run("prepare", f"{FIFTH}/videos", flow.url, *same, "max_frames=16")["units"]["done"] == 0
+    assert run("prepare", f"{FIFTH}/videos", flow.url, *same, "max_frames=24")["dataset"]["num_rows"] == 24
+    assert [entry.num_rows for entry in flow.entries()] == [8, 8, 8]
+    assert {url: storage.read_bytes(url) for url in before} == before
+    assert verify(flow.url) == []
+
+
+def test_a_stopped_training_ends_as_the_released_version_ended_it(run: Run, dinov2_weights: str) -> None:
+    run("train", f"{FIFTH}/flow", f"{FIFTH}/half", "--config", str(FIFTH_FOLDER / "train.yaml"))
+    resumed, whole = (
+        [values["loss"] for values in json.loads(storage.read_bytes(f"{FIFTH}/{name}/metrics.json"))]
+        for name in ("half", "model")
+    )
+    assert resumed == pytest.approx(whole, rel=0.02)
+
+
+def test_a_trained_model_gives_the_masks_that_it_gave(run: Run, dinov2_weights: str) -> None:
+    model = with_backbone(FIFTH_FOLDER / "model", f"{FIFTH}/model")
+    trained = run("train", f"{FIFTH}/flow", model, "--config", str(FIFTH_FOLDER / "train.yaml"))
+    assert trained["units"]["skipped"] == 1
+    before = rows_of(output := f"{FIFTH}/masks")
+    assert any(row.area_fraction for row in before.values())
+    storage.delete(next(Dataset(url=output).shards()))
+    same = (f"model={model}", "precision=float32", "decode.stride=10", "report.num_samples=0")
+    assert run("segment", f"{FIFTH}/videos/a.mp4", output, *same)["units"]["done"] == 1
+    assert_similar_masks(before, rows_of(output))
+
+
+def test_a_recording_keeps_its_student_and_its_tracks(
+    run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm_model.cameras.teaching.teach", lambda *_: pytest.fail("trained again"))
+    with_backbone(FIFTH_FOLDER / "recording/model", f"{FIFTH}/recording/model")
+    before = rows_of(output := f"{FIFTH}/recording")
+    assert any(row.object_ids for row in before.values())
+    same = (f"{FIFTH}/videos", output, "write_objects=true", "chunk_images=32", "report.num_samples=0")
+    assert run("segment", *same)["units"]["done"] == 0
+    masks = Dataset.read(output, kind="masks")
+    storage.delete(masks.shard_url(next(each for each in masks.entries() if each.source == "a.mp4").unit))
+    summary = run("segment", *same)
+    assert (summary["units"]["done"], summary["ways"]) == (1, {"a.mp4": "direct", "b.mp4": "direct"})
+    assert_similar_masks(before, rows_of(output))
+    assert verify(output) == []
