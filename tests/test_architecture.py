@@ -31,7 +31,7 @@ REVIEWED = {
     GWM / "datasets": "one module for each thing that an output holds",
     GWM / "export": "one module for each family of formats",
     GWM / "runtime": "a job at work",
-    GWM / "stages": "one module for each stage",
+    GWM / "masks": "the stages of batch inference, and the files that they write",
 }
 MAX_FUNCTION_LINES = 60
 
@@ -65,6 +65,11 @@ def test_folders_stay_small() -> None:
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_is_one_function_of_its_module(command: str) -> None:
     assert command in dict(functions(GWM / "commands" / f"{command}.py"))
+
+
+@pytest.mark.parametrize("folder", ["flow", "training", "masks", "runtime"])
+def test_the_three_jobs_and_the_runtime_do_not_mention_students(folder: str) -> None:
+    assert not [path.name for path in (GWM / folder).rglob("*.py") if "student" in path.read_text().lower()]
 
 
 def test_public_names_are_sorted_and_importable() -> None:
@@ -110,7 +115,9 @@ def test_gwm_model_needs_nothing_of_the_pipeline() -> None:
 
 def test_stages_and_their_records_work_without_ray_and_mlflow() -> None:
     modules = [
-        *module_names("stages"),
+        *module_names("flow"),
+        *module_names("masks"),
+        *module_names("evaluation"),
         "gwm.datasets.flow_record",
         "gwm.config",
         "gwm.common.storage",
@@ -131,15 +138,8 @@ def test_commands_import_no_library_that_they_may_not_need() -> None:
     """
     pages = "import gwm.commands.prepare, gwm.commands.train, gwm.commands.segment, gwm.commands.evaluate"
     assert run_with_blocked({"torchvision", "timm", "scipy", "mlflow"}, pages) == ""
-    around = (
-        "plan_clips",
-        "decode_clip",
-        "write_flow_shard",
-        "plan_chunks",
-        "load_chunk",
-        "write_mask_shard",
-    )
-    imports = "\n".join(f"import gwm.stages.{stage}" for stage in around) + "\nimport gwm.export.export"
+    around = ("flow.plan_clips", "flow.decode_clip", "flow.write_flow_shard", "masks.job", "export.export")
+    imports = "\n".join(f"import gwm.{module}" for module in (*around, "recordings.students.predictors"))
     assert run_with_blocked({"torch", "scipy", "mlflow"}, imports) == ""
 
 

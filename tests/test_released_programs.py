@@ -94,3 +94,28 @@ def test_former_calls_give_todays_results() -> None:
         resize(batch, size=(128, 192)),
     )
     assert {each.shape[2:] for each in doubled} == {(128, 192)}
+
+
+def test_chunks_can_be_built_and_read_as_one_class(tmp_path: Path) -> None:
+    from gwm.runtime.engine import in_rounds, run_stages
+    from gwm.stages.segment_images import images_of
+
+    from gwm.commands.segment import open_job, stages_of
+    from gwm.config import SegmentConfig
+    from gwm.datasets.to_do import JobInputs
+    from gwm.datasets.units import Chunk
+    from gwm.media.frames import FrameList
+
+    photo = str(TESTS / "released/photos/duck.jpg")
+    config = SegmentConfig(images=photo, output=str(tmp_path), model=str(RELEASES["ff6732b"] / "model"))
+    job = open_job(config, inputs := JobInputs(config)).begin(inputs.root)
+    chunk = Chunk(
+        unit="u", source="duck.jpg", names=["duck.jpg"], files=FrameList(kind="files", urls=(photo,))
+    )
+    _, load, segment, _ = stages_of(job)
+    (loaded,) = load.work(chunk)
+    assert (chunk.loaded, loaded.masks, images_of(loaded).errors) == (None, None, [""])
+    (done,) = in_rounds(lambda: run_stages([segment], [loaded]))
+    assert isinstance(done, Chunk)
+    assert (done.names, done.is_video, done.frame_index, done.loaded) == (["duck.jpg"], False, (), None)
+    assert done.masks[0].area_fraction > 0

@@ -378,7 +378,7 @@ class ObjectFinder:
                 logits, maps = self.segmenter.forward_scales(pixels, self.input_scales, still=still)
                 compared = (
                     maps[self.segmenter.compared_map]
-                    if self.merger is None
+                    if self.merger is None or self.segmenter.finds_objects(still=still)
                     else self._features(self.merger, pixels)
                 )
             if not torch.isfinite(logits).all():

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.errors import first_line
-from gwm_model.networks.dinov2 import MEAN, PATCH_PX, SIZES, STD, TRAINED_ON, DinoV2, with_names_of_timm
+from gwm_model.networks.dinov2 import MEAN, PATCH_PX, SIZES, STD, TRAINED_ON, DinoV2, Size, with_names_of_timm
 from gwm_model.networks.hub import not_downloaded, published_dinov2, reach_hub
 from gwm_model.networks.weights import PICKLED, read_weights
 
@@ -25,6 +25,8 @@ CNN_MULTIPLE_PX = 32
 """Pixels, along each side, of a cell in the deepest map of a convolutional network."""
 TRANSFORMERS = ("vision_transformer", "deit", "eva")
 """Modules of timm with such networks."""
+EXTRA_TOKENS = ("cls_token", "dist_token", "reg_token", "register_tokens", "storage_tokens")
+"""Tokens that only some transformers have; without them, the other weights compute something else."""
 KNOWN_WEIGHTS = {
     "7cb9b683ffc4e707": (
         "they have DINOv2's shape, but were trained further, very probably on masks of salient objects: results with "
@@ -148,7 +150,8 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
         return DinoV2(size, max(config.blocks) + 1)
     with torch.device("meta"):  # random weights would take time
         network = DinoV2(size, max(config.blocks) + 1)
-    weights = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else config.weights
+    variable = weights_from_environment(config)
+    weights = variable if config.weights == "pretrained" else config.weights
     if not weights:
         try:
             weights = published_dinov2(config.name)
@@ -156,18 +159,54 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
             raise not_downloaded(config.name, size.repository, size.revision, error) from error
     # timm converts other checkpoints, or says what does not fit or is missing
     with suppress(ValueError, OSError, RuntimeError, KeyError):
-        if _takes(network, read_weights(weights)):
+        if _takes(network, size, read_weights(weights)):
             return network
-    if config.weights == "pretrained" and not os.environ.get(BACKBONE_VARIABLE):
+    if config.weights == "pretrained" and not variable:
         raise ValueError(f"{os.path.realpath(weights)} is damaged: delete it, and it is downloaded again.")
-    _takes(network, create_network(config, is_transformer=True).state_dict())
+    _takes(network, size, create_network(config, is_transformer=True).state_dict())
     return network
 
 
-def _takes(network: DinoV2, weights: Mapping[str, Tensor]) -> bool:
-    """Loads the weights, and says whether none is missing."""
-    own = {name: tensor.float() for name, tensor in with_names_of_timm(weights).items()}
-    return not network.load_state_dict(own, strict=False, assign=True).missing_keys
+def _takes(network: DinoV2, size: Size, weights: Mapping[str, Tensor]) -> bool:
+    """Loads the weights, and says whether they are those of this architecture."""
+    unused = tuple(f"blocks.{number}." for number in range(len(network.blocks), size.num_blocks))
+    own = {
+        name: each.float()
+        for name, each in with_names_of_timm(weights).items()
+        if not name.startswith(unused)
+    }
+    return _misfit(network, own, assign=True) is None
+
+
+def _misfit(network: nn.Module, weights: Mapping[str, Tensor], *, assign: bool = False) -> str | None:
+    """Loads weights; returns why they belong to another architecture, or None if they fit.
+
+    A checkpoint may have whole modules that the network lacks, such as a classifier or a CNN's last stages.
+    """
+    missing, unexpected = network.load_state_dict(weights, strict=False, assign=assign)
+    modules = {name.partition(".")[0] for name in network.state_dict()}
+    foreign = [name for name in unexpected if name.partition(".")[0] in modules or name in EXTRA_TOKENS]
+    if missing:
+        return f"it has no {missing[0]}"
+    return f"it has {foreign[0]}, which the network lacks" if foreign else None
+
+
+def weights_from_environment(config: BackboneConfig) -> str | None:
+    """The file that GWM_BACKBONE_WEIGHTS names in place of this backbone's download, if it does.
+
+    The offline setup names the default DINOv2 there. Other networks, such as the one that merges regions, then keep
+    their own weights. Any other file has to fit.
+    """
+    weights = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else None
+    default = BackboneConfig().name.removesuffix(TRAINED_ON)
+    if not weights or config.name.removesuffix(TRAINED_ON) == default:
+        return weights or None
+    with torch.device("meta"):
+        network = DinoV2(SIZES[default], SIZES[default].num_blocks)
+    with suppress(ValueError, OSError, RuntimeError, KeyError):
+        if _takes(network, SIZES[default], read_weights(weights)):
+            return None
+    return weights
 
 
 def normalization(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
@@ -195,7 +234,7 @@ def create_network(config: BackboneConfig, is_transformer: bool) -> Any:
     """
     import timm
 
-    variable = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else None
+    variable = weights_from_environment(config)
     shape: dict[str, Any] = {"features_only": True, "out_indices": config.blocks}
     if is_transformer:
         shape = {"num_classes": 0, "dynamic_img_size": True}
@@ -223,17 +262,22 @@ def create_network(config: BackboneConfig, is_transformer: bool) -> Any:
 
 
 def load_weights(network: Any, name: str, weights: str, is_transformer: bool) -> None:
-    """Loads a checkpoint in the naming of timm or of the DINO releases; no parameter may be missing in it."""
+    """Loads a checkpoint in the naming of timm or of the DINO releases; ValueError unless it fits the network."""
     from timm.models.vision_transformer import checkpoint_filter_fn
 
-    state = read_weights(weights)
+    state, misfit = read_weights(weights), None
     try:
-        state = checkpoint_filter_fn(with_names_of_timm(state), network) if is_transformer else state
-        missing = network.load_state_dict(state, strict=False).missing_keys
+        if is_transformer:
+            state = with_names_of_timm(state)
+            patches, own = state.get("patch_embed.proj.weight"), network.patch_embed.proj.weight
+            if patches is not None and patches.ndim == own.ndim and patches.shape[2:] != own.shape[2:]:
+                misfit = f"its patches have {patches.shape[2]} pixels, not {own.shape[2]}"  # timm would resample them
+            state = checkpoint_filter_fn(state, network)
+        misfit = misfit or _misfit(network, state)
     except (RuntimeError, AttributeError, KeyError) as error:
         raise ValueError(f"{weights} does not fit the backbone {name}: {first_line(error)}") from error
-    if missing:
-        raise ValueError(f"{weights} does not fit the backbone {name}: it has no {missing[0]}.")
+    if misfit:
+        raise ValueError(f"{weights} does not fit the backbone {name}: {misfit}.")
 
 
 def load_backbone(config: BackboneConfig) -> Backbone:

@@ -1,6 +1,6 @@
 """Downloads the weights of backbones from the Hugging Face hub; those of DINOv2 at a pinned revision."""
 
-from gwm_model.config import BACKBONE_VARIABLE
+from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
 
@@ -55,8 +55,9 @@ def not_downloaded(name: str, repository: str, revision: str, error: OSError) ->
     """The error for a failed download, which names the file to fetch by hand."""
     from huggingface_hub import hf_hub_url
 
+    is_default = name.removesuffix(TRAINED_ON) == BackboneConfig().name.removesuffix(TRAINED_ON)
     return ValueError(
         f"The weights of {name} are not in the cache of the Hugging Face hub, and cannot be downloaded "
         f"({first_line(error.__cause__ or error)}): fetch {hf_hub_url(repository, HUB_FILE, revision=revision)} where "
-        f"there is a network, and name the file in {BACKBONE_VARIABLE}."
+        f"there is a network, and name the file in {BACKBONE_VARIABLE if is_default else 'backbone.weights'}."
     )

@@ -17,7 +17,7 @@ MODULES = {
     "gwm_model.newer_flow": "gwm_model.flow.ptlflow_networks",
     "gwm_model.object_finder": "gwm_model.inference.object_finder",
     "gwm_model.objective": "gwm_model.learning.objective",
-    "gwm_model.objects": "gwm_model.postprocessing.tracking",
+    "gwm_model.objects": "gwm_model.released.tracking",
     "gwm_model.optical_flow": "gwm_model.flow.estimator",
     "gwm_model.photographs": "gwm_model.learning.linear_probe",
     "gwm_model.precision": "gwm_model.networks.precision",
@@ -30,6 +30,34 @@ MODULES = {
     "gwm_model.tensor_files": "gwm_model.networks.weights",
     "gwm_model.training": "gwm_model.learning.training",
     "gwm.common.missing_packages": "gwm.common.errors",
+    "gwm.learning.flow": "gwm.flow.job",
+    "gwm.stages.plan_clips": "gwm.flow.plan_clips",
+    "gwm.stages.decode_clip": "gwm.flow.decode_clip",
+    "gwm.stages.estimate_flow": "gwm.flow.estimate_flow",
+    "gwm.stages.write_flow_shard": "gwm.flow.write_flow_shard",
+    "gwm.stages.plan_chunks": "gwm.masks.plan_chunks",
+    "gwm.stages.load_chunk": "gwm.masks.load_chunk",
+    "gwm.stages.segment_images": "gwm.masks.segment_images",
+    "gwm.stages.write_mask_shard": "gwm.masks.write_mask_shard",
+    "gwm.stages.write_overlay": "gwm.masks.write_overlay",
+    "gwm.report.overlays": "gwm.masks.overlays",
+    "gwm.recordings.videos": "gwm.masks.videos",
+    "gwm.recordings.mask_runs": "gwm.masks.mask_runs",
+    "gwm.stages.score_model": "gwm.evaluation.score_model",
+    "gwm.stages.score_sequence": "gwm.evaluation.score_sequence",
+    "gwm.stages.see_photographs": "gwm.learning.see_photographs",
+    "gwm.learning.check": "gwm.recordings.check",
+    "gwm.recordings.cameras": "gwm.recordings.students.cameras",
+    "gwm.learning.students": "gwm.recordings.students.job",
+    "gwm.stages.distil": "gwm.recordings.students.model_teacher",
+    "gwm.stages.teach_camera": "gwm.recordings.students.camera_teacher",
+    "gwm.runtime.track_videos": "gwm.recordings.tracks.job",
+    "gwm.stages.track_objects": "gwm.recordings.tracks.stages",
+    "gwm.report.timeline": "gwm.recordings.report.timeline",
+    "gwm.report.event_files": "gwm.recordings.report.event_files",
+    "gwm.report.recordings": "gwm.recordings.report.pages",
+    "gwm.runtime.engine": "gwm.runtime.executor",
+    "gwm_model.postprocessing.tracking": "gwm_model.released.tracking",
     "gwm.media.mp4": "gwm.media.ffmpeg.mp4",
     "pipeline.adapt": "gwm.commands.adapt",
     "pipeline.demo": "gwm.commands.demo",
@@ -43,7 +71,7 @@ MODULES = {
     "pipeline.common.rows": "gwm.datasets.units",
     "pipeline.runtime.device": "gwm.runtime.resources",
     "pipeline.runtime.local_ray": "gwm.common.local_ray",
-    "pipeline.stages.refine_masks": "gwm.stages.segment_images",
+    "pipeline.stages.refine_masks": "gwm.masks.segment_images",
 }
 """Former module -> today's. Any other `pipeline.x` is `gwm.x`."""
 
@@ -93,7 +121,7 @@ NAMES = {
         "Segmenter.with_photo_layer": "Segmenter.with_linear_probe",
     },
     "gwm_model.postprocessing.graph_cut": {"Links": "Edges"},
-    "gwm_model.postprocessing.tracking": {"HEIR_SHARE": "SPLIT_SHARE"},
+    "gwm_model.released.tracking": {"HEIR_SHARE": "SPLIT_SHARE"},
     "gwm_model.postprocessing.upsampling": {
         "at_image_size": "gwm_model.released.wrappers:at_image_size",
         "object_at_image_size": "gwm_model.released.wrappers:object_at_image_size",
@@ -116,6 +144,8 @@ NAMES = {
     "gwm.commands.segment": {
         "learned_model": "gwm.released:learned_model",
         "open_job": "gwm.released:open_job",
+        "stages_of": "gwm.masks.job:stages_of",
+        "write_lost_files": "gwm.masks.job:write_lost_files",
     },
     "gwm.commands.train": {"open_job": "gwm.training.job:open_job"},
     "gwm.common.local_ray": {"can_start": "gwm.released:can_start"},
@@ -126,7 +156,7 @@ NAMES = {
     | {"Dataset.description": "gwm.released:description"},
     "gwm.datasets.names": {"FILMS": "VIDEO_OUTPUTS", "film_url": "video_url"},
     "gwm.runtime.mlflow_logger": {"Tracker": "MlflowLogger"},
-    "gwm.stages.write_overlay": {"Film": "VideoRenderer"},
+    "gwm.masks.write_overlay": {"Film": "VideoRenderer"},
     "gwm.datasets.model": {
         "KNOWN": "CACHED_LOGITS",
         "read_known": "read_cached_logits",
@@ -167,29 +197,62 @@ NAMES = {
             for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
         },
     },
-    "gwm.runtime.engine": {
-        name: f"gwm.released:{name}" for name in ("is_little", "needs_no_ray", "run_stages")
+    "gwm.runtime.executor": {
+        **{
+            name: f"gwm.released:{name}"
+            for name in ("faulty_devices", "in_rounds", "is_little", "needs_no_ray", "run_stages")
+        },
+        **{
+            name: f"gwm.runtime.workload:{name}"
+            for name in ("FEW_PHOTOGRAPHS", "FEW_VIDEO_BYTES", "Workload")
+        },
+        "MOST_IN_VAIN": "MAX_ROUNDS_WITHOUT_PROGRESS",
+        "UNITS_TO_BE_SURE": "FAILURES_OF_A_FAULTY_DEVICE",
     },
     "gwm.runtime.job_run": {
-        "Run": "JobRun",
+        "Run": "gwm.released:Run",
         "JobRun.tracker": "JobRun.logger",
         "is_soon_done": "gwm.released:is_soon_done",
         "start_run": "gwm.released:start_run",
     },
-    "gwm.stages.plan_clips": {"Run": "UnitGroup", "planned": "gwm.released:planned"},
+    "gwm.flow.plan_clips": {
+        "Run": "UnitGroup",
+        "STATUSES": "gwm.planning:STATUSES",
+        "planned": "gwm.released:planned",
+    },
     "gwm.runtime.failures": {
         "actor_words": "actor_options",
         "task_words": "task_options",
-        "in_rounds": "gwm.runtime.engine:in_rounds",
-        "is_fault_of_device": "gwm.runtime.workers:is_fault_of_device",
+        "is_fault_of_device": "gwm.runtime.device_faults:is_fault_of_device",
+        "in_rounds": "gwm.released:in_rounds",
     },
-    "gwm.runtime.workers": {"needs_no_ray": "gwm.released:needs_no_ray"},
-    "gwm.stages.score_sequence": {
-        "ScoreModel": "gwm.stages.score_model:ScoreModel",
-        "protocol_scores": "gwm.stages.score_model:protocol_scores",
+    "gwm.runtime.workers": {
+        "needs_no_ray": "gwm.released:needs_no_ray",
+        **{
+            name: f"gwm.runtime.device_faults:{name}"
+            for name in ("DEVICE_ERRORS", "DEVICE_WORDS", "OWN_SHARE", "is_too_large")
+        },
     },
-    "gwm.stages.see_photographs": {"SeenPhotograph.guesses": "SeenPhotograph.pseudo_labels"},
-    "gwm.stages.segment_images": {
+    "gwm.runtime.ray_start": {"patience_s": "gwm.released:patience_s"},
+    "gwm.datasets.units": {
+        "Chunk": "gwm.released:Chunk",
+        "LoadedImages": "gwm.masks.chunks:LoadedImages",
+        "Regions": "gwm.masks.chunks:Regions",
+    },
+    "gwm.masks.chunks": {
+        f"{name}.__getattr__": "gwm_model.released.chunks:former_field"
+        for name in ("ImageChunk", "VideoChunk", "ChunkWithData")
+    },
+    "gwm.evaluation.score_sequence": {
+        "ScoreModel": "gwm.evaluation.score_model:ScoreModel",
+        "protocol_scores": "gwm.evaluation.score_model:protocol_scores",
+    },
+    "gwm.learning.see_photographs": {"SeenPhotograph.guesses": "SeenPhotograph.pseudo_labels"},
+    "gwm.masks.segment_images": {
+        "OPACITIES": "gwm.masks.inference:OPACITIES",
+        "object_masks": "gwm.masks.inference:object_masks",
+        "chunk_masks": "gwm.released:chunk_masks",
+        "images_of": "gwm.released:images_of",
         "ImageObjects": "gwm.released:ImageObjects",
         "VideoObjects": "gwm.released:VideoObjects",
         "POSSIBLE": "gwm_model.postprocessing.postprocess:POSSIBLE",
@@ -197,11 +260,11 @@ NAMES = {
         "quality_of": "gwm_model.postprocessing.postprocess:quality_of",
         "decoded": "gwm_model.released.wrappers:decoded",
     },
-    "gwm.stages.load_chunk": {
+    "gwm.masks.load_chunk": {
         "is_followed": "gwm.released:is_followed",
         "ChunkLoader.load_parts": "gwm.released:load_parts",
     },
-    "gwm.stages.write_mask_shard": {"read_cutout": "gwm.released:read_cutout"},
+    "gwm.masks.write_mask_shard": {"read_cutout": "gwm.released:read_cutout"},
     "gwm.media.pictures": {"around_object": "gwm.released:around_object"},
     "gwm.media.tables": {"read_list": "gwm.released:read_list"},
     "gwm.training.loop": {"Ranks.hear_first": "Ranks.broadcast"},
@@ -243,14 +306,10 @@ ARGUMENTS = {
     "gwm_model.postprocessing.postprocess": {"quality_of": {"found": "probability"}},
     "gwm_model.released.wrappers": {"object_at_image_size": {"guides": "guide"}},
     "gwm.media.video_writer": {"copy_sound": {"film": "path"}},
-    "gwm.runtime.job_run": {"JobRun.__init__": {"tracker": "logger"}},
     "gwm.runtime.mlflow_logger": {"link_scored": {"tracker": "logger"}},
     "gwm.training.log": {"TrainingLog.__init__": {"tracker": "logger"}},
     "gwm.datasets.model": {"write_cached_logits": {"known": "logits"}},
-    "gwm.stages.see_photographs": {"SeenPhotograph.__init__": {"guesses": "pseudo_labels"}},
-    "gwm.stages.segment_images": {
-        "chunk_masks": {"seen": "outputs", "guides": "images"},
-        "object_masks": {"seen": "outputs", "guides": "images"},
-    },
+    "gwm.learning.see_photographs": {"SeenPhotograph.__init__": {"guesses": "pseudo_labels"}},
+    "gwm.masks.inference": {"object_masks": {"seen": "outputs", "guides": "images"}},
 }
 """Today's module -> function or method -> former keyword -> today's."""

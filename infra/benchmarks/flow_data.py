@@ -10,9 +10,9 @@ from gwm.config import EstimateFlowConfig, PrepareConfig
 from gwm.datasets.flow_record import encode_flow, flow_parquet_options
 from gwm.datasets.ledger import input_key, write_part
 from gwm.datasets.units import Clip, ClipFlow
+from gwm.flow.write_flow_shard import flow_shard
 from gwm.media.frames import FrameList
 from gwm.runtime.job_run import resolve
-from gwm.stages.write_flow_shard import flow_shard
 
 Flow = npt.NDArray[np.float32]
 Frames = tuple[npt.NDArray[np.uint8], dict[int, Flow]]

@@ -109,10 +109,11 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
     """One GPU worker of `gwm segment`; processes of joblib's read in the place of Ray's workers."""
     from joblib import Parallel, delayed
 
-    from gwm.commands.segment import check, stages_of
+    from gwm.commands.segment_plan import plan_segment
     from gwm.config import SegmentConfig
     from gwm.datasets.ledger import Ledger
     from gwm.datasets.to_do import JobInputs
+    from gwm.masks.job import stages_of
     from gwm.media.pictures import encode_jpeg
     from gwm.media.scenes import render_scene
 
@@ -130,7 +131,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
         save_segmenter(default_segmenter(), model)
         config = SegmentConfig(images=str(folder), model=str(model), output=str(output), chunk_images=batch)
         inputs = JobInputs(config)
-        job = check(config, inputs).job.begin(inputs.root)
+        job = plan_segment(config, inputs).job.begin(inputs.root)
         plan, load, segment, *_ = stages_of(job)
         segment.load(device, num_threads)
         chunks = [
@@ -142,7 +143,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
                 list(segment(chunk))
             began, images = time.perf_counter(), 0
             for chunk in readers(map(loaded, chunks)):
-                images += sum(len(made.names) for made in segment(chunk))
+                images += sum(len(made.chunk.names) for made in segment(chunk))
             seconds = time.perf_counter() - began
     assert images == num_chunks * batch
     case = f"gwm segment, {images} JPEG files of 480 x 854, {cores} cores"

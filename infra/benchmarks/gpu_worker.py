@@ -22,11 +22,12 @@ from commands import photographs, seconds
 from common import davis_frames, report, rounded
 from torch.overrides import TorchFunctionMode
 
-from gwm.commands.segment import check, stages_of
+from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.to_do import JobInputs
+from gwm.masks.job import stages_of
 from gwm_model import Segmenter
 from gwm_model.config import RefineConfig
 
@@ -66,7 +67,7 @@ def measure(case: str, images: Path, model: str, output: Path, method: Any) -> N
         refine=RefineConfig(method=method),
     )
     inputs = JobInputs(config)
-    job = check(config, inputs).job.begin(inputs.root)
+    job = plan_segment(config, inputs).job.begin(inputs.root)
     on_gpu = replace(job.config, placement=SegmentPlacement(segment_images=StagePlacement(num_gpus=1)))
     plan, load, network, refine, _ = stages_of(replace(job, config=on_gpu))
     network.load("cpu", 1)

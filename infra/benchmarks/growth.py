@@ -31,14 +31,14 @@ from gwm.datasets.ledger import Ledger, ShardEntry, input_key, shard_metadata
 from gwm.datasets.masks import MaskRow, mask_table
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Clip, Input, Outcome
-from gwm.runtime.engine import execute
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
+from gwm.runtime.executor import Executor
 from gwm.runtime.job_run import resolve
 from gwm.runtime.ray_start import NO_DASHBOARD, start_ray
 from gwm.stage import Stage
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.estimate_flow import EstimateFlow
-from gwm.stages.plan_clips import PlanClips
-from gwm.stages.write_flow_shard import WriteFlowShard
 
 CLIP_S = 2.0
 VIDEOS, IMAGES, SHARDS = 1_000_000, 10_000_000, 100_000
@@ -86,7 +86,7 @@ def rate(workers: int, folder: Path) -> float:
     videos = JobInputs(config)
     job = resolve("prepare", config, has_network=False).begin(videos.root)
     stages = [PlanClips(job), DecodeClip(job), SleepingFlow(job), WriteFlowShard(job)]
-    for _ in execute(stages, videos.to_do(job.output, Ledger([])), config.placement, on_ray=True):
+    for _ in Executor(config.placement, on_ray=True).run(stages, videos.to_do(job.output, Ledger([]))):
         pass
     logs = [log.read_text().split() for log in Path(f"{config.output}-times").iterdir()]
     done = [[float(time_s) for time_s in log] for log in logs]
@@ -197,7 +197,7 @@ def dispatched(inputs: Iterator[Input | Outcome]) -> tuple[float, list[int]]:
 
     watcher = Thread(target=look, daemon=True)
     began = time.perf_counter()
-    units = execute([PlanNothing()], inputs, on_ray=True)
+    units = Executor(on_ray=True).run([PlanNothing()], inputs)
     next(units)
     first_s = time.perf_counter() - began
     watcher.start()

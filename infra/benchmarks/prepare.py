@@ -21,15 +21,15 @@ from decode import write_video
 from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.to_do import JobInputs
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.job import Job
-from gwm.runtime.engine import execute
+from gwm.runtime.executor import Executor
 from gwm.runtime.job_run import resolve
 from gwm.runtime.ray_start import start_ray
 from gwm.stage import Stage
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.estimate_flow import EstimateFlow
-from gwm.stages.plan_clips import PlanClips
-from gwm.stages.write_flow_shard import WriteFlowShard
 
 VIDEOS, REPEATS = 4, 2
 WEIGHTS = {"dis": "pretrained", "raft_small": str(DATA / "weights/raft-small.pth")}
@@ -95,7 +95,7 @@ def measure(estimator: str, folder: Path) -> None:
     job, videos, stages = open_stages(config)
     to_do = videos.to_do(job.output, Ledger([]))
     (rate, busy), peak = peak_store_bytes(
-        lambda: steady_rates(execute(stages, to_do, job.config.placement, on_ray=True), "estimate_flow")
+        lambda: steady_rates(Executor(job.config.placement, on_ray=True).run(stages, to_do), "estimate_flow")
     )
     cores = int(ray.cluster_resources()["CPU"])
     shards = [len(list(Path(each.output).glob("shards/*"))) for each in (alone_config, config)]

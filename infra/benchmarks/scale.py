@@ -25,15 +25,16 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from common import DATA, davis_frames, report, rounded
 
-from gwm.commands.segment import check
+from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
 from gwm.datasets.ledger import Ledger, write_part
 from gwm.datasets.masks import MaskRow
 from gwm.datasets.to_do import JobInputs
-from gwm.stages.plan_chunks import PlanChunks
-from gwm.stages.write_mask_shard import WriteMaskShard
+from gwm.masks.chunks import MaskedChunk
+from gwm.masks.plan_chunks import PlanChunks
+from gwm.masks.write_mask_shard import WriteMaskShard
 
 PROJECT = Path(__file__).parents[2]
 sys.path.append(str(PROJECT))
@@ -159,13 +160,11 @@ def tars(folder: Path) -> None:
             images=str(inputs), output=f"{inputs}-masks", model=TINY_MODEL, write_files=False
         )
         images = JobInputs(config)
-        job = check(config, images).job.begin(images.root)
+        job = plan_segment(config, images).job.begin(images.root)
         for left in images.to_do(job.output, Ledger([])):
             for (chunk,) in PlanChunks(job)(left):
-                chunk.masks = [
-                    MaskRow(source=name, height_px=1, width_px=1, mask_rle=b"1") for name in chunk.names
-                ]
-                next(WriteMaskShard(job)(chunk))
+                masks = [MaskRow(source=name, height_px=1, width_px=1, mask_rle=b"1") for name in chunk.names]
+                next(WriteMaskShard(job)(MaskedChunk(chunk, masks)))
         words = ("segment", inputs, config.output, f"model={TINY_MODEL}", "write_files=false")
         gwm(*words)  # it writes the ledger and the report
         for path in inputs.iterdir():

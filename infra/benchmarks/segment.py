@@ -19,14 +19,15 @@ import torch
 import torch.nn.functional as F
 from common import davis_frames, report, report_pipeline, rounded, steady_rates
 
-from gwm.commands.segment import check, stages_of
+from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
 from gwm.datasets.ledger import Ledger
 from gwm.datasets.masks import encode_mask
 from gwm.datasets.model import Model, open_object_finder
 from gwm.datasets.to_do import JobInputs
 from gwm.job import Job
-from gwm.runtime.engine import execute
+from gwm.masks.job import stages_of
+from gwm.runtime.executor import Executor
 from gwm.runtime.ray_start import start_ray
 from gwm.stage import Stage
 from gwm_model import save_segmenter
@@ -59,7 +60,7 @@ def write_model(folder: Path) -> None:
 def open_stages(config: SegmentConfig) -> tuple[Job[SegmentConfig], JobInputs, list[Stage[Any, Any]]]:
     """What `gwm segment` makes of a configuration."""
     images = JobInputs(config)
-    job = check(config, images).job.begin(images.root)
+    job = plan_segment(config, images).job.begin(images.root)
     return job, images, stages_of(job)
 
 
@@ -130,7 +131,9 @@ def main() -> None:
         start_ray(config.placement)
         job, images, stages = open_stages(config)
         to_do = images.to_do(job.output, Ledger([]))
-        rate, busy = steady_rates(execute(stages, to_do, job.config.placement, on_ray=True), "segment_images")
+        rate, busy = steady_rates(
+            Executor(job.config.placement, on_ray=True).run(stages, to_do), "segment_images"
+        )
         cores = int(ray.cluster_resources()["CPU"])
         masks = {
             name: sorted(path.stat().st_size for path in (Path(temporary) / name).glob("shards/*"))

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import gwm_model
+from gwm.common import console as _console  # noqa: F401  sets up the logger before a program changes it
 
 if TYPE_CHECKING:
     from gwm.add_masks import AddMasks

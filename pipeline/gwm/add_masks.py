@@ -9,10 +9,9 @@ import pyarrow as pa
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.datasets.masks import mask_schema
+from gwm.datasets.masks import mask_columns, mask_schema
 from gwm.finder import AT_ONCE, UnreadableImageError, load, with_downscaled
 from gwm.media.images import Image
-from gwm.stages.segment_images import mask_columns
 
 Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""

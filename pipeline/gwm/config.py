@@ -490,10 +490,16 @@ class SegmentConfig:
         _check_scales(self.input_scales)
         _check_part(self.part)
         require(self.write_objects or self.tracks == TracksConfig(), "tracks.* needs write_objects=true")
-        learns = self.model is None or self.examples is not None
-        require(self.part is None or not learns, "part needs a model: every job would learn its own")
+        require(
+            self.part is None or not self.makes_model, "part needs a model: every job would learn its own"
+        )
         has_flow = (self.flow is not None) == self.refine.use_flow
         require(has_flow, "refine.use_flow=true and flow=DATASET belong together: give both or neither")
+
+    @property
+    def makes_model(self) -> bool:
+        """Whether the command trains a model of its own, or fits the given one to examples."""
+        return self.model is None or self.examples is not None
 
     @property
     def needs_full_model(self) -> str:

@@ -1,9 +1,11 @@
 """Released functions that no command uses any more. See `gwm_model/released/aliases.py`."""
 
 import json
+from abc import ABC
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from importlib import import_module
 from typing import Any, cast
 
@@ -11,6 +13,7 @@ import cv2
 import numpy as np
 
 from gwm.commands import segment
+from gwm.commands.segment_plan import plan_segment
 from gwm.common import storage
 from gwm.common.local_ray import is_running
 from gwm.common.placement import ClusterPlacement
@@ -19,25 +22,103 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import MaskRow, encode_mask
 from gwm.datasets.model import Model, write_cached_logits
 from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Chunk, LoadedImages, Settled, Unit
+from gwm.datasets.units import Settled, Unit
 from gwm.job import Job
+from gwm.masks.chunks import (
+    ChunkWithData,
+    ImageChunk,
+    LoadedChunk,
+    LoadedImages,
+    MaskedChunk,
+    PredictedChunk,
+    VideoChunk,
+    rows_of,
+)
+from gwm.masks.routing import ModelPredictor
+from gwm.masks.write_mask_shard import read_with_mask
 from gwm.media.cutouts import cut_out_pixels
 from gwm.media.images import Image
 from gwm.media.sources import Source
 from gwm.media.tables import read_rows
-from gwm.recordings.tracks import merged
+from gwm.planning import Plan, attempted, in_runs
+from gwm.recordings.students.job import Students
+from gwm.recordings.tracks.files import merged
 from gwm.run import SharedOptions, open_run, uses_ray
-from gwm.runtime.engine import Stages, Workload, execute
+from gwm.runtime.executor import Executor, Stages, with_retries
 from gwm.runtime.job_run import JobRun
-from gwm.stages.plan_clips import Plan, attempted, in_runs
-from gwm.stages.write_mask_shard import read_with_mask
+from gwm.runtime.workload import Workload
 from gwm_model.config import ObjectiveConfig
 from gwm_model.postprocessing.components import spread_labels
+from gwm_model.released.chunks import FORMER_DEFAULTS
+
+faulty_devices = Counter[str]()
+"""Shared by `run_stages` and `in_rounds`, as it was."""
 
 
 def run_stages(stages: Stages, units: Iterable[Any], placement: object = None) -> Iterator[Any]:
-    """`execute` on the Ray that runs, if any does."""
-    yield from execute(stages, units, placement, on_ray=is_running())
+    """One round of the executor, on the Ray that runs, if any does."""
+    yield from Executor(placement, is_running()).run_once(stages, units, faulty_devices)
+
+
+def in_rounds(run: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    """The executor's retries around rounds that the caller runs."""
+    faulty_devices.clear()
+    yield from with_retries(run, faulty_devices, ClusterPlacement().no_progress_timeout_s)
+
+
+def patience_s() -> float:
+    """How long a stage on Ray may hang; not positive where it may for ever."""
+    return float(import_module("ray.data").DataContext.get_current().execution_no_progress_timeout_s)
+
+
+class Run(JobRun):
+    """A `JobRun` that makes its own executor; the length of `failures` is its failure limit."""
+
+    def __init__(
+        self, *, job: Job[Any], tracker: Any, failures: deque[bool] | None = None, **others: Any
+    ) -> None:
+        placement = job.config.placement
+        if isinstance(placement, ClusterPlacement):
+            placement = replace(placement, watched_units=(failures is not None and failures.maxlen) or 0)
+        super().__init__(job=job, logger=tracker, executor=Executor(placement, is_running()), **others)
+
+
+class Chunk(ABC):  # noqa: B024
+    """The former class of all chunks at all stages: it builds today's type for the fields that it is given."""
+
+    is_video = False
+
+    def __new__(cls, *, loaded: Any = None, regions: Any = None, masks: Any = None, **given: Any) -> Any:
+        """A chunk, wrapped with the data that it holds."""
+        kind = VideoChunk if given.get("frame_index") else ImageChunk
+        given = {"predictor": ModelPredictor(), **FORMER_DEFAULTS, **given}
+        chunk = kind(**{each.name: given[each.name] for each in fields(kind) if each.name in given})
+        if masks is not None:
+            return MaskedChunk(chunk, masks)
+        if regions is not None:
+            return PredictedChunk(chunk, loaded, regions)
+        return chunk if loaded is None else LoadedChunk(chunk, loaded)
+
+
+for _kind in (ImageChunk, VideoChunk, ChunkWithData):
+    Chunk.register(_kind)
+
+
+def images_of(chunk: Any) -> LoadedImages:
+    """The images that `LoadChunk` has given a chunk."""
+    if chunk.loaded is None:
+        raise ValueError("a chunk must be loaded first")
+    return cast("LoadedImages", chunk.loaded)
+
+
+def chunk_masks(
+    chunk: Any, loaded: LoadedImages, seen: Any, guides: Any, config: SegmentConfig
+) -> list[MaskRow]:
+    """The rows of a chunk's images in their order, with the error of each image that could not be read."""
+    columns = import_module("gwm.masks.inference").object_masks(
+        seen, loaded.readable(loaded.sizes_px), guides, config
+    )
+    return rows_of(getattr(chunk, "chunk", chunk), loaded, columns)
 
 
 def can_start(at: ClusterPlacement) -> bool:
@@ -85,12 +166,11 @@ def planned(stage: str, video: Unit, plan: Callable[[], Plan[Any]], settled: Set
 
 def open_job(config: SegmentConfig, images: JobInputs) -> Job[SegmentConfig]:
     """The job of `gwm segment` with its model, which is learned here if there is none."""
-    checked = segment.check(config, images)
-    if checked.plan is None:
-        return checked.job
-    options = SharedOptions.of(config, checked.plan.job)
-    with open_run(checked.job, options, Workload.left_of(checked.job, images)) as run:
-        return segment.learn(run, config, checked)[0]
+    plan = plan_segment(config, images)
+    if plan.learning is None:
+        return plan.job
+    with open_run(plan.job, plan.options, plan.workload) as run:
+        return segment.obtain_model(run, plan, Students(run, config, images))[0]
 
 
 def learned_model(config: SegmentConfig, images: JobInputs, *, has_served: bool) -> Model:  # noqa: ARG001
@@ -130,12 +210,12 @@ def description(self: Dataset) -> Any:
     return json.loads(storage.read_bytes(storage.join(self.url, "dataset.json")))
 
 
-def is_followed(chunk: Chunk, config: SegmentConfig) -> bool:
+def is_followed(chunk: Any, config: SegmentConfig) -> bool:
     """Whether the chunk's objects are numbered through a video."""
     return config.write_objects and chunk.is_video
 
 
-def load_parts(self: Any, chunk: Chunk) -> Iterator[tuple[Chunk, LoadedImages]]:
+def load_parts(self: Any, chunk: Any) -> Iterator[tuple[Any, LoadedImages]]:
     """The chunk with its images; released when a chunk could be a whole video."""
     yield chunk, self.load(chunk)
 
@@ -166,7 +246,7 @@ class ImageObjects:
 
     def add(self, frame: object, features: object, mask: Any) -> None:  # noqa: ARG002
         """Takes the next image; only its mask counts."""
-        self._columns.append(import_module("gwm.stages.segment_images").object_columns(mask))
+        self._columns.append(import_module("gwm.masks.inference").object_columns(mask))
 
     def columns(self) -> Iterator[dict[str, Any]]:
         """The object columns of each image, in order."""
@@ -178,7 +258,7 @@ class VideoObjects:
 
     def __init__(self) -> None:
         from gwm_model.flow.estimator import load_flow_estimator
-        from gwm_model.postprocessing.tracking import ObjectTracker
+        from gwm_model.released.tracking import ObjectTracker
 
         self._tracker = ObjectTracker(load_flow_estimator("dis"))
         self._frames: list[tuple[dict[int, bytes], Sequence[int]]] = []

@@ -5,8 +5,7 @@ with open_run(job, options, workload) as run:        after everything has been c
         ...
 """
 
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
@@ -18,13 +17,14 @@ from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlaceme
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
 from gwm.datasets.model import Model
 from gwm.job import Job
-from gwm.runtime.engine import Stages, Workload, execute
+from gwm.runtime.executor import Executor
 from gwm.runtime.failures import unwrap
 from gwm.runtime.job_run import Config, JobRun
 from gwm.runtime.mlflow_logger import MlflowLogger, Status, store_model
 from gwm.runtime.progress import JobProgress
 from gwm.runtime.registered_model import tracking_uri
 from gwm.runtime.resources import network_stage, say_device
+from gwm.runtime.workload import Workload
 
 ALWAYS_TRACKED = ("prepare", "train")
 """Other commands may be done sooner than a new MLflow store is made, which takes seconds."""
@@ -120,8 +120,7 @@ class Run:
 
         Unless it `is_last`, more is written into its output afterwards, which so does not count as finished yet.
         """
-        cluster, on_ray = self.options.cluster, self.on_ray(workload)
-        logger = self.logger
+        executor, logger = self.executor(workload, job), self.logger
         progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
         progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
         with progress:
@@ -129,13 +128,12 @@ class Run:
                 job=job,
                 logger=logger,
                 progress=progress,
-                failures=deque(maxlen=cluster.watched_units if on_ray else 0),
-                on_ray=on_ray,
+                executor=executor,
                 is_main=job.command == self.job.command,
             )
 
-    def on_ray(self, workload: Workload) -> bool:
-        """Whether this work runs on Ray, which is started then."""
+    def executor(self, workload: Workload, job: Job[Any] | None = None) -> Executor:
+        """The executor for some work of a job, by default the command's own; starts Ray if the work needs it."""
         cluster = self.options.cluster
         on_ray = uses_ray(workload, cluster)
         if on_ray and self._ray is None:
@@ -150,11 +148,7 @@ class Run:
                 self._ray = ExitStack()
                 self._ray.enter_context(using_ray(cluster))
                 progress.advance()
-        return on_ray
-
-    def execute(self, stages: Stages, units: Sequence[Any], workload: Workload) -> Iterator[Any]:
-        """What stages make of units outside any job, with the placement of the command's own."""
-        return execute(stages, units, self.job.config.placement, on_ray=self.on_ray(workload))
+        return Executor((job or self.job).config.placement, on_ray)
 
     def continue_with(self, job: Job[Any]) -> None:
         """Takes the command's job with the model that was learned for it: a rerun finds the MLflow run by that."""

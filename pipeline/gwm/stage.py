@@ -5,7 +5,7 @@
         def load(self, device: str, num_threads: int) -> None:  what it holds, as a network; once in each worker
         def work(self, clip: Clip) -> Iterator[Clip]:           what it makes of a unit
 
-A command is a list of stages, and `runtime/engine.py` passes the units through them, on Ray or in one process.
+A job is a list of stages, and the executor passes the units through them, on Ray or in one process.
 """
 
 import re
@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Ended, Failure, Outcome, Timed, Unit, bare
+from gwm.datasets.units import Ended, Failure, Outcome, Timed, Unit, bare, unit_of
 
 In = TypeVar("In")
 Out = TypeVar("Out")
@@ -39,7 +39,7 @@ class Stage(Generic[In, Out]):
         return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", cls.__name__).lower()
 
     def load(self, device: str, num_threads: int) -> None:
-        """Gets what the stage holds, in the worker that will use it, before its first unit."""
+        """Loads the stage's model, if it has one. The executor calls this in every worker, before its first unit."""
 
     def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
         """Whether one process may do this unit in a thread, while later stages have the one before it in its run."""
@@ -61,6 +61,7 @@ class Stage(Generic[In, Out]):
         began = time.monotonic()
         for result in self._work_or_failure(unit):
             first = result[0] if isinstance(result, list) else result
+            first = unit_of(first) or first
             if isinstance(first, Timed):
                 first.seconds[self.name()] = time.monotonic() - began
             yield result
@@ -70,9 +71,9 @@ class Stage(Generic[In, Out]):
         try:
             yield from self.work(unit)
         except UnitError as error:
-            if not isinstance(unit, Unit):
+            if (work := unit_of(unit)) is None:
                 raise
-            yield failed(unit, self.name(), error)
+            yield failed(work, self.name(), error)
 
 
 def failed(unit: Unit, stage: str, error: UnitError) -> Failure:

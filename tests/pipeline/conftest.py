@@ -18,7 +18,7 @@ import pytest
 import torch
 
 from gwm.cli.main import main
-from gwm.commands.segment import check
+from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import (
     CacheConfig,
@@ -33,22 +33,23 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.masks import MaskRow, mask_rows
 from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Chunk, Clip, Failure, Input, Outcome
+from gwm.datasets.units import Clip, Failure, Input, Outcome
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.job import Job
+from gwm.masks.chunks import Chunk
+from gwm.masks.load_chunk import LoadChunk
+from gwm.masks.overlays import videos_of
+from gwm.masks.plan_chunks import PlanChunks
+from gwm.masks.segment_images import RefineMasks, SegmentImages
+from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.media.scenes import render_scene, write_video
-from gwm.recordings.tracks import videos_with_masks
-from gwm.report.overlays import videos_of
+from gwm.recordings.tracks.files import videos_with_masks
+from gwm.recordings.tracks.stages import DetectObjects, PlanDetection, TeachSeparator, TrackObjects
 from gwm.runtime.job_run import resolve
 from gwm.stage import Stage
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.estimate_flow import EstimateFlow
-from gwm.stages.load_chunk import LoadChunk
-from gwm.stages.plan_chunks import PlanChunks
-from gwm.stages.plan_clips import PlanClips
-from gwm.stages.segment_images import RefineMasks, SegmentImages
-from gwm.stages.track_objects import DetectObjects, PlanDetection, TeachSeparator, TrackObjects
-from gwm.stages.write_flow_shard import WriteFlowShard
-from gwm.stages.write_mask_shard import WriteMaskShard
 from gwm.training import loop
 from gwm.training.log import Event, Listener
 from gwm_model import save_segmenter
@@ -258,7 +259,7 @@ class StagesOfSegment(StagesOfCommand):
     def job(self, config: SegmentConfig) -> Job[SegmentConfig]:
         """The command as its stages get it."""
         images = JobInputs(config)
-        return check(config, images).job.begin(images.root)
+        return plan_segment(config, images).job.begin(images.root)
 
     def plan(self, config: SegmentConfig) -> list[Chunk | Failure | Outcome]:
         """What is planned for all inputs."""

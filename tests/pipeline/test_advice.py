@@ -20,10 +20,10 @@ from gwm.commands.train import train
 from gwm.common.errors import DONE, FAILED, PARTIAL
 from gwm.config import SegmentConfig, TrainConfig
 from gwm.datasets.verify import verify
+from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.media.scenes import render_scene, write_video
 from gwm.runtime.failures import failure_sentence
 from gwm.runtime.job_run import resolve
-from gwm.stages.write_mask_shard import WriteMaskShard
 
 Say = Callable[..., str]
 OUT_OF_MEMORY = str(failure_sentence(OutOfMemoryError("")))

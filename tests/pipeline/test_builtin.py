@@ -12,6 +12,7 @@ import torch
 import gwm
 from gwm.cli.jobs import _refuse_relative_places
 from gwm.cli.main import main
+from gwm.common.console import say_once
 from gwm.common.errors import DONE, GwmError
 from gwm.config import SegmentConfig
 from gwm.datasets.model import Model
@@ -78,3 +79,11 @@ def test_a_folder_of_that_name_comes_first(tiny_model: str) -> None:
     made_with = json.loads(Path("masks/dataset.json").read_text())["config"]
     assert made_with["model_sha256"] == Model.open(tiny_model).sha256
     assert gwm.load("builtin").object_finder.segmenter.config.architecture == "unet"
+
+
+def test_the_built_in_model_runs_no_second_network_to_merge_regions(
+    dinov2_weights: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    say_once.cache_clear()
+    assert gwm.load("builtin", merge={"features": "backbone"}).object_finder.merger is None
+    assert "merge.features=backbone is ignored" in capsys.readouterr().err

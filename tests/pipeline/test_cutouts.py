@@ -14,9 +14,9 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.masks import decode_mask
 from gwm.export.export import export
+from gwm.masks.write_overlay import WriteOverlay
 from gwm.media.frames import FrameList
 from gwm.media.sources import find_images
-from gwm.stages.write_overlay import WriteOverlay
 from gwm_model.postprocessing.matting import cut_out
 from tests.pipeline.conftest import StagesOfSegment
 

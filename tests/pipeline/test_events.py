@@ -26,8 +26,10 @@ from gwm.datasets.validation import Checks, write_validation
 from gwm.datasets.verify import verify
 from gwm.export.tables import Table
 from gwm.export.track_rows import track_sums
-from gwm.learning import check
-from gwm.report import event_files, recordings, samples
+from gwm.recordings import check
+from gwm.recordings.report import event_files
+from gwm.recordings.report import pages as recordings
+from gwm.report import samples
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.postprocessing.postprocess import NetworkOutput

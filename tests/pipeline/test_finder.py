@@ -20,9 +20,9 @@ from safetensors.torch import save_file
 import gwm
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import decode_mask
+from gwm.masks.write_overlay import read_masks
 from gwm.media.scenes import render_scene
 from gwm.scoring.metrics import jaccard
-from gwm.stages.write_overlay import read_masks
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.general import general_probe

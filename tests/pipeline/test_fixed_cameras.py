@@ -26,14 +26,13 @@ from gwm.datasets.verify import verify
 from gwm.learning import plan, steps
 from gwm.media import video_writer
 from gwm.media.scenes import write_video
-from gwm.recordings.cameras import Surveyed
-from gwm.stages.segment_images import student_columns
+from gwm.recordings.students.predictors import student_columns
+from gwm.recordings.students.stages import Segment
 from gwm_model.cameras import quick_model, teacher, teaching
 from gwm_model.config import SegmenterConfig
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.postprocess import NetworkOutput
 from gwm_model.scene.views import thumbnail
 from tests.fixed_camera import SIZE, footage
 from tests.pretended_gpu import pretended_gpu
@@ -124,14 +123,14 @@ def test_an_interruption_and_more_threads_change_no_byte(monkeypatch):
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 1)
     assert segment(output="whole") == DONE
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 2)
-    write = Surveyed.write_record
+    write = Segment.write_record
 
     def write_one(*arguments, **found):
         write(*arguments, **found)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(Surveyed, "write_record", write_one)
+        patch.setattr(Segment, "write_record", write_one)
         assert segment("decode.start_s=0.1") == 130, "nothing of this stays"
         assert segment() == 130
     assert segment() == DONE
@@ -146,7 +145,7 @@ def test_the_small_overlay_needs_no_second_decoding_and_grows_on_request(monkeyp
 
     monkeypatch.setattr(video_writer, "SMALL_SIDE_PX", 48)
     with monkeypatch.context() as patch:
-        patch.setattr("gwm.stages.write_overlay.encode_part", Mock(side_effect=AssertionError))
+        patch.setattr("gwm.masks.write_overlay.encode_part", Mock(side_effect=AssertionError))
         assert segment("chunk_images=16") == DONE
     first, small = result(), shown()
     assert [width for width, _ in small] == [48] * 60
@@ -176,6 +175,38 @@ def test_what_cannot_teach_itself_takes_the_full_method(cause, monkeypatch, caps
     assert "By the full method" in said
     assert cause in said or "=" in cause
     assert not students()
+
+
+@pytest.mark.usefixtures("hasty")
+def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
+    teach, errors = teaching.teach, [torch.OutOfMemoryError("out of memory")]
+
+    def flaky(*arguments):
+        if errors:
+            raise errors.pop()
+        return teach(*arguments)
+
+    monkeypatch.setattr(teaching, "teach", flaky)
+    assert segment() == DONE
+    assert not errors
+    assert json.loads(Path("masks/summary.json").read_text())["ways"] == {
+        "a.mp4": "direct",
+        "b.mp4": "direct",
+    }
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize(
+    "error", [torch.OutOfMemoryError("out of memory"), torch.AcceleratorError("CUDA error")]
+)
+def test_a_rerun_trains_the_student_that_a_failed_device_could_not(error, monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        patch.setattr(teaching, "teach", failing := Mock(side_effect=error))
+        assert segment() == 1
+    assert failing.call_count == 2
+    assert ("By the full method" if "memory" in str(error) else "CUDA error") in capsys.readouterr().err
+    assert segment() == DONE
+    assert len(students()) == 1
 
 
 @pytest.mark.slow
@@ -221,7 +252,7 @@ def test_enlarging_only_some_columns_gives_the_whole_mask(size):
     for left, right in ((0, 0), (0, 32), (0, 3), (9, 14), (30, 32)):
         levels, watched = np.zeros((32, 16), np.uint8), random.random(size) < 0.9
         levels[left:right] = random.integers(0, 256, (right - left, 16))
-        output = NetworkOutput(torch.empty(0), torch.empty(0), torch.from_numpy(levels.T / np.float32(255)))
+        output = levels.T / np.float32(255)
         expected, found = (cv2.resize(levels, size) > 127).T & watched, student_columns(output, size, watched)
         assert (found["mask_rle"], found["area_fraction"]) == (encode_mask(expected), expected.mean())
 

@@ -27,11 +27,10 @@ from gwm.common import storage
 from gwm.common.errors import DONE, PARTIAL
 from gwm.datasets.dataset import Dataset, unit_id
 from gwm.datasets.ledger import FOLDER, input_key, write_part
-from gwm.datasets.units import Chunk
+from gwm.masks import job as masks_job
+from gwm.masks.segment_images import SegmentImages
 from gwm.media.scenes import write_video
 from gwm.runtime import workers
-from gwm.stages import segment_images
-from gwm.stages.segment_images import SegmentImages
 from tests.fault_proxy import Faults, fault_proxy
 from tests.few_workers import WORDS
 
@@ -61,7 +60,7 @@ class SegmentOnFaultyGpu(SegmentImages):
         assert device == "cuda"
         super().load("cpu", num_threads)
 
-    def work(self, unit: Chunk) -> Iterator[Chunk]:
+    def work(self, unit: Any) -> Iterator[Any]:
         if "GPU_IS_FAULTY" in os.environ:
             raise torch.AcceleratorError("CUDA error: an illegal memory access was encountered")
         return super().work(unit)
@@ -75,7 +74,7 @@ class HurriedWorker(workers._NetworkWorker):
 
 def on_friday() -> None:
     """The command line, where the GPUs of the cluster are those of the test."""
-    segment_images.SegmentImages = SegmentOnFaultyGpu  # type: ignore[misc]
+    masks_job.SegmentImages = SegmentOnFaultyGpu  # type: ignore[misc]
     workers._NetworkWorker = HurriedWorker  # type: ignore[misc]
     sys.exit(main())
 

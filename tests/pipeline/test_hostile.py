@@ -20,9 +20,9 @@ from gwm.cli.main import main
 from gwm.common.errors import PARTIAL
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Failure
+from gwm.flow.decode_clip import DecodeClip
+from gwm.masks.load_chunk import LoadChunk
 from gwm.media.images import decode_image, read_image
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.load_chunk import LoadChunk
 from tests.few_workers import WORDS
 
 SEED = 20240607
@@ -233,7 +233,7 @@ def test_every_image_is_loaded_or_says_why_not(
     ends = {}
     for chunk in segment_stages.pass_on(config, LoadChunk):
         loaded = iter(chunk.loaded.pictures)
-        for name, error in zip(chunk.names, chunk.loaded.errors, strict=True):
+        for name, error in zip(chunk.chunk.names, chunk.loaded.errors, strict=True):
             ends[name] = {"quarantined" if error else "done"}
             if error:
                 check_reason(error)

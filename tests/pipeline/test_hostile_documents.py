@@ -25,10 +25,10 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.masks import MaskRow, encode_mask, mask_table
 from gwm.datasets.model import Model
+from gwm.flow.estimate_flow import load_estimator
 from gwm.media.sources import find_videos
 from gwm.scoring.layouts import AnnotatedSequence
 from gwm.scoring.predictions import find_predictions, read_predictions
-from gwm.stages.estimate_flow import load_estimator
 
 LIMITS = DecodeLimits(timeout_s=20.0, max_bytes=2**28)
 FLIPPED = "flipped"

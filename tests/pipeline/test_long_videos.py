@@ -27,11 +27,12 @@ from gwm.datasets.masks import decode_mask
 from gwm.datasets.model import Model
 from gwm.datasets.validation import read_validation, write_validation
 from gwm.datasets.verify import verify
-from gwm.learning import check
 from gwm.learning.motion import uncached_loader
-from gwm.recordings import students
+from gwm.recordings import check
+from gwm.recordings.students import model_teacher as distil
+from gwm.recordings.students import records as students
+from gwm.recordings.students.stages import Segment
 from gwm.roi import RegionsOfInterest
-from gwm.stages import distil
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
 from gwm_model.images import as_pixels
@@ -270,7 +271,7 @@ def test_an_interrupted_distillation_ends_in_the_same_bytes(monkeypatch):
     record()
     assert segment(output="whole") == DONE
     with monkeypatch.context() as patch:
-        patch.setattr(distil.Segment, "write_record", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(Segment, "write_record", Mock(side_effect=KeyboardInterrupt))
         assert segment() == 130
     assert [path.suffix for path in Path("masks/students").glob("*.*")] == [".safetensors"]
     assert segment() == DONE
@@ -283,9 +284,10 @@ def test_the_full_model_takes_over_where_distilling_lacks_memory(monkeypatch, se
     record()
     with tarfile.open("videos.tar", "w") as archive:  # so it is found only while masks are planned
         archive.add("cam.mp4")
-    monkeypatch.setattr(distillation, "distil", Mock(side_effect=torch.OutOfMemoryError))
+    monkeypatch.setattr(distillation, "distil", failing := Mock(side_effect=torch.OutOfMemoryError))
     assert segment(images="videos.tar") == DONE
-    assert "distilling has failed for videos.tar/cam.mp4" in capsys.readouterr().err
+    assert failing.call_count == 2, "it is retried first"
+    assert "the full method is needed for videos.tar/cam.mp4" in capsys.readouterr().err
     assert len(seen) == len(rows()) == 120
 
 

@@ -13,9 +13,9 @@ import pytest
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import Dataset
+from gwm.flow import plan_clips
+from gwm.masks.videos import VideoMasks, shards_by_video
 from gwm.media.video import Clock, probe
-from gwm.recordings.videos import VideoMasks, shards_by_video
-from gwm.stages import plan_clips
 from tests.pipeline.media.test_frame_times import record
 from tests.pipeline.test_long_videos import SCENERY, seen, segment  # noqa: F401
 

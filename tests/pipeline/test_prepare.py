@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from gwm.cli.main import main
 from gwm.commands.prepare import prepare
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
@@ -39,3 +40,15 @@ def test_an_output_of_another_configuration_is_refused(stages, make_video) -> No
     stages.job(stages.config())
     with pytest.raises(GwmError, match=r"decode\.stride"):
         prepare(stages.config(decode={"stride": 2}))
+
+
+def test_a_local_job_whose_inputs_all_fail_stops_early(
+    without_ray: None, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (videos := tmp_path / "videos").mkdir()
+    for number in range(12):
+        (videos / f"{number}.mp4").write_bytes(b"no video")
+    words = ["prepare", str(videos), str(tmp_path / "flow"), "estimate_flow.estimator=dis"]
+    assert main([*words, "placement.watched_units=4"]) == 1
+    assert "4 of the last 4 units failed" in capsys.readouterr().err
+    assert len([*(tmp_path / "flow/quarantine").iterdir()]) == 4

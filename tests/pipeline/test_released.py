@@ -8,7 +8,8 @@ video while it learned (half-learned) and while it wrote masks (half-masks). Its
 numbered wrongly, with their masks and flow. tests/released-8bde639/ holds masks by a student with their tracks, masks
 with regions, and a command that was stopped while it tracked, each without its copy of the built-in model.
 tests/released-5e56342/ holds two clips of a fixed camera with their flow under a frame budget, a model trained on it, a
-training that was stopped, masks by that model, and the clips as a recording with its student and tracks. These files never change.
+training that was stopped, masks by that model, and the clips as a recording with its student and tracks.
+These files never change.
 """
 
 import json
@@ -261,7 +262,7 @@ def test_a_video_whose_learning_was_stopped_goes_on_with_its_flow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("GWM_RAFT_WEIGHTS", str(test_data / "weights/raft-small.pth"))
-    monkeypatch.setattr("gwm.stages.estimate_flow.EstimateFlow.work", lambda *_: pytest.fail("flow again"))
+    monkeypatch.setattr("gwm.flow.estimate_flow.EstimateFlow.work", lambda *_: pytest.fail("flow again"))
     output = f"{THIRD}/half-learned"
     summary = run("segment", f"{THIRD}/videos/scene-0.mp4", output, "report.num_samples=0")
     assert (summary["images"], len(learned)) == (10, 6)
@@ -286,7 +287,9 @@ def segment_fourth(run: Run, name: str, *options: str) -> dict[str, Any]:
 def test_finished_recordings_stay_and_a_lost_shard_comes_back_alike(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch, name: str, options: list[str]
 ) -> None:
-    monkeypatch.setattr("gwm.stages.distil.DistilStudent.work", lambda *_: pytest.fail("distilled again"))
+    monkeypatch.setattr(
+        "gwm.recordings.students.stages.DistilStudent.work", lambda *_: pytest.fail("distilled again")
+    )
     before = rows_of(output := f"{FOURTH}/{name}")
     assert segment_fourth(run, name, *options)["units"]["done"] == 0
     assert rows_of(output) == before

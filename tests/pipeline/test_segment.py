@@ -19,7 +19,7 @@ from gwm.config import ReportConfig
 from gwm.job import Job
 from gwm.media.pictures import encode_png
 from gwm.run import uses_ray
-from gwm.runtime.engine import Workload
+from gwm.runtime.workload import Workload
 from gwm_model.config import RefineConfig
 
 

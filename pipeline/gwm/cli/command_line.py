@@ -12,7 +12,7 @@ from typing import Any
 from gwm.cli.places import FORMATS, RESULTS, beside, first_value, input_of, with_keys
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common import storage
-from gwm.common.console import REFUSED, printable, say
+from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.datasets.dataset import kind_of
@@ -50,7 +50,7 @@ def read_command_line(command: str, path: str | None, words: Sequence[str], *, i
     if is_here:
         _refuse_mistakes(command, config)
     if has_no_output:
-        say(f"gwm: no output was named, so results go to {config.output}.")
+        inform(f"gwm: no output was named, so results go to {config.output}.")
     return config
 
 

@@ -23,7 +23,7 @@ import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.places import PATHS, RESULTS
 from gwm.common import storage
-from gwm.common.console import print_result, say, version, without_secrets
+from gwm.common.console import inform, print_result, say, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
@@ -69,7 +69,7 @@ def submit(
     client = job_client(address)
     with job_errors(str(address)):
         job_id = _start(client, command, config, variables)
-        say(f"gwm: {job_id} at {address}: gwm status shows it, ray job stop {job_id} ends it.")
+        inform(f"gwm: {job_id} at {address}: gwm status shows it, ray job stop {job_id} ends it.")
         if wait:
             return _follow(client, job_id)
     print_result(f"{job_id}\n")
@@ -141,7 +141,7 @@ def _start(client: JobSubmissionClient, command: str, config: Any, variables: di
                 f"{earlier[-1]} writes this output without {lacking[0]}=true: submit again when it has ended, or "
                 f"after ray job stop {earlier[-1]}."
             )
-        say("gwm: submitted already.")
+        inform("gwm: submitted already.")
         return earlier[-1]
     job_id = f"{name}-{int(earlier[-1].rpartition('-')[2]) + 1 if earlier else 1}"
     try:

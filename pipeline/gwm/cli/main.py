@@ -5,6 +5,7 @@ Exit codes: 0 all done; 1 an error, one sentence on stderr; 2 done, but somethin
 130 interrupted.
 """
 
+import logging
 import os
 import signal
 import time
@@ -335,10 +336,10 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
                 say(line)
         known = _unwrap(error)
         if isinstance(known, GwmError):
-            say(f"gwm: {known}")
+            say(f"gwm: {known}", logging.ERROR)
         else:
             hint = "" if debug else "; run again with --debug for the traceback"
-            say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.")
+            say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
         return FAILED
 
 

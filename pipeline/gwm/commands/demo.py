@@ -23,7 +23,7 @@ from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.train import train
 from gwm.common import storage
-from gwm.common.console import say, version
+from gwm.common.console import inform, say, version
 from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.common.storage import write_json
@@ -90,25 +90,25 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
         "optical flow": preparing.estimate_flow.estimator,
         "segmenter": SEGMENTERS[training.segmenter.architecture][1],
     }
-    say(f"Optical flow by {networks['optical flow']}; the segmenter is {networks['segmenter']}.")
+    inform(f"Optical flow by {networks['optical flow']}; the segmenter is {networks['segmenter']}.")
     if networks["optical flow"] == "dis":
         say(f"{RAFT_VARIABLE} may name weights of RAFT, whose flow is better.")
     if videos is None:
         write_scenes(source, below("truth"))
-    say("1. gwm prepare: videos -> frames with optical flow")
+    inform("1. gwm prepare: videos -> frames with optical flow")
     summaries = {"prepare": prepare(preparing)}
-    say("2. gwm train: flow -> segmenter")
+    inform("2. gwm train: flow -> segmenter")
     summaries["train"] = train(training)
-    say("3. gwm segment: videos -> masks")
+    inform("3. gwm segment: videos -> masks")
     words = [f"images={source}", f"model={below('model')}", f"output={below('masks')}"]
     summaries["segment"] = segment(load_config(SegmentConfig, f"{VALUES}/segment.yaml", words))
     if videos is None:
-        say("4. gwm evaluate: masks and truth -> J")
+        inform("4. gwm evaluate: masks and truth -> J")
         words = [f"data={below('truth')}", f"masks={below('masks')}", f"output={below('scores')}"]
         summaries["evaluate"] = evaluate(load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", words))
     recording = {}
     if videos is None and training.segmenter.architecture == "residual":  # the labeller needs DINOv2 too
-        say("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
+        inform("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
         recording = demo_recording(below(RECORDING))
     facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, **in_words(recording)}
     write_report(below(NAME), demo_report(source, summaries, below, facts | {"gwm": version()}))

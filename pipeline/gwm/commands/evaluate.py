@@ -13,12 +13,13 @@ from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ExportConfig
 from gwm.datasets.dataset import kind_of
 from gwm.datasets.model import Model, check_finder, refinement_for
+from gwm.evaluation.score_sequence import ScoreMasks, ScoreSequence
 from gwm.report.scores import write_evaluate_report
 from gwm.run import SharedOptions, open_run
-from gwm.runtime.engine import Workload, in_rounds
 from gwm.runtime.job_run import for_workers, resolve
 from gwm.runtime.mlflow_logger import link_scored
 from gwm.runtime.registered_model import model_folder
+from gwm.runtime.workload import Workload
 from gwm.scoring.layouts import MOT, has_tracks, missing_sentence, read_layout
 from gwm.scoring.plan import ScoredFrames, check_inputs, image_files, plan_scores
 from gwm.scoring.predictions import find_predictions
@@ -31,7 +32,6 @@ from gwm.scoring.table import (
     score_summary,
     score_table,
 )
-from gwm.stages.score_sequence import ScoreMasks, ScoreSequence
 
 
 def evaluate(config: EvaluateConfig) -> dict[str, Any]:
@@ -44,9 +44,9 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     planned = plan_scores(config, truth, predictions)  # a mask or frame that is missing is named here
     model = None
     if config.model is not None:
-        check_finder(config)
         folder = model_folder(config.model, config.tracking, config.output)
         model = Model.open(folder, config.input_scales)
+        check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
         config = replace(config, model=folder, refine=refine)
     job = resolve(
@@ -61,7 +61,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
 
     stage: ScoreSequence
     if predictions is None:
-        from gwm.stages.score_model import ScoreModel  # needs torch, which takes seconds
+        from gwm.evaluation.score_model import ScoreModel  # needs torch, which takes seconds
 
         stage = ScoreModel(for_workers(job))
     else:
@@ -73,7 +73,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
         with run.start(job, workload, unit="frames", total=num_frames) as running:
             link_scored(run.logger, job)
             scored = list[ScoredFrames]()
-            for some in in_rounds(lambda: running.execute([stage], [*left.values()])):
+            for some in running.executor.run([stage], lambda: [*left.values()]):
                 scored.append(some)
                 del left[some.frames.sequence, some.frames.names[0]]
                 running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
@@ -86,7 +86,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
             num_resized = sum(some.num_resized for some in scored)
             scores = score_summary(means, truth) | quality_correlation(table)
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
-        write_evaluate_report(job.config, scored, table, summary, on_ray=running.on_ray)
+        write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
     return summary
 
 

@@ -4,14 +4,14 @@ import os
 
 from aiohttp import web
 
-from gwm.common.console import say
+from gwm.common.console import inform
 from gwm.common.errors import GwmError
 
 
 def listen(app: web.Application, host: str, port: int, sentence: str) -> None:
     """Says the sentence once the server answers, and goes on until it is stopped."""
     try:
-        web.run_app(app, host=host, port=port, print=lambda _: say(f"gwm: {sentence}"), access_log=None)
+        web.run_app(app, host=host, port=port, print=lambda _: inform(f"gwm: {sentence}"), access_log=None)
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
         raise GwmError(

@@ -1,4 +1,4 @@
-"""gwm prepare: videos -> flow shards. Its stages are listed in `learning/flow.py`."""
+"""gwm prepare: videos -> flow shards. Its stages are listed in `flow/job.py`."""
 
 from dataclasses import replace
 from typing import Any
@@ -8,11 +8,11 @@ from gwm.common.errors import GwmError
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
 from gwm.datasets.to_do import JobInputs
-from gwm.learning.flow import compute_flow, flow_job
+from gwm.flow.estimate_flow import open_flow_source
+from gwm.flow.job import compute_flow, flow_job
 from gwm.roi import RegionsOfInterest
 from gwm.run import SharedOptions, open_run
-from gwm.runtime.engine import Workload
-from gwm.stages.estimate_flow import open_flow_source
+from gwm.runtime.workload import Workload
 
 SHORT_CLIP_FRAMES = 8
 """Of a frame budget's clips: it then reaches more videos, and more places in each."""

@@ -1,9 +1,11 @@
 """What a command prints: results on stdout, messages and progress on stderr.
 
+Messages go to the logger `gwm`, and progress to `gwm.progress`, so that a program can silence or collect them.
 Progress is a bar on a terminal, otherwise (in a file, a pipe, a dumb terminal) one line of JSON every few seconds.
 """
 
 import json
+import logging
 import math
 import os
 import re
@@ -72,15 +74,33 @@ BAR_WIDTH = 12
 Field = str | int | float | bool | None
 
 
-def say(sentence: str) -> None:
-    """Prints one line to stderr, without the secrets that URLs may hold."""
-    _write(sys.stderr, f"{printable(without_secrets(sentence))}\n")
+class _Terminal(logging.Handler):
+    """Writes each message as one line to whatever stderr is at that moment."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _write(sys.stderr, f"{self.format(record)}\n")
+
+
+LOGGER, PROGRESS_LOGGER = logging.getLogger("gwm"), logging.getLogger("gwm.progress")
+LOGGER.addHandler(_Terminal())
+LOGGER.setLevel(LOGGER.level or logging.INFO)
+LOGGER.propagate = False  # a program that has configured the root logger would show each message twice
+
+
+def say(sentence: str, level: int = logging.WARNING) -> None:
+    """Logs one line, by default as a warning, without the secrets that URLs may hold."""
+    LOGGER.log(level, printable(without_secrets(sentence)))
 
 
 @cache
-def say_once(sentence: str) -> None:
+def say_once(sentence: str, level: int = logging.WARNING) -> None:
     """As `say`, the first time only."""
-    say(sentence)
+    say(sentence, level)
+
+
+def inform(sentence: str) -> None:
+    """Logs one line about the normal course of a command."""
+    say(sentence, logging.INFO)
 
 
 def print_result(text: str) -> None:
@@ -282,8 +302,14 @@ class Progress:
     def _print_line(self) -> None:
         seconds = time.monotonic() - self._began
         done = round(self._done + self._begun, 2) if self._begun else self._done
-        line = {"stage": self._stage, "unit": self._unit, "done": done, "total": self._total}
-        say(json.dumps(line | {"seconds": round(seconds, 1)} | self._pace() | self._fields))
+        line: dict[str, Field] = {
+            "stage": self._stage,
+            "unit": self._unit,
+            "done": done,
+            "total": self._total,
+        }
+        line |= {"seconds": round(seconds, 1)}
+        PROGRESS_LOGGER.info(without_secrets(json.dumps(line | self._pace() | self._fields)))
         self._last_line = Progress._any_line = time.monotonic()
         self._printed = self._done
 
@@ -324,7 +350,11 @@ def _bar_on_terminal() -> "RichProgress | None":
 
     rich is imported here, so that a command that only prints a sentence does not wait for it.
     """
-    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+    if (
+        not sys.stderr.isatty()
+        or os.environ.get("TERM") == "dumb"
+        or not PROGRESS_LOGGER.isEnabledFor(logging.INFO)
+    ):
         return None
     from rich.progress import BarColumn, SpinnerColumn, TextColumn
     from rich.progress import Progress as RichProgress

@@ -49,7 +49,7 @@ class ClusterPlacement:
     address: str | None = None
     """Ray cluster; none joins the cluster of RAY_ADDRESS or starts a local Ray."""
     no_progress_timeout_s: float = 3600.0
-    """Longest time in which no stage may end a unit; -1 waits for ever. A cluster that grows may need a while."""
+    """On Ray, the longest time in which no stage may end a unit; -1 waits for ever. A growing cluster needs a while."""
     watched_units: int = 100
     """The job stops where most of the last so many units failed, as their inputs are not to blame then; 0 goes on."""
 

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any
 
 import cv2
 import numpy as np
@@ -26,6 +27,9 @@ from gwm.media.images import encode_image, read_jpeg
 from gwm.media.lists import name_today
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import LIST_SUFFIXES, find_images, frame_urls, input_root
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.postprocessing.postprocess import Prediction
 
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"
@@ -178,6 +182,18 @@ def mask_rows(table: pa.Table) -> list[MaskRow]:
     """The rows of a mask shard."""
     names = [name for name in table.schema.names if name in MaskRow.__slots__]
     return [MaskRow(**row) for row in table.select(names).to_pylist()]
+
+
+def mask_columns(prediction: "Prediction") -> dict[str, Any]:
+    """The columns that every row with a mask has."""
+    mask = prediction.mask
+    return {
+        "height_px": mask.shape[0],
+        "width_px": mask.shape[1],
+        "mask_rle": encode_mask(mask),
+        "area_fraction": np.count_nonzero(mask) / mask.size,
+        "quality": prediction.quality,
+    }
 
 
 def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:

@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -18,7 +17,6 @@ from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.datasets.masks import MaskRow
 from gwm.inputs.kinds import Source, member_at
 from gwm_model.config import (
-    BACKBONE_VARIABLE,
     CONFIG_FILE,
     WEIGHTS_FILE,
     InferencePrecision,
@@ -36,6 +34,8 @@ if TYPE_CHECKING:
     from gwm_model.networks.backbone import Backbone
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
+QUICK_MARK = "quick"
+"""A file in the folder of a model that was only fitted to a few masks of fixed cameras."""
 CACHED_LOGITS = "work/known.safetensors"
 """In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
 
@@ -154,6 +154,11 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
     return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
 
 
+def is_quick(model: str) -> bool:
+    """Whether the model in a folder has the QUICK_MARK."""
+    return storage.exists(storage.join(model, QUICK_MARK))
+
+
 def read_supervision(url: str) -> Supervision | None:
     """What a model in a folder records of examples; None if it has seen none."""
     with _description(url) as description:
@@ -258,7 +263,9 @@ def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, dev
         segmenter=model.segmenter(device),
         merge=config.merge,
         refine=config.refine,
-        merger=_open_merger(config.merge, device),
+        merger=_open_merger(config.merge, device)
+        if _uses_merger(config.merge, lambda: model.needs_anchors)
+        else None,
         input_scales=config.input_scales,
         batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
@@ -276,17 +283,14 @@ def check_precision(precision: InferencePrecision, model: Model, device: str) ->
 
 def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
     """Copies a merging DINOv2's weights into the output, so that a cluster's machines need not download them."""
-    if (
-        merge.features != "backbone"
-        or merge.backbone.weights != "pretrained"
-        or os.environ.get(BACKBONE_VARIABLE)
-    ):
+    if merge.features != "backbone" or merge.backbone.weights != "pretrained":
         return merge
+    from gwm_model.networks.backbone import weights_from_environment
     from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
     from gwm_model.networks.hub import published_dinov2
 
     name = merge.backbone.name.removesuffix(TRAINED_ON)
-    if name not in SIZES:
+    if name not in SIZES or weights_from_environment(merge.backbone):
         return merge
     copy = storage.join(output, "models", f"{name}.safetensors")
     if not storage.exists(copy):
@@ -294,15 +298,21 @@ def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
     return replace(merge, backbone=replace(merge.backbone, weights=copy))
 
 
-def check_finder(config: SegmentConfig | EvaluateConfig) -> None:
-    """Fetches what finding objects needs beside the model; GwmError if a package or weights cannot be had."""
+def check_finder(
+    config: SegmentConfig | EvaluateConfig, *, merges: Callable[[], bool] = lambda: True
+) -> None:
+    """Fetches what finding objects needs beside the model; GwmError if a package or weights cannot be had.
+
+    `merges` tells whether the model's regions have to be merged.
+    """
     check_refinement(config.refine)
     if config.refine.method == "sam2":
         from gwm_model.postprocessing.sam import load_sam
 
         with as_gwm_error(ValueError):
             load_sam()
-    _open_merger(config.merge, "cpu")
+    if _uses_merger(config.merge, merges):
+        _open_merger(config.merge, "cpu")
 
 
 def check_refinement(refine: RefineConfig) -> None:
@@ -322,9 +332,19 @@ def sam_obstacle() -> str | None:
     return None
 
 
-def _open_merger(merge: MergeConfig, device: str) -> "Backbone | None":
+def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
+    """Whether a second network is needed to merge regions; warns if one is asked for in vain."""
     if merge.features == "segmenter":
-        return None
+        return False
+    if not (is_needed := merges()):
+        say_once(
+            "gwm: merge.features=backbone is ignored, because this model predicts the object directly. Only "
+            "segmenter.architecture=maskformer and unet have regions to merge."
+        )
+    return is_needed
+
+
+def _open_merger(merge: MergeConfig, device: str) -> "Backbone":
     from gwm_model.networks.backbone import load_backbone
 
     config = merge.backbone

@@ -1,24 +1,20 @@
 """Units of work, from their planning to the ledger.
 
-A unit is a clip of a video or a chunk of images. It is one object on its whole way through the stages of a command
-(`stage.py`), which give it frames, flow or masks, and write its shard. What comes back is its `Outcome`.
+A unit is a clip of a video or a chunk of images. The stages of a job (`stage.py`) add frames, flow or masks to
+it, and write its shard. What comes back is its `Outcome`.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from gwm.datasets.flow_reader import VideoFlow
 from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.masks import MaskRow
 from gwm.media.frames import FrameList
 from gwm.media.sources import Source
-from gwm.media.video import Clock, Frames, Look
-
-T = TypeVar("T")
+from gwm.media.video import Frames
 
 Status = Literal["done", "skipped", "quarantined"]
 """Done in this run; done by an earlier one; given up, in this run or an earlier one."""
@@ -146,100 +142,22 @@ class ClipFlow:
     precision: str
 
 
-@dataclass(slots=True, kw_only=True)
-class Chunk(Unit):
-    """A run of photographs, or of a video's frames."""
+class WithData:
+    """Base of the types that pair a unit with the data that a stage has computed for it."""
 
-    names: Sequence[str]
-    """The names of the photographs, or of the video."""
-    files: FrameList
-    """Where the images lie; of a video those of its whole window, some chunks that are decoded at once."""
-    frame_index: Sequence[int] = ()
-    """Numbers of the frames in the video; none of photographs."""
-    video: str = ""
-    """Stands for the video's content, by name and size."""
-    window_start: int = 0
-    """Position of the window's first frame, among those that are segmented."""
-    start: int = 0
-    """That of its own first frame."""
-    pts_s: Sequence[float] = ()
-    """The times of its frames; none in a folder of frames."""
-    clock: Clock | None = None
-    student: str | None = None
-    """The URL, without its suffix, of the student that stands in for the model."""
-    is_direct: bool = False
-    """Whether that is one of the direct way, which gets frames of the small overlay's size."""
-    look: Look | None = None
-    """That of its video, if its part of the overlay is drawn on the way."""
-    chunk_images: int | None = None
-    """The size at which the window is cut into chunks; None is the config's."""
-    height_px: int = 0
-    """Size of the video."""
-    width_px: int = 0
-    is_continued: bool = False
-    """Whether the worker that decodes it goes on with the next chunk."""
-    inputs: Sequence[Source] = ()
-    """The photographs or the video, with their keys and columns."""
-    ahead: Sequence[str] = ()
-    """In the first chunk of a run of photographs: the URLs of the others."""
-    archive: str | None = None
-    """The name of the archive that holds them."""
-    loaded: "LoadedImages | None" = None
-    regions: "Regions | None" = None
-    """Only where the masks are refined by a stage of their own."""
-    masks: list[MaskRow] | None = None
-    overlay: bytes = b""
-    """Its frames with their masks drawn over them, encoded."""
+    __slots__ = ()
 
     @property
-    def is_video(self) -> bool:
-        """Whether it has frames, and no photographs."""
-        return bool(self.frame_index)
+    def work_unit(self) -> Unit:
+        """The unit that the data belongs to."""
+        raise NotImplementedError
 
 
-@dataclass(slots=True, kw_only=True)
-class LoadedImages:
-    """A chunk's images, and what decides which object they show."""
-
-    images: Frames | None = None
-    """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
-    sizes_px: Sequence[tuple[int, int]]
-    """Displayed height and width of every image; an image is turned as its EXIF data asks."""
-    errors: Sequence[str]
-    """For every image why it cannot be read, or an empty text."""
-    pictures: Sequence[bytes] = ()
-    """The readable images, downscaled, as JPEGs."""
-    decoded: Sequence[npt.NDArray[np.uint8]] = ()
-    """The pixels of `pictures`, if they were decoded for a GPU's crop refinement."""
-    resized: Sequence[npt.NDArray[np.uint8]] | None = None
-    """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
-    shots: Sequence[int] = ()
-    """The number of each frame's shot; empty if the model needs no anchors."""
-    anchors: Frames | None = None
-    """The frames that decide what the object is in these shots."""
-    anchor_shots: Sequence[int] = ()
-    """The shot of each anchor."""
-    flow: VideoFlow | None = None
-    """The frames' optical flow, where masks are refined by it."""
-
-    @property
-    def frames(self) -> list[npt.NDArray[np.uint8]]:
-        """A video's `images`, one by one."""
-        return [] if self.images is None else [*self.images]
-
-    def readable(self, values: Iterable[T]) -> list[T]:
-        """Filters values, one for each image, to those of the readable images."""
-        return [value for value, error in zip(values, self.errors, strict=True) if not error]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Regions:
-    """The network's outputs for a chunk, as arrays that travel to the postprocessing stage."""
-
-    masks: Sequence[npt.NDArray[np.float32]]
-    """[K, h, w] of each image: the regions' probabilities; K is 0 unless they are written."""
-    object_probability: Sequence[npt.NDArray[np.float32]]
-    """[h, w] of each image."""
+def unit_of(item: object) -> Unit | None:
+    """The unit that an item between two stages is or wraps; None for other kinds of work."""
+    if isinstance(item, WithData):
+        return item.work_unit
+    return item if isinstance(item, Unit) else None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -313,6 +231,7 @@ class Postponed:
     num_workers: int
     """In the pool."""
     shares_gpu: bool
+    is_out_of_memory: bool = False
 
 
 Ended = Failure | Outcome | Postponed

@@ -20,14 +20,14 @@ from gwm.config import ExportConfig
 from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.names import file_url, namesakes, video_url, write_png
 from gwm.export.shards import each_shard_with_images, mask_dataset, read_masks
+from gwm.masks.write_mask_shard import read_with_mask
+from gwm.masks.write_overlay import FRAMES_AT_ONCE, VideoRenderer, cut_out_frame
 from gwm.media.cutouts import cutout_file
 from gwm.media.images import Image
 from gwm.media.pictures import put_before, read_background
 from gwm.media.sandbox import sandboxed
 from gwm.media.video import probe
 from gwm.media.video_writer import TRANSPARENT
-from gwm.stages.write_mask_shard import read_with_mask
-from gwm.stages.write_overlay import FRAMES_AT_ONCE, VideoRenderer, cut_out_frame
 
 
 def write_cutouts(config: ExportConfig) -> Counter[str]:

@@ -10,7 +10,7 @@ from gwm.datasets.names import video_folder
 from gwm.export.shards import folder_of, mask_dataset
 from gwm.export.times import Recordings
 from gwm.export.track_rows import BOX, track_rows
-from gwm.recordings.videos import VideoMasks
+from gwm.masks.videos import VideoMasks
 
 FRAMES_FOLDER = "img1"
 """MOTChallenge has a sequence's frames in SEQUENCE/img1."""

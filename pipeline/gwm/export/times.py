@@ -13,11 +13,11 @@ from gwm.config import ExportConfig
 from gwm.export.shards import is_sharp_enough, mask_dataset
 from gwm.export.tables import REAL, TEXT, WHOLE, Row, Table
 from gwm.export.track_rows import BOX, track_rows, track_sums, zones_at
+from gwm.masks.videos import VideoMasks, shards_by_video
 from gwm.media.images import Mask
 from gwm.recordings.events import Activity, activity_of, find_events, timecode
 from gwm.recordings.status import Statuses, current_inputs, untrusted_in_words
 from gwm.recordings.time_of_day import StartTime, start_times
-from gwm.recordings.videos import VideoMasks, shards_by_video
 from gwm.roi import RegionsOfInterest, Zones
 
 SPAN = {"start": TEXT, "end": TEXT, "start_s": REAL, "end_s": REAL, "duration_s": REAL}

@@ -14,10 +14,10 @@ from gwm.datasets.masks import box_of, decode_mask, readable_mask
 from gwm.export.objects import object_columns
 from gwm.export.shards import is_sharp_enough, mask_dataset, without_tracks
 from gwm.export.tables import Row
+from gwm.masks.videos import VideoMasks
 from gwm.media.images import Mask
 from gwm.media.sandbox import sandboxed
 from gwm.recordings.events import recorded_rows
-from gwm.recordings.videos import VideoMasks
 
 BOX = ("left", "top", "right", "bottom")
 LEAST_STEP = 0.1

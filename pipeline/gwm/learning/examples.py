@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import cast
 
 from gwm.common import storage
-from gwm.common.console import say
+from gwm.common.console import inform
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits
@@ -73,7 +73,7 @@ def fit_to_examples(
 ) -> Segmenter:
     """The model that the examples make of `start`; the output gets what must lie beside it."""
     config, url = job.config, job.output.url
-    say(f"gwm: fitting the model to {len(examples)} example{'s' * (len(examples) > 1)}.")
+    inform(f"gwm: fitting the model to {len(examples)} example{'s' * (len(examples) > 1)}.")
     write_segmenter(start, storage.join(url, WITHOUT_EXAMPLES))
     device = torch_device(config.placement.see_photographs)
     device = device if usable_gpus() else "cpu"  # the driver of a cluster may have none
@@ -89,5 +89,5 @@ def fit_to_examples(
     )
     if job.model is not None and storage.exists(typical := storage.join(job.model.url, TYPICAL)):
         storage.write_bytes(storage.join(url, TYPICAL), storage.read_bytes(typical))
-    say(f"gwm: {expectation(record)}")
+    inform(f"gwm: {expectation(record)}")
     return fitted

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gwm.common import storage
-from gwm.common.console import say
+from gwm.common.console import inform
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
 from gwm.datasets.dataset import SKIPPED, Dataset
@@ -17,16 +17,16 @@ from gwm.datasets.flow_reader import FlowDataset, open_flow_dataset
 from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.validation import read_validation, write_validation
+from gwm.flow.job import compute_flow, flow_job
 from gwm.inputs.web import public_url
 from gwm.job import Job
-from gwm.learning.flow import compute_flow, flow_job
 from gwm.learning.photographs import Measured
 from gwm.learning.plan import CLIP_FRAMES, LearningPlan, flow_estimator
 from gwm.learning.sampled_motion import LARGER_SCALE, has_small_objects, lengths
 from gwm.media.sources import Source
 from gwm.roi import RegionsOfInterest
 from gwm.run import Run
-from gwm.runtime.engine import Workload
+from gwm.runtime.workload import Workload
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.job import begin_training, train_segmenter
 from gwm.training.sample_cache import SampleCache, nameless_file
@@ -79,7 +79,7 @@ def input_scale(plan: LearningPlan) -> float:
         return 1.0
     if not has_small_objects(plan.videos, fresh_segmenter(config.segmenter), config.decode):
         return 1.0
-    say(
+    inform(
         f"gwm: what moves is small, so the network's input is {LARGER_SCALE:g} times as large. Learning and the full "
         "model then take about three times as long; gwm adapt with segmenter.architecture=residual keeps the size."
     )

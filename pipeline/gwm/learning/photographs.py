@@ -10,10 +10,9 @@ from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig
 from gwm.datasets.model import Model, fresh_segmenter, write_segmenter, write_typical
+from gwm.learning.see_photographs import Photographs, SeenPhotograph, SeePhotographs
 from gwm.media.sources import Source
-from gwm.runtime.engine import in_rounds
 from gwm.runtime.job_run import JobRun
-from gwm.stages.see_photographs import Photographs, SeenPhotograph, SeePhotographs
 from gwm_model.learning.examples import typical_images
 from gwm_model.learning.linear_probe import (
     agreement,
@@ -49,7 +48,7 @@ def learn_from_photographs(
         fresh = fresh_segmenter(replace(config.segmenter, architecture="linear", num_masks=2))
         start = storage.join(run.job.output.url, "work", "start")
         # Ray's workers need not fetch the backbone's weights
-        model = Model.of(fresh, start, write_segmenter(fresh, start) if run.on_ray else "")
+        model = Model.of(fresh, start, write_segmenter(fresh, start) if run.executor.on_ray else "")
     seen = seen_photographs(run, model, photographs, has_learned=has_learned)
     features = [torch.from_numpy(each.features) for each in seen]
     pseudo_labels = [[*map(torch.from_numpy, each.pseudo_labels)] for each in seen]
@@ -89,7 +88,7 @@ def seen_photographs(
     left = {first: Photographs(first=first, urls=urls[first : first + BATCH_SIZE]) for first in starts}
     stage = SeePhotographs(run.job, model, has_learned=has_learned)
     done = dict[int, Sequence[SeenPhotograph]]()
-    for seen in in_rounds(lambda: run.execute([stage], [*left.values()])):
+    for seen in run.executor.run([stage], lambda: [*left.values()]):
         del left[seen.photographs.first]
         run.progress.advance(len(seen.photographs.urls))
         done[seen.photographs.first] = seen.readable

@@ -11,16 +11,16 @@ from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, EstimateFlowConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import Model, check_precision, fresh_segmenter
+from gwm.flow.estimate_flow import load_estimator
 from gwm.job import Job
 from gwm.learning.example_images import ExampleSearch, Picture, read_example
 from gwm.media.sources import READ_AT_ONCE, Source, Spread, find_images, unpacked
 from gwm.roi import RegionsOfInterest
-from gwm.runtime.engine import Workload
 from gwm.runtime.job_run import resolve
 from gwm.runtime.registered_model import model_folder
 from gwm.runtime.resources import flow_network, num_cpus_at, torch_device
+from gwm.runtime.workload import Workload
 from gwm.scoring.example_files import ExampleMask, examples_digest, read_example_masks
-from gwm.stages.estimate_flow import load_estimator
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig
 from gwm_model.learning.examples import Example
 
@@ -43,8 +43,6 @@ class LearningPlan:
     photographs: Sequence[Source] = ()
     videos: Sequence[Source] = ()
     examples: Mapping[Picture, Example] = field(default_factory=dict)
-    students_masks: Sequence[str] = ()
-    """Files with frames and the masks of students, if the videos need no more than a quick model."""
     is_finished: bool = False
     """By an earlier run; then no inputs were chosen."""
 

@@ -8,28 +8,22 @@ A part of the model that did not become better, by a measure without labels, is 
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-import torch
-from safetensors.torch import load
-
 from gwm.common import storage
-from gwm.common.console import Progress, say
-from gwm.datasets.model import Model, describe_backbone, fresh_segmenter, write_segmenter
+from gwm.common.console import inform
+from gwm.datasets.model import QUICK_MARK, Model, describe_backbone, write_segmenter
 from gwm.datasets.validation import read_validation
 from gwm.learning.examples import fit_to_examples, without_examples
 from gwm.learning.motion import input_scale, learn_from_motion
 from gwm.learning.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.learning.plan import LearningPlan, forecast
-from gwm.recordings.cameras import QUICK_MARK
 from gwm.report.adaptation import write_adaptation_report
 from gwm.run import Run
-from gwm.runtime.engine import Workload
 from gwm.runtime.progress import JobProgress, write_summary
-from gwm_model.cameras.quick_model import fit_head, num_steps
-from gwm_model.networks.residual_head import ResidualHead
+from gwm.runtime.workload import Workload
 from gwm_model.networks.segmenter import Segmenter
 
 
@@ -57,20 +51,20 @@ def steps_of(plan: LearningPlan) -> list[Step]:
     """The steps for which a plan has inputs, in their order."""
     if plan.only_fits_examples:
         return [forget_examples, from_examples]
-    if plan.students_masks:
-        return [from_students]
     steps = ((from_motion, plan.videos), (from_photographs, plan.photographs), (from_examples, plan.examples))
     return [step for step, inputs in steps if inputs]
 
 
-def learn(run: Run, plan: LearningPlan) -> tuple[Learned, dict[str, Any]]:
-    """Takes all steps, and writes the model with its report and summary; returns it and the summary."""
-    if not plan.only_fits_examples and not plan.students_masks:
+def learn(
+    run: Run, plan: LearningPlan, steps: Sequence[Step] | None = None
+) -> tuple[Learned, dict[str, Any]]:
+    """Takes these steps, or those of the plan; writes and returns the model, with its report and its summary."""
+    if steps is None and not plan.only_fits_examples:
         storage.delete(storage.join(plan.job.output.url, QUICK_MARK))  # of a run that was killed
-        say(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
+        inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
     plan, learned = replace(plan, job=job), Learned(model=job.model)
-    for step in steps_of(plan):
+    for step in steps or steps_of(plan):
         learned = step(run, plan, learned)
 
     url, segmenter, num_photographs = job.output.url, learned.segmenter, len(plan.photographs)
@@ -102,18 +96,6 @@ def from_motion(run: Run, plan: LearningPlan, before: Learned) -> Learned:
         run, replace(plan.job, model=before.model), plan.objective, plan.videos, input_scale(plan)
     )
     return Learned(model=model, measured={**before.measured, "unexplained_flow": measured})
-
-
-def from_students(_run: Run, plan: LearningPlan, _before: Learned) -> Learned:
-    """Fits a fresh head to the masks of fixed cameras, in seconds."""
-    with torch.random.fork_rng([]):
-        torch.default_generator.manual_seed(0)
-        segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
-    cameras = [load(storage.read_bytes(url)) for url in plan.students_masks]
-    with Progress("quick model", unit="steps", total=num_steps(len(cameras))) as progress:
-        fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
-    storage.write_bytes(storage.join(plan.job.output.url, QUICK_MARK), b"gwm adapt learns a better model.\n")
-    return Learned(model=Model.of(segmenter, "", ""))
 
 
 def from_photographs(run: Run, plan: LearningPlan, before: Learned) -> Learned:

@@ -1,1 +1,1 @@
-"""What hours of video need: regions to watch, students that stand in for the model, tracks and events."""
+"""Long videos of fixed cameras, on top of the masks job: students, tracks, events, clocks and their report."""

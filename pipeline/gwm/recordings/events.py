@@ -9,10 +9,10 @@ from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits, EventsConfig
 from gwm.datasets.masks import encode_mask, readable_mask
+from gwm.masks.videos import VideoMasks
 from gwm.media.images import Mask
 from gwm.media.sandbox import sandboxed
 from gwm.recordings.time_of_day import StartTime
-from gwm.recordings.videos import VideoMasks
 
 ROUNDING_S = 1e-3
 LONGEST_HOLD_S, HOLD_STEPS = 30.0, 4

@@ -25,7 +25,7 @@ from gwm.media.pictures import (
 )
 from gwm.media.sandbox import sandboxed
 from gwm.media.video import close_video
-from gwm.runtime.engine import execute
+from gwm.runtime.executor import Executor
 from gwm.runtime.failures import unwrap
 from gwm.scoring.predictions import read_truth
 from gwm.stage import Stage
@@ -35,24 +35,24 @@ SIDE_PX = 480
 
 
 def draw_samples(
-    samples: Sequence[Sample], limits: DecodeLimits, flow: str | None, *, on_ray: bool = False
+    samples: Sequence[Sample], limits: DecodeLimits, flow: str | None, *, executor: Executor | None = None
 ) -> list[Sample]:
     """The samples with their pictures, by their names; `flow` is a flow dataset of their videos."""
-    drawn: list[Sample] = []
+    drawn, executor = list[Sample](), executor or Executor()
     if not samples:
         return drawn
     # Where keyframes are rare, to decode on from the last sample is far quicker than to begin anew.
     samples = sorted(samples, key=_place)
     try:
         with Progress("report", unit="pictures", total=len(samples)) as progress:
-            for sample in execute([DrawSample(limits, flow, keep_open=not on_ray)], samples, on_ray=on_ray):
+            for sample in executor.run([DrawSample(limits, flow, keep_open=not executor.on_ray)], samples):
                 drawn.append(sample)
                 progress.advance()
     except Exception as error:
         if (known := unwrap(error)) is error:
             raise
         raise known from error
-    if not on_ray:
+    if not executor.on_ray:
         sandboxed(limits, close_video)
     return sorted(drawn, key=_place)
 

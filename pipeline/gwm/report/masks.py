@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
-from typing import Any
+from typing import Any, Protocol
 
 from gwm.common import storage
 from gwm.common.console import version
@@ -15,14 +15,11 @@ from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.model import expectation, read_labelled
 from gwm.datasets.names import file_url
 from gwm.datasets.samples import Sample
-from gwm.datasets.validation import Checks
 from gwm.inputs.kinds import Source
 from gwm.job import Job
 from gwm.media.lists import name_today
-from gwm.recordings.status import Statuses, incomplete_videos
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, update_report
-from gwm.report.recordings import with_recordings
 from gwm.report.samples import (
     at_keyframes,
     chosen_masks,
@@ -31,12 +28,24 @@ from gwm.report.samples import (
     quarantined_units,
     rows_to_label,
 )
-from gwm.report.timeline import Timelines
+from gwm.runtime.executor import Executor
 
 MAX_LINKS = 200
 NUM_TO_LABEL = 15
 RANKED_BY = "sharpness"
 """What the column `quality` is."""
+
+
+class Section(Protocol):
+    """A part of the report that a package above this one contributes."""
+
+    def state(self) -> str:
+        """A text that changes whenever the section would look different."""
+        ...
+
+    def added_to(self, report: Report) -> Report:
+        """The report with this section."""
+        ...
 
 
 def write_segment_report(
@@ -45,7 +54,8 @@ def write_segment_report(
     entries: Sequence[ShardEntry] | None = None,
     sources: Iterable[Source] | None = None,
     *,
-    on_ray: bool = False,
+    sections: Sequence[Section] = (),
+    executor: Executor | None = None,
 ) -> None:
     """Writes report.html beside finished masks; one that shows the same masks is left as it is.
 
@@ -56,26 +66,19 @@ def write_segment_report(
         return
     entries = output.entries() if entries is None else entries
     links = overlay_links(output, entries) if config.write_files else []
-    has_videos = output.record.has_times and any(entry.is_video for entry in entries)
     shown = {
         "shards": content_digest(entries),
         "failures": str([*storage.list_files(storage.join(output.url, "quarantine"))]),
         "links": str(links),
-        "events": str(config.events),
+        "sections": str([section.state() for section in sections]),
     }
-    if has_videos:
-        incomplete = incomplete_videos(output, entries, sources or (), with_reasons=False)
-        shown["videos"] = str((sorted(incomplete.items()), Checks.read(output.url), config.clock))
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
 
     def content() -> Report:
-        report = _segment_report(config, output, summary, links, entries, sources, on_ray=on_ray)
-        if not has_videos:
-            return report
-        timelines = Timelines(config, output, entries, on_ray=on_ray).make(
-            Statuses(output, entries, sources or ()), lambda rows: inputs_of(config, output, rows, sources)
-        )
-        return with_recordings(report, timelines, output.url)
+        report = _segment_report(config, output, summary, links, entries, sources, executor or Executor())
+        for section in sections:
+            report = section.added_to(report)
+        return report
 
     update_report(storage.join(output.url, NAME), state, content)
 
@@ -87,8 +90,7 @@ def _segment_report(
     links: Sequence[str],
     entries: Sequence[ShardEntry],
     sources: Iterable[Source] | None,
-    *,
-    on_ray: bool,
+    executor: Executor,
 ) -> Report:
     rows = chosen_masks(dataset, config.report.num_samples, entries)
     labelled = {*read_labelled(str(config.model))}
@@ -116,7 +118,7 @@ def _segment_report(
             "in quarantine": f"{num_quarantined:,} of {sum(summary['units'].values()):,} chunks",
             "gwm": summary["version"],
         },
-        samples=draw_samples(samples, config.decode, config.flow, on_ray=on_ray and not are_frames),
+        samples=draw_samples(samples, config.decode, config.flow, executor=executor.local_if(are_frames)),
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         failures=quarantined_units(dataset)

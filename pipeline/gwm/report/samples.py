@@ -17,9 +17,9 @@ from gwm.datasets.ledger import READERS, ShardEntry
 from gwm.datasets.masks import NUM_ERRORS, Inputs, MaskRow, mask_rows
 from gwm.datasets.model import read_typical
 from gwm.datasets.samples import Sample
+from gwm.masks.videos import in_order, read_shard, shards_by_video
 from gwm.media.sandbox import sandboxed
 from gwm.media.video import probe
-from gwm.recordings.videos import in_order, read_shard, shards_by_video
 from gwm.report.page import Failure
 from gwm_model.images import anchor_positions
 

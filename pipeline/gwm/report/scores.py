@@ -16,6 +16,7 @@ from gwm.datasets.samples import Sample
 from gwm.report.curves import j_curve
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, ScoreTables, SequenceScores, write_report
+from gwm.runtime.executor import Executor
 from gwm.scoring.layouts import IMAGES
 from gwm.scoring.plan import ScoredFrames
 from gwm.scoring.table import FIGURES
@@ -33,7 +34,7 @@ def write_evaluate_report(
     table: pa.Table,
     summary: Mapping[str, Any],
     *,
-    on_ray: bool = False,
+    executor: Executor | None = None,
 ) -> None:
     """Writes report.html beside the scores."""
     if config.report.num_samples == 0:
@@ -41,7 +42,7 @@ def write_evaluate_report(
     flow = config.flow if config.refine.use_flow else None
     samples = extreme_samples(scored, table, config.report.num_samples)
     url = storage.join(config.output, NAME)
-    drawn = draw_samples(samples, config.decode, flow, on_ray=on_ray)
+    drawn = draw_samples(samples, config.decode, flow, executor=executor)
     write_report(url, evaluation_report(config, drawn, table, summary))
 
 

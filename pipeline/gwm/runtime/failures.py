@@ -2,8 +2,8 @@
 
 Two kinds of failure are kept apart. What a stage raises is an answer: units that cannot be done are caught by
 the stages and go to quarantine, so any exception that leaves a stage stops the job, and is not tried again. A
-worker or a machine that fails is an accident: its work is done again elsewhere, a bounded number of times. GPUs that
-fail are in `workers.py`.
+worker or a machine that fails is an accident: its work is done again elsewhere, a bounded number of times. A device
+that fails postpones its unit, and the executor retries that.
 """
 
 import re
@@ -67,6 +67,7 @@ def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> No
     # Every row is a block, for a row is a unit of work: planned clips go to different workers, one by one.
     context.target_max_block_size = 1
     # The driver looks ten times a second; a planning task that may be two rows ahead of it makes twenty a second.
+    # Ray has no public setting for this. A test checks that the private one still exists.
     context._max_num_blocks_in_streaming_gen_buffer = ROWS_AHEAD
     # A stage that hangs is an error that names it.
     context.execution_no_progress_timeout_s = no_progress_timeout_s

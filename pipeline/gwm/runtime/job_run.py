@@ -2,14 +2,12 @@
 
 import math
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
 from gwm.common import storage
 from gwm.common.console import say, say_once
-from gwm.common.errors import GwmError
 from gwm.common.fingerprint import WORK_SIZES, Scalar, result_values
 from gwm.common.local_ray import is_one_machine
 from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
@@ -23,7 +21,7 @@ from gwm.datasets.units import Outcome
 from gwm.inputs.archives import ALL_FIELDS
 from gwm.job import Job
 from gwm.media.sources import Source, value_range
-from gwm.runtime.engine import Stages, execute, in_rounds
+from gwm.runtime.executor import Executor, Stages
 from gwm.runtime.mlflow_logger import MlflowLogger
 from gwm.runtime.progress import JobProgress, UnitTotals, write_summary
 from gwm.runtime.resources import network_stage, torch_device, with_devices
@@ -101,7 +99,7 @@ def refinement_as_begun(config: SegmentConfig) -> RefineConfig:
 
 def for_workers(job: Job[Inference]) -> Job[Inference]:
     """The job as workers get it: on a cluster, with the driver's copy of weights that the model does not contain."""
-    if is_one_machine(job.config.placement):
+    if is_one_machine(job.config.placement) or (job.model is not None and not job.model.needs_anchors):
         return job
     return replace(
         job, config=replace(job.config, merge=with_shared_weights(job.config.merge, job.output.url))
@@ -151,47 +149,32 @@ class JobRun:
     job: Job[Any]
     logger: MlflowLogger
     progress: JobProgress
+    executor: Executor
     totals: UnitTotals = field(default_factory=UnitTotals)
-    failures: deque[bool] = field(default_factory=deque)
-    """Whether the last units that ended have failed, as many as are watched."""
     entries: Sequence[ShardEntry] = ()
     """The output's shards, once `sum_up` has listed them."""
     began: float = field(default_factory=time.monotonic)
-    on_ray: bool = False
     has_planned: bool = False
     is_main: bool = True
     """Whether it makes the command's output. MLflow gets the sums and datasets of no other job."""
 
-    def execute(self, stages: Stages, units: Iterable[Any]) -> Iterator[Any]:
-        """What the last stage makes of the units, with the job's placement."""
-        return execute(stages, units, self.job.config.placement, on_ray=self.on_ray)
-
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
-        """Runs the stages on the inputs that are still to do.
-
-        Gives what becomes of each unit when it ends, counted, shown and in the ledger. Where faulty devices have
-        postponed units, the stages run again.
-        """
+        """Runs the stages on the inputs that are still to do, and records each outcome in the ledger and the totals."""
         config: PrepareConfig | SegmentConfig = self.job.config
         ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
-        def one_round() -> Iterator[Any]:
-            """What is missing by now; what has failed in this run is not tried again in it."""
+        def pending() -> Iterable[Any]:
+            """Lists the inputs that are missing now. What has failed in this run is not tried again."""
             ledger.write()
             retry, self.has_planned = config.retry_quarantined and not self.has_planned, True
             known = self.job.output.take_up(retry=retry)
             self.totals.plan_anew()
-            to_do = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
-            return self.execute(stages, self.progress.counted(self.totals, to_do))
-
-        def has_budget_left() -> bool:
-            if getattr(config, "max_frames", None) is None:
-                return False
-            ledger.write()
-            return bool(inputs.clips_allowed(self.job.output.take_up()))
+            return self.progress.counted(
+                self.totals, inputs.to_do(self.job.output, known, retry=retry, tidy=True)
+            )
 
         try:
-            for outcome in _repeated(one_round, has_budget_left):
+            for outcome in self.executor.run(stages, pending):
                 if outcome.entry is not None:
                     ledger.add(outcome.entry)
                     self.progress.forget(outcome.entry.unit)
@@ -200,8 +183,7 @@ class JobRun:
                 for note in outcome.notes:
                     say_once(note)
                 self.totals.add(outcome)
-                self._watch(outcome)
-                reached = max(reached, self.totals.units.total())  # a new round begins to count anew
+                reached = max(reached, self.totals.units.total())  # a retry begins to count anew
                 self.progress.reach(reached, **self.totals.metrics())
                 if time.monotonic() - sent_s >= SECONDS_BETWEEN_SUMS:
                     self._send_sums()
@@ -214,23 +196,6 @@ class JobRun:
     def _send_sums(self) -> None:
         if self.is_main:
             self.logger.log_metrics(self.totals.metrics(), step=self.totals.units.total())
-
-    def _watch(self, outcome: Outcome) -> None:
-        """GwmError where most of the last units failed: it is not their inputs, then."""
-        if outcome.entry is None or not self.failures.maxlen:
-            return
-        has_failed = (
-            outcome.status == "quarantined"
-            or 2 * (outcome.num_errors - outcome.num_noai) > outcome.entry.num_rows
-        )
-        self.failures.append(has_failed)
-        num_failed, num_units = sum(self.failures), self.failures.maxlen
-        if has_failed and len(self.failures) == num_units and 2 * num_failed > num_units:
-            raise GwmError(
-                f"{num_failed} of the last {num_units} units failed, the latest for this reason: "
-                f"{outcome.reason.rstrip('.')}. Something else than the inputs may be wrong. What is finished stays: a "
-                "rerun with retry_quarantined=true goes on, and placement.watched_units=0 goes on in any case."
-            )
 
     def sum_up(self) -> dict[str, Any]:
         """What the summary says of the output, with what this run and others have added."""
@@ -245,16 +210,3 @@ class JobRun:
         """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
         return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values)
-
-
-def _repeated(
-    one_round: Callable[[], Iterator[Any]], has_budget_left: Callable[[], bool]
-) -> Iterator[Outcome]:
-    """The outcomes of all rounds; another follows for what short and motionless videos leave of a frame budget."""
-    while True:
-        has_added = False
-        for outcome in in_rounds(one_round):
-            has_added |= outcome.entry is not None
-            yield outcome
-        if not (has_added and has_budget_left()):
-            return

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from gwm.common import storage
-from gwm.common.console import say, say_once, version, without_secrets
+from gwm.common.console import inform, say, say_once, version, without_secrets
 from gwm.common.errors import GwmError, missing_package
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
@@ -186,7 +186,7 @@ class MlflowLogger:
                     step=step,
                     is_new=is_new,
                 )
-                say(f"gwm: MLflow has the segmenter as models:/{log_segmenter(run, files)}")
+                inform(f"gwm: MLflow has the segmenter as models:/{log_segmenter(run, files)}")
             is_stored.set()
 
         self._put(log)

@@ -1,6 +1,6 @@
 """Carries `Progress.within_unit` from Ray's workers to the driver, which otherwise sees only units that have ended.
 
-The reports pass through the key-value store of Ray's head, which costs no process. They are best effort.
+The reports pass through the job's `SharedState` actor. They are best effort.
 """
 
 import math
@@ -12,14 +12,15 @@ from threading import Event, Lock, Thread
 from uuid import uuid4
 
 import ray
-from ray.experimental import internal_kv
 
 from gwm.common.console import Progress
+from gwm.runtime.shared_state import shared_state
 
 SECONDS_BETWEEN_REPORTS = 2.0
 """A unit that is done sooner, as on a GPU, reports nothing once the stages are under way."""
 STARTING_S = 60.0
 """For so long quick units report too: they may wait for workers that are yet to start."""
+TIMEOUT_S = 10.0
 
 _sent_s = -math.inf
 """When this process last reported."""
@@ -29,7 +30,7 @@ _sent_s = -math.inf
 class ProgressRelay:
     """The reports of one pass through the stages; it travels to their workers."""
 
-    prefix: str = field(default_factory=lambda: f"gwm/progress/{uuid4().hex}/")
+    name: str = field(default_factory=lambda: uuid4().hex)
     began_s: float = field(default_factory=time.time)
 
     @contextmanager
@@ -41,7 +42,7 @@ class ProgressRelay:
 
         def put(fraction: float, unit: str) -> None:
             with suppress(Exception):
-                internal_kv._internal_kv_put(f"{self.prefix}{unit or worker}", str(fraction))
+                ray.get(shared_state().report.remote(self.name, unit or worker, fraction), timeout=TIMEOUT_S)
 
         def send(fraction: float, unit: str) -> None:
             global _sent_s
@@ -61,15 +62,15 @@ class ProgressRelay:
     @contextmanager
     def receiving(self) -> Iterator[Callable[[], None]]:
         """On the driver. Yields what to call before a result is counted: no report of its unit may come after that."""
-        is_over, lock = Event(), Lock()
+        is_over, lock, state = Event(), Lock(), shared_state()
 
         def receive() -> None:
             with lock, suppress(Exception):
-                for key in internal_kv._internal_kv_list(self.prefix):
-                    fraction = float(internal_kv._internal_kv_get(key))
-                    internal_kv._internal_kv_del(key)
+                for unit, fraction in ray.get(
+                    state.take_reports.remote(self.name), timeout=TIMEOUT_S
+                ).items():
                     if not is_over.is_set():
-                        Progress.within_unit(fraction, key.decode().removeprefix(self.prefix))
+                        Progress.within_unit(fraction, unit)
 
         def keep_receiving() -> None:
             while not is_over.wait(SECONDS_BETWEEN_REPORTS / 2):

@@ -105,11 +105,6 @@ def machines() -> list[dict[str, float]]:
     return [node["Resources"] for node in nodes if node["Alive"]]
 
 
-def patience_s() -> float:
-    """How long a stage may hang; not positive where it may for ever."""
-    return float(DataContext.get_current().execution_no_progress_timeout_s)
-
-
 def silence(name: str) -> None:
     """Takes a logger off the terminal; its log file stays."""
     logger = logging.getLogger(name)

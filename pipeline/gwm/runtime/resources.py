@@ -1,5 +1,6 @@
 """Which CPUs and GPUs the workers of each stage get. It is found out when a command begins."""
 
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
@@ -72,7 +73,7 @@ def say_device(config: Any) -> None:
     hint = " (device=cpu takes the CPUs)" if place.num_gpus else ""
     if not has_gpus:
         hint = "; no GPU was found (device=cuda insists on one)"
-    say_once(f"gwm: computing on {number:g} {resource}{'' if number == 1 else 's'}{hint}.")
+    say_once(f"gwm: computing on {number:g} {resource}{'' if number == 1 else 's'}{hint}.", logging.INFO)
 
 
 def num_cpus_at(at: ClusterPlacement) -> float:

@@ -16,13 +16,12 @@ from gwm.common.fingerprint import Scalar
 from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import set_up_torch, usable_gpus
 from gwm.config import SegmentConfig
-from gwm.datasets.masks import MaskRow, decode_mask
+from gwm.datasets.masks import MaskRow, decode_mask, mask_columns
 from gwm.datasets.model import Model, open_object_finder
 from gwm.media.images import decode_downscaled
 from gwm.media.pictures import encode_mask_png
 from gwm.media.sandbox import sandboxed
 from gwm.runtime.mlflow_models import IMAGE, served_values
-from gwm.stages.segment_images import mask_columns
 
 Answer = dict[str, Any]
 AT_ONCE = 8

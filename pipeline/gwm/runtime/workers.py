@@ -2,12 +2,11 @@
 
 An error of a GPU may last as long as the process. So the worker's process ends, and Ray starts a new one, which begins
 with the same unit (`DeviceWorker`). Where a new process fails too, the unit is postponed, and a later round gives it to
-other workers (`engine.in_rounds`).
+other workers (`executor.with_retries`).
 """
 
 import math
 import pickle
-import re
 import socket
 import time
 import traceback
@@ -24,19 +23,19 @@ from typing import Any, ClassVar
 import pyarrow as pa
 import ray
 import ray.data
-from ray._private.state import actors
 from ray.data import ActorPoolStrategy, Datasource
 from ray.data.block import Block, BlockMetadata
 from ray.data.datasource import ReadTask
 
-from gwm.common.errors import GwmError, UnitError
+from gwm.common.errors import GwmError
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
-from gwm.datasets.units import Ended, Failure, Input, Postponed, Unit
+from gwm.datasets.units import Ended, Failure, Input, Postponed
+from gwm.runtime.device_faults import after_device_fault, is_fault_of_device
 from gwm.runtime.failures import actor_options, task_options
 from gwm.runtime.progress_relay import ProgressRelay
 from gwm.runtime.resources import cpus_of, torch_device, torch_threads
-from gwm.stage import Stage, failed
-from gwm_model.errors import first_line
+from gwm.runtime.shared_state import num_restarts
+from gwm.stage import Stage
 
 Place = TaskPlacement | StagePlacement
 Row = dict[str, Any]
@@ -63,14 +62,6 @@ PAGE_S = 2.0
 """Units of a slow listing wait no longer for others: the watchdog sees only what has reached Ray."""
 SECONDS_TO_END = 60.0
 """For Ray to end a process; it takes a moment."""
-OWN_SHARE = 0.8
-"""Share of a GPU's memory that one process can have; the driver takes some."""
-
-DEVICE_WORDS = re.compile(
-    r"CUDA|cuda[A-Z]|CUDNN|cuDNN|CUBLAS|cuBLAS|cusolver|NVIDIA|can't allocate memory|unable to find an engine"
-)
-DEVICE_ERRORS = ("RuntimeError", "AcceleratorError", "OutOfMemoryError")
-"""Types of torch's errors; others that it derives from RuntimeError are mistakes of the code."""
 
 
 def run_on_ray(
@@ -124,6 +115,7 @@ def _on_ray(
 
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
+        stage.load("cpu", max(1, int(cpus_of(place))))
         for unit in pickle.loads(row["units"]):  # noqa: S301
             with relay.sending():
                 yield from map(_row, stage(unit))
@@ -177,14 +169,6 @@ def _filled(place: StagePlacement) -> tuple[int, float]:
     num_actors = max(1, int(room))
     free = max(0.0, num_cpus - max(1.0, num_cpus * SHARE_OF_OTHER_STAGES))
     return num_actors, min(cpus_of(place), math.floor(100 * free / num_actors) / 100)
-
-
-def is_fault_of_device(error: Exception) -> bool:
-    """Whether a GPU, its driver or its libraries failed, or memory is missing: the same work may succeed elsewhere."""
-    if isinstance(error, MemoryError):
-        return True
-    name, says = type(error).__name__, DEVICE_WORDS.search(str(error))
-    return name in DEVICE_ERRORS[1:] or (name == DEVICE_ERRORS[0] and says is not None)
 
 
 class DeviceWorker:
@@ -254,23 +238,18 @@ class DeviceWorker:
 
     def _given_up(self, unit: object, error: Exception) -> Failure | Postponed:
         self._num_faults, self._is_spent = self._num_faults + 1, True
-        if isinstance(unit, Unit) and is_too_large(error):
-            reason = f"it needs more memory than {device_name()} has: {first_line(error)}"
-            return failed(unit, self._stage.name(), UnitError(reason))
-        return Postponed(
-            source=str(getattr(unit, "source", "a part")),
-            reason=first_line(error),
-            device=device_name(),
+        result = after_device_fault(
+            error, unit, self._stage, on_gpu=self._resources[0] == "cuda", device=device_name()
+        )
+        if isinstance(result, Failure):
+            return result
+        return replace(
+            result,
             device_id=device_id(),
             worker=str(ray.get_runtime_context().get_actor_id()),
             num_workers=self._pool["num_workers"],
             shares_gpu=bool(self._pool["shares_gpu"]),
         )
-
-
-def num_restarts() -> int:
-    """How many processes this worker had before this one."""
-    return int(actors(ray.get_runtime_context().get_actor_id())["NumRestarts"])
 
 
 def device_id() -> str:
@@ -283,16 +262,6 @@ def device_name() -> str:
     """This worker's GPU and machine, for people."""
     gpus = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
     return f"GPU {' and '.join(gpus)} of {socket.gethostname()}" if gpus else socket.gethostname()
-
-
-def is_too_large(error: Exception) -> bool:
-    """Whether a GPU has no memory left though this process has almost all of it: no other worker would do better."""
-    if type(error).__name__ != "OutOfMemoryError":
-        return False
-    import torch
-
-    free, total = torch.cuda.mem_get_info()
-    return free + torch.cuda.memory_reserved() > OWN_SHARE * total
 
 
 class _NetworkWorker(DeviceWorker):

@@ -1,4 +1,1 @@
-"""Training on workers: the loop of one rank, its batches, checkpoints and messages, and Ray Train around it.
-
-A single step (loss, gradient, optimizer) is the method's, in gwm_model/learning/training.py.
-"""
+"""The second job: a segmenter is trained on flow shards, in one process or with Ray Train. Begin with `job.py`."""

@@ -19,6 +19,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from gwm.common import storage
+from gwm.common.errors import GwmError
 from gwm_model.networks.segmenter import Segmenter
 
 CHECKPOINTS_KEPT = 2
@@ -114,7 +115,9 @@ def from_bytes(content: bytes, segmenter: Segmenter, optimizer: torch.optim.Opti
         else:
             parameter, _, key = rest.partition(".")
             moments.setdefault(int(parameter), {})[key] = tensor
-    segmenter.load_state_dict(weights, strict=False)
+    if differing := weights.keys() ^ trained_weights(segmenter).keys():
+        raise GwmError(f"The checkpoint is of another network: only one of the two has {min(differing)}.")
+    segmenter.load_state_dict(weights, strict=False)  # a frozen backbone is not in it
     optimizer.load_state_dict({"state": moments, "param_groups": optimizer.state_dict()["param_groups"]})
     return TrainingState(**json.loads(_header(content)["__metadata__"]["state"]))
 

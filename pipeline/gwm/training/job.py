@@ -9,9 +9,9 @@ from gwm.datasets.flow_reader import FlowDataset, flow_of_training, fraction_rea
 from gwm.datasets.model import Model
 from gwm.job import Job
 from gwm.run import Run, SharedOptions, uses_ray
-from gwm.runtime.engine import Workload
 from gwm.runtime.job_run import resolve
 from gwm.runtime.registered_model import is_builtin, model_folder
+from gwm.runtime.workload import Workload
 from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
@@ -91,7 +91,7 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
         log = TrainingLog(job.output.url, run.logger, running.progress)
         work = TrainJob(config=job.config, segmenter=training.segmenter, flow=flow, events=Listener(log.take))
         with log.nested:
-            if running.on_ray:
+            if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
 
                 train_on_ray(work)

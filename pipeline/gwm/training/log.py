@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from typing import Any, Protocol
 
 from gwm.common import storage
-from gwm.common.console import Progress, say
+from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
 from gwm.runtime.mlflow_logger import MlflowLogger
 from gwm.training.checkpoints import TrainingState
@@ -46,7 +46,7 @@ class TrainingLog:
         if "state" in event:
             self._follow(event["state"])
             if event.get("begins") and self.state.step:
-                say(f"gwm: training goes on from step {self.state.step}.")
+                inform(f"gwm: training goes on from step {self.state.step}.")
         elif "prepared" in event:
             self._prepare(event["prepared"], event["total"])
         elif "reached" in event:

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import timm
 import torch
 from safetensors.torch import load_file, save_file
 
@@ -191,6 +192,44 @@ def test_wrong_weights_and_blocks_are_clear_errors(tmp_path: Path) -> None:
             load_backbone(replace(TINY_VIT, **values))
 
 
+def test_the_offline_setup_leaves_the_papers_merge_network_its_own_weights(
+    dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """DINO ViT-S/8 has the width and depth of DINOv2-S, and timm would resample the patches."""
+    dino, create_model, downloads = BackboneConfig(name="vit_small_patch8_224.dino"), timm.create_model, []
+
+    def create(name: str, pretrained: bool, **shape: object) -> torch.nn.Module:
+        downloads.append(pretrained)
+        return create_model(name, pretrained=False, **shape)
+
+    monkeypatch.setattr(timm, "create_model", create)
+    monkeypatch.setattr("gwm_model.networks.backbone.reach_hub", lambda _: None)
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", dinov2_weights)
+    assert weights_digest(load_backbone(dino)) != weights_digest(load_backbone(BackboneConfig()))
+    assert downloads == [True]
+    with pytest.raises(ValueError, match="its patches have 14 pixels, not 8"):
+        load_backbone(replace(dino, weights=dinov2_weights))
+
+
+@pytest.mark.parametrize(
+    ("name", "other", "options"),
+    [
+        ("resnet10t", "resnet10t", {"layers": (2, 1, 1, 1)}),
+        ("vit_tiny_patch16_224", "vit_tiny_patch16_224", {"init_values": 1e-5}),
+        ("vit_small_patch14_dinov2", "vit_small_patch14_reg4_dinov2", {}),
+    ],
+)
+def test_weights_with_more_layers_or_tokens_than_the_backbone_are_refused(
+    name: str, other: str, options: dict[str, object], tmp_path: Path
+) -> None:
+    config = BackboneConfig(name=name, blocks=(1, 2), weights=str(tmp_path / "weights.pth"))
+    torch.save(timm.create_model(name).state_dict(), config.weights)
+    load_backbone(config)  # with its classifier and the stages that are not used
+    torch.save(timm.create_model(other, **options).state_dict(), config.weights)
+    with pytest.raises(ValueError, match="does not fit the backbone"):
+        load_backbone(config)
+
+
 def test_a_variable_names_weights_that_take_the_place_of_a_download(
     dinov2_weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +240,8 @@ def test_a_variable_names_weights_that_take_the_place_of_a_download(
     maps = backbone(torch.rand(1, 3, 56, 84))
     assert [tuple(each.shape) for each in maps] == [(1, 384, 4, 6)] * 2
     assert (backbone.network.cls_token == 1).all()
+    save_file({"foreign": torch.zeros(3)}, tmp_path / "foreign.safetensors")
+    monkeypatch.setenv("GWM_BACKBONE_WEIGHTS", str(tmp_path / "foreign.safetensors"))
     with pytest.raises(ValueError, match=r"^GWM_BACKBONE_WEIGHTS: .* does not fit the backbone vit_tiny"):
         load_backbone(replace(TINY_VIT, weights="pretrained"))
     digest = weights_digest(backbone)

@@ -135,3 +135,18 @@ def test_the_time_left_is_known_however_often_the_count_advances(per_s: float) -
     for done in range(101):
         rate.see(7 + done / per_s, done)
     assert rate.left_s(300) == pytest.approx(200 / per_s)
+
+
+def test_a_program_can_collect_messages_and_silence_progress() -> None:
+    program = f"""
+import logging.handlers, gwm
+logger = logging.getLogger("gwm")
+logger.handlers = [kept := logging.handlers.BufferingHandler(9)]
+logger.setLevel(logging.WARNING)
+from gwm.common.console import inform, say
+inform("fine")
+say("100% of https://me:secret@host/a.jpg failed")
+{USE}
+assert [record.getMessage() for record in kept.buffer] == ["100% of https://host/a.jpg failed"]
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""

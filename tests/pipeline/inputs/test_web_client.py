@@ -303,7 +303,7 @@ LOAD = """
 import resource, sys
 from gwm.config import DecodeLimits
 from gwm.media.frames import FrameList
-from gwm.stages.load_chunk import load_stills
+from gwm.masks.load_chunk import load_stills
 resource.setrlimit(resource.RLIMIT_DATA, (2 * 2**30, resource.RLIM_INFINITY))
 urls = tuple(f"{sys.argv[1 + number % 4]}/a.jpg?{number}" for number in range(24))
 errors = load_stills(FrameList(kind="files", urls=urls), DecodeLimits(), num_threads=4).errors

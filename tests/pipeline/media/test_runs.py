@@ -1,13 +1,14 @@
 import numpy as np
 import pytest
 
+from gwm.flow import plan_clips
+from gwm.flow.decode_clip import DecodeClip
+from gwm.masks import load_chunk
+from gwm.masks.load_chunk import LoadChunk
 from gwm.media import frames
 from gwm.media.ffmpeg import streams
 from gwm.media.sources import Source
 from gwm.media.video import close_video, probe
-from gwm.stages import load_chunk, plan_clips
-from gwm.stages.decode_clip import DecodeClip
-from gwm.stages.load_chunk import LoadChunk
 from gwm_model.config import RefineConfig
 
 MOST = 1.3
@@ -62,8 +63,8 @@ def test_hardly_any_frame_is_decoded_twice(
     job = segment_stages.job(config)
     size_px = job.model.inputs.size
     images, anchors = [], dict[int, list]()
-    for chunk in each_run_elsewhere(LoadChunk, job, segment_stages.plan(config)):
-        loaded, chunk.loaded = chunk.loaded, None
+    for unit in each_run_elsewhere(LoadChunk, job, segment_stages.plan(config)):
+        chunk, loaded = unit.chunk, unit.loaded
         assert len(loaded.pictures) == len(loaded.images) == len(chunk.frame_index)
         images.append(loaded.images)
         anchors.setdefault(chunk.window_start, []).append(loaded.anchors)

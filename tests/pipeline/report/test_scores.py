@@ -7,6 +7,7 @@ import cv2
 import numpy as np
 
 from gwm.config import DecodeLimits, EvaluateConfig, ReportConfig
+from gwm.evaluation.score_sequence import ScoreMasks
 from gwm.media.images import decode_image
 from gwm.media.scenes import render_scene, write_davis_layout
 from gwm.report.curves import j_curve, loss_curve
@@ -17,7 +18,6 @@ from gwm.scoring.layouts import read_layout
 from gwm.scoring.plan import plan_scores
 from gwm.scoring.predictions import find_predictions
 from gwm.scoring.table import protocol_means, score_summary, score_table
-from gwm.stages.score_sequence import ScoreMasks
 from tests.pipeline.conftest import pass_stages
 
 LIMITS = DecodeLimits()

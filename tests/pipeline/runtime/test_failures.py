@@ -15,12 +15,12 @@ from ray.exceptions import RaySystemError
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
+from gwm.flow.decode_clip import DecodeClip
 from gwm.runtime import failures
-from gwm.runtime.engine import execute
+from gwm.runtime.executor import Executor
 from gwm.runtime.failures import failure_sentence, unwrap
 from gwm.runtime.ray_start import start_ray, using_ray
 from gwm.stage import Stage
-from gwm.stages.decode_clip import DecodeClip
 from tests.few_workers import words_of
 
 TASK, POOL = TaskPlacement(num_cpus=0.5), StagePlacement(num_cpus=0.5, num_actors=1)
@@ -93,7 +93,7 @@ class HangOnThree(Stage[int, int]):
 def five_by(stage: Stage[int, int]) -> list[int]:
     """What a stage makes of five units."""
     place = POOL if stage.has_network else TASK
-    return list(execute([stage], range(5), SimpleNamespace(**{stage.name(): place}), on_ray=True))
+    return list(Executor(SimpleNamespace(**{stage.name(): place}), on_ray=True).run([stage], range(5)))
 
 
 def sentence_of(stage: Stage[int, int]) -> str:
@@ -174,7 +174,7 @@ def test_a_bug_in_a_stage_stops_the_job_with_its_traceback(
 ) -> None:
     make_video(num_frames=16)
     config = stages.config()
-    monkeypatch.setattr("gwm.learning.flow.DecodeClip", DecodeClipWithBug)
+    monkeypatch.setattr("gwm.flow.job.DecodeClip", DecodeClipWithBug)
     assert main(["prepare", *words_of(config), "--debug"]) == 1
     said = capfd.readouterr().err
     assert "in breaks" in said

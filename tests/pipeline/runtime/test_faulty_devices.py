@@ -20,11 +20,11 @@ from gwm.common import torch_setup
 from gwm.common.errors import GwmError
 from gwm.common.placement import StagePlacement
 from gwm.datasets.units import Clip
-from gwm.runtime import workers
-from gwm.runtime.engine import execute, in_rounds
-from gwm.runtime.workers import is_fault_of_device
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.runtime import device_faults, workers
+from gwm.runtime.device_faults import is_fault_of_device
+from gwm.runtime.executor import Executor
 from gwm.stage import Stage
-from gwm.stages.estimate_flow import EstimateFlow
 from tests.few_workers import words_of
 
 SCRIPT = """
@@ -106,7 +106,7 @@ def run(words: list[str]) -> None:
     """Prints the units of gwm prepare with a faulty GPU, those that a lost one did, and what a job says without any."""
     from gwm.commands import prepare
     from gwm.common.load_config import load_config
-    from gwm.learning import flow
+    from gwm.flow import job as flow
 
     flow.EstimateFlow = FlowOnFaultyGpu  # type: ignore[misc]
     workers._NetworkWorker = HurriedWorker  # type: ignore[misc]
@@ -114,12 +114,12 @@ def run(words: list[str]) -> None:
     print(json.dumps(prepare.prepare(config)["units"]))
     left, done = [*range(40)], []
     stage, place = OnLostGpu(Path(config.output).parent), SimpleNamespace(on_lost_gpu=TWO)
-    for unit, gpu in in_rounds(lambda: execute([stage], [*left], place, on_ray=True)):
+    for unit, gpu in Executor(place, on_ray=True).run([stage], lambda: [*left]):
         left.remove(unit)
         done.append(gpu)
     print(json.dumps({gpu: done.count(gpu) for gpu in "01"}))
     try:
-        list(in_rounds(lambda: execute([Fails()], range(20), SimpleNamespace(fails=TWO), on_ray=True)))
+        list(Executor(SimpleNamespace(fails=TWO), on_ray=True).run([Fails()], lambda: range(20)))
     except GwmError as error:
         print(json.dumps(str(error)))
 
@@ -138,8 +138,8 @@ def test_a_faulty_gpu_leaves_its_units_to_others_and_ends_the_job_only_where_the
     assert units == {"done": 8, "skipped": 0, "quarantined": 0}
     assert not (Path(config.output) / "quarantine").exists()
     assert by_gpu == {"0": 30, "1": 10}
-    assert sentence.startswith("What is left fails on every device that tried it, at last ")
-    assert sentence.endswith(f": {FAULT}. What is finished stays, and a rerun goes on.")
+    assert sentence.startswith("The remaining work failed on every device that tried it, last ")
+    assert sentence.endswith(f": {FAULT}. Completed work is saved; rerun the command to resume.")
 
 
 def test_a_device_is_to_blame_for_its_errors_and_not_for_mistakes_in_the_code(
@@ -165,5 +165,5 @@ def test_a_device_is_to_blame_for_its_errors_and_not_for_mistakes_in_the_code(
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 70)
     for free, is_too_large in ((20, True), (5, False)):  # of 100; others have the rest
         monkeypatch.setattr(torch.cuda, "mem_get_info", lambda free=free: (free, 100))
-        assert workers.is_too_large(torch.OutOfMemoryError("x")) == is_too_large
-        assert not workers.is_too_large(MemoryError())
+        assert device_faults.is_too_large(torch.OutOfMemoryError("x")) == is_too_large
+        assert not device_faults.is_too_large(MemoryError())

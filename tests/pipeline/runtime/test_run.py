@@ -1,6 +1,5 @@
 """What a command does with what becomes of its units; the stages that make them are left out."""
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 
 from gwm.common.errors import GwmError
+from gwm.common.placement import PreparePlacement
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, TrainTrackingConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
@@ -18,9 +18,10 @@ from gwm.job import Job
 from gwm.report import draw
 from gwm.run import SharedOptions, open_run
 from gwm.runtime import job_run as runs
-from gwm.runtime.engine import Workload
+from gwm.runtime.executor import Executor
 from gwm.runtime.job_run import JobRun
 from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.runtime.workload import Workload
 
 
 def unit(status: Status, number: int = 0, **values: Any) -> Outcome:
@@ -51,15 +52,17 @@ class Seen:
         progress = SimpleNamespace(
             reach=lambda done, **_: None, forget=lambda name: None, counted=lambda totals, inputs: inputs
         )
-        config = PrepareConfig(videos="in", output=str(output))
+        config = PrepareConfig(
+            videos="in", output=str(output), placement=PreparePlacement(watched_units=watched)
+        )
         job = Job(command="prepare", config=config, output=Dataset(url=config.output), values={})
         parts: Any = {"logger": logger, "progress": progress}
-        self.run = JobRun(job=job, failures=deque(maxlen=watched), **parts)
+        self.run = JobRun(job=job, executor=Executor(config.placement), **parts)
 
     def units(self) -> Iterator[Outcome]:
         inputs: Any = SimpleNamespace(to_do=lambda *_, **__: iter(()))
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(runs, "execute", lambda *_, **__: iter(self.rounds.pop(0)))
+            patch.setattr(Executor, "run_once", lambda *_, **__: iter(self.rounds.pop(0)))
             yield from self.run.units([], inputs)
 
 
@@ -88,7 +91,7 @@ def test_a_round_in_which_every_device_fails_ends_at_once_and_a_second_one_ends_
     failing = [postponed(worker) for _ in range(3) for worker in "ab"]
     seen = Seen(tmp_path, [unit("done"), *failing, unit("done", 99)], [*failing, unit("done", 99)])
     ended = []
-    with pytest.raises(GwmError, match=r"at last a\.mp4 on GPU of b: CUDA error\."):
+    with pytest.raises(GwmError, match=r"last a\.mp4 on GPU of b: CUDA error\."):
         ended.extend(map(name, seen.units()))
     assert ended == ["u0"]
 
@@ -111,7 +114,7 @@ def test_most_of_the_last_units_failed_and_the_job_says_why(tmp_path: Path) -> N
         seen, ended = Seen(tmp_path, [*fine, failed, masks, last, last], watched=4), []
         with pytest.raises(GwmError, match=f"3 of the last 4 units failed, .* reason: {last.reason}"):
             ended.extend(seen.units())
-        assert len(ended) == 5
+        assert len(ended) == 6
 
 
 def test_mlflow_gets_sums_now_and_then_and_always_the_last(
@@ -164,7 +167,7 @@ def test_an_error_of_a_command_keeps_its_own_cause(tmp_path: Path, monkeypatch: 
     job = SimpleNamespace(config=config)
     with pytest.raises(ImportError) as of_run, open_run(job, SharedOptions.of(config), Workload.of(())):
         fail()
-    monkeypatch.setattr(draw, "execute", fail)
+    monkeypatch.setattr(Executor, "run", fail)
     with pytest.raises(ImportError) as of_report:
         draw.draw_samples([SimpleNamespace(name="", frame_index=None)], DecodeLimits(), None)
     assert str(of_run.value.__cause__) == str(of_report.value.__cause__) == "no room"

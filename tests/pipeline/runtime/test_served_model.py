@@ -17,13 +17,13 @@ from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.datasets.masks import MaskRow, decode_mask, encode_mask
 from gwm.datasets.model import Model
+from gwm.evaluation.score_model import ScoreModel
 from gwm.media.scenes import render_scene
 from gwm.runtime.job_run import resolve
 from gwm.runtime.mlflow_models import REQUIREMENTS, served_values
 from gwm.runtime.served_model import _load_pyfunc
 from gwm.scoring.layouts import read_layout
 from gwm.scoring.plan import plan_scores
-from gwm.stages.score_model import ScoreModel
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 from tests.pipeline.conftest import pass_stages

@@ -1,0 +1,157 @@
+"""Checks the config of `gwm segment`, and decides what the command will do, before anything is trained or written."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+
+from gwm.common import storage
+from gwm.common.errors import GwmError
+from gwm.common.fingerprint import Scalar
+from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
+from gwm.datasets.dataset import Dataset
+from gwm.datasets.model import Model, check_finder, check_refinement
+from gwm.datasets.to_do import JobInputs
+from gwm.job import Job
+from gwm.masks.job import masks_job, own_model
+from gwm.masks.overlays import videos_of
+from gwm.recordings.students.job import trains_per_camera
+from gwm.recordings.tracks.job import with_tracking
+from gwm.roi import RegionsOfInterest
+from gwm.run import SharedOptions
+from gwm.runtime.registered_model import model_folder
+from gwm.runtime.workload import Workload
+from gwm.scoring.example_files import examples_digest, read_example_masks
+from gwm_model.config import CONFIG_FILE
+
+if TYPE_CHECKING:
+    from gwm.learning.plan import LearningPlan
+
+
+@dataclass(frozen=True, kw_only=True)
+class SegmentPlan:
+    """What one `gwm segment` command will do."""
+
+    config: SegmentConfig
+    """As the user gave it."""
+    inputs: JobInputs
+    job: Job[SegmentConfig]
+    """The masks job. It has no model while there is `learning` to do."""
+    learning: "LearningPlan | None" = None
+    contents: Mapping[str, Scalar]
+    """As in `masks_job`."""
+    kept_types: list[tuple[str, str]]
+    """As in `Dataset`."""
+    roi: RegionsOfInterest
+
+    @property
+    def options(self) -> SharedOptions:
+        """The options that all of the command's jobs share."""
+        return SharedOptions.of(self.config, self.learning.job if self.learning else None)
+
+    @cached_property
+    def workload(self) -> Workload:
+        """The masks and tracks that are missing."""
+        masks = Workload.left_of(self.job, self.inputs)
+        return with_tracking(masks, self.config, partial(videos_of, self.inputs))
+
+
+def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
+    """Returns the plan, or raises a GwmError for whatever cannot work."""
+    inputs = JobInputs(config) if inputs is None else inputs
+    check_refinement(config.refine)
+    kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
+    roi.check(inputs, config.decode, config.output)
+    begun = Dataset.found(config.output)
+    contents = _contents(config, inputs, begun)
+    model = _existing_model(config, inputs, has_served=begun is not None)
+    job = masks_job(config, inputs, model, contents)
+    job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
+    learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
+    start = learning.job.model if learning else model
+    check_finder(config, merges=lambda: start is not None and start.needs_anchors)
+    return SegmentPlan(
+        config=config,
+        inputs=inputs,
+        job=job,
+        learning=learning,
+        contents=contents,
+        kept_types=kept_types,
+        roi=roi,
+    )
+
+
+def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
+    """The values that decide the masks beside the config and the model: the examples, and per-camera training."""
+    examples_sha256 = config.examples and examples_digest(read_example_masks(config.examples, config.decode))
+    if config.makes_model:
+        check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
+    contents: dict[str, Scalar] = {} if config.examples is None else {"examples_sha256": examples_sha256}
+    if begun.record.number("direct") if begun else trains_per_camera(config, inputs, own_model(config)):
+        contents["direct"] = True
+    return contents
+
+
+def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: bool) -> Model | None:
+    """The given model, or the one that an earlier run has made; None if the command has yet to make it."""
+    if not config.makes_model:
+        url = model_folder(str(config.model), config.tracking, config.output)
+    elif storage.exists(storage.join(url := own_model(config), CONFIG_FILE)):
+        check_learned(config, inputs)
+    else:
+        return None
+    return Model.open(url, config.input_scales, has_served=has_served)
+
+
+def check_learned(config: SegmentConfig, images: JobInputs) -> None:
+    """GwmError if the output's own model has learned from other images, or has started from another model."""
+    learned_from = Dataset.read(own_model(config), kind="model").record.inputs
+    if learned_from != storage.absolute(config.images):
+        raise GwmError(
+            f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
+            f"{config.images}, or choose another output."
+        )
+    if config.model is not None:
+        learning_plan(config, images)
+
+
+def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool = True) -> "LearningPlan":
+    """How the command learns its model; GwmError if it cannot."""
+    from gwm.learning.plan import plan_learning
+
+    learning = AdaptConfig(
+        images=config.images,
+        output=own_model(config),
+        model=config.model,
+        examples=config.examples,
+        precision=config.precision,
+        report=ReportConfig(num_samples=0),  # that of the masks shows the same
+    )
+    return plan_learning(SharedOptions.of(config).applied_to(learning), images, needs_flow=needs_flow)
+
+
+def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:
+    """The values of a begun output that a model which is yet to be learned may turn out to have.
+
+    That is possible only if the output was made by a model of its own, which somebody has deleted since.
+    """
+    if begun is None or begun.record.text("model") != job.values["model"]:
+        return []
+    keys = {*begun.record.values, *job.values}
+    by_examples = [key for key in keys if key.startswith("refine.") and job.config.examples]
+    return ["model_sha256", *by_examples]
+
+
+def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None) -> None:
+    """GwmError if the output or its model was begun with other examples than those that have the digest `now`."""
+    before = begun.record.text("examples_sha256") if begun else now
+    if before != now:
+        made = "without examples" if before is None else "with other examples" if now else "with examples"
+        start = (
+            f", and add model={config.output}/model to start from its model"
+            if now and config.model is None
+            else ""
+        )
+        raise GwmError(
+            f"{config.output} was made {made}, and no output mixes two models: choose another output{start}."
+        )

@@ -1,0 +1,57 @@
+"""The flow job turns videos into flow shards. `gwm prepare` runs it, and so does `gwm adapt` for videos."""
+
+from dataclasses import replace
+from typing import Any
+
+from gwm.common.console import say
+from gwm.config import PrepareConfig
+from gwm.datasets.to_do import JobInputs
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
+from gwm.job import Job
+from gwm.run import Run
+from gwm.runtime.executor import Stages
+from gwm.runtime.job_run import JobRun, resolve
+from gwm.runtime.workload import Workload
+
+
+def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
+    """The job; nothing is written."""
+    config = config if config.estimate_flow.has_network else replace(config, device="cpu")
+    return resolve("prepare", config, sources=videos)
+
+
+def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
+    """Writes the shards that a begun job lacks; returns its summary."""
+    stages = (
+        PlanClips(job),  # a video -> its clips; reads packets
+        DecodeClip(job),  # bound by the codec
+        EstimateFlow(job),  # bound by the network, which every worker of its pool holds
+        WriteFlowShard(job),  # bound by storage
+    )
+    with run.start(job, workload, unit="clips") as running:
+        # Short and motionless videos leave some of a frame budget, which the next pass gives to the others.
+        while _add_clips(running, stages, videos) and _has_budget_left(job, videos):
+            pass
+        return running.write_summary(
+            videos=running.totals.num_inputs,
+            rows=running.totals.num_rows,
+            motionless_clips=sum(entry.is_video for entry in job.output.skipped()),
+            **running.sum_up(),
+        )
+
+
+def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
+    """Runs the stages on the missing clips; returns whether any was settled."""
+    has_added = False
+    for clip in running.units(stages, videos):
+        has_added |= clip.entry is not None
+        if clip.reason:
+            say(f"{clip.source}: {clip.reason}")
+    return has_added
+
+
+def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:
+    return job.config.max_frames is not None and bool(videos.clips_allowed(job.output.take_up()))

@@ -1,0 +1,207 @@
+"""The units of work of the masks job. Each stage wraps a chunk in a type that says what it holds by then.
+
+ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Protocol, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from gwm.config import SegmentConfig
+from gwm.datasets.flow_reader import VideoFlow
+from gwm.datasets.masks import MaskRow
+from gwm.datasets.units import Unit, WithData
+from gwm.job import Job
+from gwm.media.frames import FrameList
+from gwm.media.images import Mask
+from gwm.media.sources import Source
+from gwm.media.video import Clock, Frames, Look
+from gwm.roi import RegionsOfInterest
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrameSpec:
+    """How a predictor wants the frames of a video to be loaded."""
+
+    input_px: tuple[int, int]
+    needs_anchors: bool = False
+    needs_pictures: bool = False
+    """Whether postprocessing reads the downscaled frames."""
+    decoding_share: float = 0.0
+    """The share of a chunk's time that decoding takes, where progress should show it."""
+
+
+class Predictor(Protocol):
+    """Makes the masks of chunks. It holds no weights, travels with each chunk, and compares by value."""
+
+    def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
+        """How to load the frames of a video of this size."""
+        ...
+
+    def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> "Network":
+        """Loads the network onto a worker's device."""
+        ...
+
+    def encode(
+        self, job: Job[SegmentConfig], predicted: "PredictedChunk", roi: RegionsOfInterest
+    ) -> "MaskedChunk":
+        """Postprocesses the network's outputs into rows of a shard. This needs no weights."""
+        ...
+
+
+@dataclass(slots=True, kw_only=True)
+class _BaseChunk(Unit):
+    names: Sequence[str]
+    """The names of the images, or the name of the video."""
+    files: FrameList
+    """Where the images are. For a video these are the frames of the chunk's whole window."""
+    predictor: Predictor
+    inputs: Sequence[Source] = ()
+    """The images or the video, with their keys and columns."""
+    archive: str | None = None
+    """The name of the archive that holds them."""
+
+
+@dataclass(slots=True, kw_only=True)
+class ImageChunk(_BaseChunk):
+    """Still images that become one shard."""
+
+    is_video: ClassVar[bool] = False
+    ahead: Sequence[str] = ()
+    """In the first of several consecutive chunks, the URLs of the others, so that they can be downloaded ahead."""
+
+
+@dataclass(slots=True, kw_only=True)
+class VideoChunk(_BaseChunk):
+    """Consecutive frames of a video that become one shard. A window is a few chunks that are decoded together."""
+
+    is_video: ClassVar[bool] = True
+    video: str
+    """Identifies the video's content, by its name and size."""
+    frame_index: Sequence[int]
+    """The numbers of the frames in the video."""
+    height_px: int
+    width_px: int
+    start: int = 0
+    """The position of its first frame among the frames that are segmented."""
+    window_start: int = 0
+    """The position of its window's first frame."""
+    chunk_images: int | None = None
+    """The size at which the window is cut into chunks; None takes that of the config."""
+    pts_s: Sequence[float] = ()
+    """The times of its frames; empty for a folder of frames."""
+    clock: Clock | None = None
+    look: Look | None = None
+    """How a player shows the video; None for a folder of frames."""
+    is_continued: bool = False
+    """Whether the worker that decodes this chunk also decodes the next one."""
+
+
+Chunk = ImageChunk | VideoChunk
+
+
+@dataclass(slots=True, kw_only=True)
+class LoadedImages:
+    """A chunk's images, and what decides which object they show."""
+
+    images: Frames | None = None
+    """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
+    sizes_px: Sequence[tuple[int, int]]
+    """Displayed height and width of every image; an image is turned as its EXIF data asks."""
+    errors: Sequence[str]
+    """For every image why it cannot be read, or an empty text."""
+    pictures: Sequence[bytes] = ()
+    """The readable images, downscaled, as JPEGs."""
+    decoded: Sequence[npt.NDArray[np.uint8]] = ()
+    """The pixels of `pictures`, if they were decoded for a GPU's crop refinement."""
+    resized: Sequence[npt.NDArray[np.uint8]] | None = None
+    """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
+    shots: Sequence[int] = ()
+    """The number of each frame's shot; empty if the model needs no anchors."""
+    anchors: Frames | None = None
+    """The frames that decide what the object is in these shots."""
+    anchor_shots: Sequence[int] = ()
+    """The shot of each anchor."""
+    flow: VideoFlow | None = None
+    """The frames' optical flow, where masks are refined by it."""
+
+    @property
+    def frames(self) -> list[npt.NDArray[np.uint8]]:
+        """A video's `images`, one by one."""
+        return [] if self.images is None else [*self.images]
+
+    def readable(self, values: Iterable[T]) -> list[T]:
+        """Filters values, one for each image, to those of the readable images."""
+        return [value for value, error in zip(values, self.errors, strict=True) if not error]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Regions:
+    """The network's outputs for a chunk, as arrays that travel to the postprocessing stage."""
+
+    masks: Sequence[npt.NDArray[np.float32]]
+    """[K, h, w] of each image: the regions' probabilities; K is 0 unless they are written."""
+    object_probability: Sequence[npt.NDArray[np.float32]]
+    """[h, w] of each image."""
+
+
+@dataclass(slots=True)
+class ChunkWithData(WithData):
+    """A chunk with what the stages have computed for it so far."""
+
+    chunk: Chunk
+
+    @property
+    def work_unit(self) -> Unit:
+        """The chunk."""
+        return self.chunk
+
+
+@dataclass(slots=True)
+class LoadedChunk(ChunkWithData):
+    """A chunk with its decoded images."""
+
+    loaded: LoadedImages
+
+
+@dataclass(slots=True)
+class PredictedChunk(ChunkWithData):
+    """A chunk with the network's outputs, and only those of its images that postprocessing still needs."""
+
+    loaded: LoadedImages
+    regions: Regions
+
+
+@dataclass(slots=True)
+class MaskedChunk(ChunkWithData):
+    """A chunk with the rows of its shard."""
+
+    masks: list[MaskRow]
+    overlay: bytes = b""
+    """Its encoded part of the overlay video, if the predictor has drawn that."""
+
+
+Network = Callable[[LoadedChunk], PredictedChunk]
+"""A predictor's loaded network."""
+
+
+def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:
+    """The region of interest of each readable image; None where that is the whole image."""
+    names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
+    return [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
+
+
+def rows_of(chunk: Chunk, loaded: LoadedImages, columns: Iterable[Mapping[str, Any]]) -> list[MaskRow]:
+    """A chunk's rows in order: the `columns` of each readable image, and the error of each other one."""
+    readable, rows = iter(columns), []
+    for number, error in enumerate(loaded.errors):
+        source = chunk.names[0 if chunk.is_video else number]
+        frame_index = int(chunk.frame_index[number]) if isinstance(chunk, VideoChunk) else None
+        values: Mapping[str, Any] = {"error": error} if error else next(readable)
+        rows.append(MaskRow(source=source, frame_index=frame_index, **values))
+    return rows

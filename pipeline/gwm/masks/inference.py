@@ -1,0 +1,198 @@
+"""Batch inference with the job's model: the network's pass over a chunk, and its postprocessing into rows."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import groupby
+from typing import Any
+
+import cv2
+import numpy as np
+import torch
+
+from gwm.common import storage
+from gwm.common.console import Progress
+from gwm.common.torch_setup import set_up_torch
+from gwm.config import SegmentConfig
+from gwm.datasets.masks import MaskRow, decode_mask, encode_mask, mask_columns
+from gwm.datasets.model import open_object_finder, read_cached_logits
+from gwm.job import Job
+from gwm.masks.chunks import (
+    Chunk,
+    LoadedChunk,
+    LoadedImages,
+    MaskedChunk,
+    PredictedChunk,
+    Regions,
+    VideoChunk,
+    rows_of,
+    watched_regions,
+)
+from gwm.media.images import Mask
+from gwm.media.pictures import encode_png
+from gwm.roi import RegionsOfInterest
+from gwm_model.cores import on_all_cores
+from gwm_model.images import Downscaled, as_pixels
+from gwm_model.inference.object_finder import ObjectFinder, VideoDecision
+from gwm_model.networks.precision import precision_on
+from gwm_model.postprocessing.components import separate_objects
+from gwm_model.postprocessing.matting import soft_edges
+from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
+
+PASSES = 2.3
+"""The work on an image, in passes through the network: itself, its crop, and postprocessing."""
+OPACITIES = 16
+"""Steps from nothing to opaque, so that the edges of an object take few bytes."""
+
+
+def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectFinder:
+    """The job's model on a worker's device."""
+    config, model, output = job.config, job.model, job.output
+    if model is None:
+        raise ValueError("segmenting needs a model")
+    set_up_torch(num_threads, device)
+    if config.precision == "auto" and not output.record.auto_int8:
+        config = replace(config, precision=precision_on(device, "auto"))
+    finder = open_object_finder(config, model, device)
+    if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
+        finder = replace(finder, cached_logits=read_cached_logits(model.url))
+    return finder
+
+
+class ModelNetwork:
+    """The job's model, loaded onto a worker's device."""
+
+    def __init__(
+        self, job: Job[SegmentConfig], device: str, num_threads: int, notes: Sequence[str] = ()
+    ) -> None:
+        self._config, self._notes, self._roi = job.config, notes, RegionsOfInterest.of(job.output)
+        self._finder = replace(finder_of(job, device, num_threads), progress=self._count)
+        self._num_images = self._num_passes = 0
+        self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
+        """The last window of a video, and what the object is in its shots: the window's other chunks need it too."""
+
+    def __call__(self, unit: LoadedChunk) -> PredictedChunk:
+        """Runs the network, and drops the images that postprocessing does not read."""
+        chunk, loaded, config = unit.chunk, unit.loaded, self._config
+        chunk.notes = [*chunk.notes, *self._notes]
+        self._num_images, self._num_passes = len(loaded.errors), 0
+        outputs = self._predict(chunk, loaded)
+        is_refined = config.refine.uses_decoder(still=not chunk.is_video)
+        pictures = loaded.pictures if not is_refined or config.write_segments or config.write_alpha else []
+        kept = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures)
+        return PredictedChunk(chunk, kept, as_regions(outputs, with_masks=config.write_segments))
+
+    def _count(self, num_passes: int) -> None:
+        """Reports progress: on CPUs, a chunk takes most of a minute."""
+        self._num_passes += num_passes
+        Progress.within_unit(self._num_passes / (PASSES * self._num_images))
+
+    def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
+        """The network's outputs for a chunk's readable images."""
+        images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
+        if not isinstance(chunk, VideoChunk):
+            return self._finder.predict(images, loaded.resized, within=watched)
+        outputs = list[NetworkOutput]()
+        for own, decision in self._decisions(chunk, loaded):
+            flow = loaded.flow and loaded.flow.pick(own)
+            outputs += self._finder.predict(
+                images[own], loaded.frames[own], decision=decision, flow=flow, within=watched[own]
+            )
+        return outputs
+
+    def _decisions(self, chunk: VideoChunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
+        """A chunk's frames in order, in groups in which the same regions are the object."""
+        if loaded.frames and not self._finder.needs_anchors:
+            yield slice(None), VideoDecision.second_region(self._finder.device)
+            return
+        stop = 0
+        for shot, frames in groupby(loaded.shots):
+            start, stop = stop, stop + len([*frames])
+            yield slice(start, stop), self._decision(chunk, loaded, shot)
+
+    def _decision(self, chunk: VideoChunk, loaded: LoadedImages, shot: int) -> VideoDecision:
+        """Decides by a shot's anchors which regions are its object."""
+        window = chunk.video, chunk.window_start
+        if self._decided[0] != window:
+            self._decided = window, {}
+        decisions = self._decided[1]
+        if shot not in decisions and loaded.anchors is not None:
+            anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
+            decisions[shot] = self._finder.decide_by_anchors(torch.from_numpy(anchors))
+        return decisions[shot]
+
+
+def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) -> Regions:
+    """A network's outputs as arrays, which can travel to a worker on another machine."""
+    return Regions(
+        masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
+        object_probability=[each.probability.numpy() for each in outputs],
+    )
+
+
+def postprocess_chunk(
+    predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest, *, is_refined: bool
+) -> MaskedChunk:
+    """Turns a chunk's probabilities into masks; `is_refined` says that they follow the images' edges already."""
+    chunk, loaded, regions = predicted.chunk, predicted.loaded, predicted.regions
+    outputs = [
+        NetworkOutput(
+            torch.from_numpy(masks), torch.empty(0), torch.from_numpy(probability), is_refined=is_refined
+        )
+        for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
+    ]
+    sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
+    rows = rows_of(chunk, loaded, object_masks(outputs, sizes_px, loaded.pictures, config, watched))
+    if (
+        config.write_objects and not chunk.is_video
+    ):  # the objects of videos are tracked when all masks are there
+        rows = [row if row.error else replace(row, **object_columns(_pixels(row))) for row in rows]
+    return MaskedChunk(chunk, rows)
+
+
+def object_masks(
+    outputs: Sequence[NetworkOutput],
+    sizes_px: Sequence[tuple[int, int]],
+    images: Sequence[Downscaled],
+    config: SegmentConfig,
+    watched: Sequence[Mask | None] = (),
+) -> Iterator[dict[str, Any]]:
+    """Postprocesses images on all cores, and gives the columns of their rows; `images` may be empty if not needed.
+
+    Each mask stays within what is `watched` of its image.
+    """
+    device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
+
+    def columns_of(index: int) -> dict[str, Any]:
+        image = as_pixels(images[index]) if images and config.loads_pictures else None
+        prediction = postprocess(
+            outputs[index],
+            sizes_px[index],
+            image,
+            config.refine,
+            with_regions=config.write_segments,
+            device=device,
+            within=watched[index] if watched else None,
+        )
+        columns = mask_columns(prediction)
+        if config.write_alpha and image is not None:
+            small = cv2.resize(prediction.probability, image.shape[1::-1], interpolation=cv2.INTER_AREA) > 0.5
+            steps = np.rint(soft_edges(image, small) * (OPACITIES - 1))
+            columns["alpha_png"] = encode_png(steps.astype(np.uint8) * (255 // (OPACITIES - 1)))
+        if prediction.regions is not None:
+            nearest = prediction.regions.argmax(0)
+            columns["segments_rle"] = [
+                encode_mask(nearest == number) for number in range(len(prediction.regions))
+            ]
+        return columns
+
+    return iter([*on_all_cores(columns_of, range(len(outputs)))])
+
+
+def _pixels(row: MaskRow) -> Mask:
+    return decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
+
+
+def object_columns(mask: Mask) -> dict[str, Any]:
+    """The separate objects of a photograph: the components of its mask, the largest first."""
+    rles = [*map(encode_mask, separate_objects(mask))]
+    return {"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles}

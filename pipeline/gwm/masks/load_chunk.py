@@ -1,0 +1,248 @@
+"""A chunk's photographs; or its frames at the segmenter's input size, and those that decide which object they show."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from gwm.common.console import Progress, printable, without_secrets
+from gwm.common.errors import UnitError
+from gwm.config import DecodeLimits, SegmentConfig
+from gwm.datasets.flow_reader import read_video_flow
+from gwm.inputs.files import is_s3_object, read_if_small
+from gwm.inputs.kinds import is_web, member_at
+from gwm.inputs.web import Downloads, Fetched
+from gwm.job import Job
+from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
+from gwm.media.frames import FrameList
+from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
+from gwm.media.sandbox import each_sandboxed, sandboxed
+from gwm.media.video import MissingFramesError, close_video
+from gwm.planning import clip_spans
+from gwm.stage import Stage
+from gwm_model.flow.shots import find_shots
+from gwm_model.images import InputSize, decode_image, downscaled_size
+
+OBJECTS_AHEAD = 8
+"""Photographs that are requested while others are decoded; a client of S3 has ten connections."""
+
+
+class LoadChunk(Stage[Chunk, LoadedChunk]):
+    """Gives a chunk its images."""
+
+    def __init__(self, job: Job[SegmentConfig]) -> None:
+        self._config, self._loader = job.config, ChunkLoader(job)
+
+    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
+        """Nothing; with a machine of its own, it reads photographs on all cores."""
+        self._loader.num_threads = num_threads
+
+    def works_ahead(self, unit: Chunk) -> bool:
+        """A video decodes on one core, and no later stage calls the sandbox that holds it open."""
+        return unit.is_video
+
+    def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
+        """Decodes the chunk's images."""
+        loaded = self._loader.load(unit)
+        if self._config.placement.segment_images.num_gpus:
+            loaded = self._loader.for_gpu(loaded)
+        yield LoadedChunk(unit, loaded)
+
+
+class ChunkLoader:
+    """Loads chunks; for a model that needs anchors, it holds the window of the video to which the last one belongs.
+
+    A chunk's anchors may lie in later ones, and to read these apart would mean to decode the video twice, where
+    keyframes are rare.
+    """
+
+    def __init__(self, job: Job[SegmentConfig]) -> None:
+        if job.model is None:
+            raise ValueError("segmenting needs a model")
+        self._job, self._config, self._model = job, job.config, job.model
+        self._held: tuple[str, int] = "", 0
+        self._chunks: dict[int, LoadedImages | UnitError] = {}
+        """The chunks of the window, by their first frame there."""
+        self._ahead = _begun((), job.config.decode)
+        self.num_threads = 1
+
+    def load(self, chunk: Chunk) -> LoadedImages:
+        """The images of a chunk. UnitError if none of a video's frames can be decoded."""
+        if isinstance(chunk, ImageChunk):
+            if chunk.ahead:
+                self._ahead.close()
+                self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
+            return load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead)
+        start = chunk.start - chunk.window_start
+        spec = chunk.predictor.frame_spec(self._job, (chunk.height_px, chunk.width_px))
+        if spec.needs_anchors:
+            if self._held != (chunk.video, chunk.window_start):
+                self._held = chunk.video, chunk.window_start
+                self._chunks = self._load_window(chunk, spec)
+            loaded = self._chunks[start]
+        else:
+            loaded = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
+        chunk.notes = [*chunk.notes, *chunk.files.notes(chunk.source, self._config.decode)]
+        if not chunk.is_continued:
+            self._held, self._chunks = ("", 0), {}
+            if chunk.files.kind == "video":
+                sandboxed(self._config.decode, close_video)
+        if isinstance(loaded, UnitError):
+            raise loaded
+        if self._config.flow is not None:
+            positions = loaded.readable(chunk.frame_index)
+            loaded.flow = read_video_flow(self._config.flow, chunk.names[0], positions)
+        if spec.decoding_share:
+            Progress.within_unit(spec.decoding_share, chunk.unit)
+        return loaded
+
+    def for_gpu(self, loaded: LoadedImages) -> LoadedImages:
+        """Decodes and resizes here what a GPU's worker would otherwise have to: one JPEG takes it 3 to 5 ms."""
+        decoded, resized = [*map(decode_image, loaded.pictures)], None
+        if loaded.images is None:
+            resized = [np.ascontiguousarray(self._model.inputs.resize(each)) for each in decoded]
+        refine = self._config.refine  # before the decoder, few photographs are cropped: their JPEGs do
+        crops = refine.runs("crop_refinement") and not (
+            loaded.images is None and refine.uses_decoder(still=True)
+        )
+        return replace(loaded, resized=resized, decoded=decoded if crops else ())
+
+    def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:
+        chunks: dict[int, LoadedImages | UnitError] = {}
+        images: dict[int, Image] = {}
+        for start, stop in clip_spans(len(chunk.files), chunk.chunk_images or self._config.chunk_images):
+            chunks[start] = loaded = self._load_frames(chunk, spec, range(start, stop))
+            if isinstance(loaded, LoadedImages) and loaded.images is not None:
+                images |= zip(loaded.readable(range(start, stop)), loaded.images, strict=True)
+        if images:
+            _add_shots(chunks, images, self._config.anchor_frames)
+        return chunks
+
+    def _load_frames(self, chunk: VideoChunk, spec: FrameSpec, positions: range) -> LoadedImages | UnitError:
+        """Some frames of a window, or why they cannot be decoded; its video stays open for the next ones."""
+        try:
+            return load_frames(
+                chunk.files.pick(positions),
+                (chunk.height_px, chunk.width_px),
+                spec.input_px,
+                self._config.decode,
+                with_pictures=spec.needs_pictures,
+                keep_open=True,
+                num_threads=self.num_threads,
+            )
+        except UnitError as error:
+            return error
+
+
+def load_stills(
+    files: FrameList, limits: DecodeLimits, num_threads: int = 1, ahead: Downloads | None = None
+) -> LoadedImages:
+    """Reads still images, downscaled; one that cannot be read has its error.
+
+    Those on the web are fetched all at once, unless they are the next ones `ahead`. Those on S3 are read ahead.
+    """
+    downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
+
+    def fetch(url: str) -> tuple[str, Fetched | None]:
+        return url, read_if_small(url) if is_s3_object(url) else downloads.result(url)
+
+    num_ahead = OBJECTS_AHEAD if any(map(is_s3_object, files.urls)) else 0  # an archive is read in its order
+    read = each_sandboxed(
+        limits,
+        downscale_fetched,
+        files.urls,
+        limits.skip_noai is not False,  # for addresses in the rows of Parquet files
+        num_threads=num_threads,
+        fetch=fetch,
+        release=downloads.release,
+        num_ahead=num_ahead,
+    )
+    return _collected(read)[0]
+
+
+def _on_web(urls: Sequence[str]) -> list[str]:
+    return [url for url in dict.fromkeys(urls) if is_web(url) and member_at(url) is None]
+
+
+def _begun(urls: Sequence[str], limits: DecodeLimits) -> Downloads:
+    skips = limits.skip_noai is not False
+    return Downloads(
+        _on_web(urls), timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels, skip_noai=skips
+    )
+
+
+def load_frames(
+    files: FrameList,
+    size_px: tuple[int, int],
+    inputs: InputSize | tuple[int, int],
+    limits: DecodeLimits,
+    *,
+    with_pictures: bool = True,
+    keep_open: bool = False,
+    num_threads: int = 1,
+) -> LoadedImages:
+    """Reads frames of a video of this size, at the input size and downscaled. UnitError if a video file fails."""
+    input_px = inputs.for_image(*size_px) if isinstance(inputs, InputSize) else inputs
+    if files.kind == "files":
+        read = each_sandboxed(
+            limits, read_downscaled_and_resized, files.urls, *input_px, num_threads=num_threads
+        )
+        loaded, frames = _collected(read)
+        loaded.images = np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8)
+        return loaded
+    sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
+    errors = [""] * len(files)
+    if files.kind == "video":
+        try:
+            images, *pictures = files.decode(sizes_px, limits, keep_open=keep_open)
+        except MissingFramesError as error:
+            if len(error.positions) == len(files):
+                raise
+            errors = [
+                "this frame cannot be decoded" * (place in error.positions) for place in range(len(files))
+            ]
+            intact = files.pick([place for place, reason in enumerate(errors) if not reason])
+            images, *pictures = intact.decode(sizes_px, limits, keep_open=keep_open)
+    else:
+        images, *pictures = (files.read(*size, limits) for size in sizes_px)
+    return LoadedImages(
+        images=images,
+        sizes_px=[size_px] * len(files),
+        errors=errors,
+        pictures=[encode_image(frame.transpose(1, 2, 0)) for size in pictures for frame in size],
+    )
+
+
+def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[Image]]:
+    """Gathers the results of reading files: each an error, or the JPEG, the size and maybe the resized image."""
+    sizes, errors = list[tuple[int, int]](), list[str]()
+    pictures, images = list[bytes](), list[Image]()
+    for result in results:
+        if isinstance(result, UnitError):
+            sizes.append((0, 0))
+            errors.append(printable(without_secrets(str(result))))
+            continue
+        picture, size, *image = result
+        sizes.append(size)
+        errors.append("")
+        pictures.append(picture)
+        images += image
+    return LoadedImages(sizes_px=sizes, errors=errors, pictures=pictures), images
+
+
+def _add_shots(
+    chunks: dict[int, LoadedImages | UnitError], images: dict[int, Image], anchor_frames: int
+) -> None:
+    """Gives the chunks of a window their shots and anchors; `images` are those of the window by their frame."""
+    positions = sorted(images)
+    shots = find_shots((images[position].transpose(1, 2, 0) for position in positions), anchor_frames)
+    shot_of = {position: number for number, shot in enumerate(shots) for position in positions[shot.frames]}
+    for start, chunk in chunks.items():
+        if isinstance(chunk, UnitError) or chunk.images is None or not len(chunk.images):
+            continue
+        chunk.shots = [shot_of[start + own] for own in chunk.readable(range(len(chunk.errors)))]
+        present = range(chunk.shots[0], chunk.shots[-1] + 1)
+        chunk.anchor_shots = [number for number in present for _ in shots[number].anchors]
+        anchors = (images[positions[each]] for number in present for each in shots[number].anchors)
+        chunk.anchors = np.stack([*anchors])

@@ -1,0 +1,248 @@
+"""Images and videos become chunks, the units of work: a run of photographs, or a run of one video's frames."""
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+
+from gwm.common import storage
+from gwm.common.errors import NothingToDoError
+from gwm.config import SegmentConfig
+from gwm.datasets.dataset import unit_id
+from gwm.datasets.ledger import ShardEntry, input_key
+from gwm.datasets.names import cutout_url, overlay_url
+from gwm.datasets.units import Input, InputVideo, Outcome, Unit
+from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
+from gwm.job import Job
+from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
+from gwm.masks.routing import Router
+from gwm.media.frames import FrameList, all_frames
+from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
+from gwm.media.sources import Source, with_size
+from gwm.media.video import VideoIndex
+from gwm.planning import (
+    Plan,
+    UnitGroup,
+    attempted,
+    check_size,
+    clip_spans,
+    in_runs,
+    index_as_begun,
+    missing_end,
+    opened,
+    remove_outdated,
+    revision,
+)
+from gwm.roi import RegionsOfInterest
+from gwm.stage import Stage
+
+WHOLE_VIDEO = 2**31
+"""The size of chunks with which earlier versions tracked objects."""
+
+
+class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
+    """Makes the chunks that are still to do.
+
+    A chunk of a video knows all frames of its window, some chunks that are decoded at once (`LoadChunk`). A video that
+    cannot be read is a unit itself and fails as a whole; so does the missing end of a cut file, while the frames before
+    it are used. A video that the router defers comes back as `waiting`.
+    """
+
+    def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
+        self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
+        self._job, self._router = job, router or Router()
+        self._default = self._router.default
+        self._roi = RegionsOfInterest.of(job.output)
+
+    def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
+        """The chunk of some photographs, or those of a video or an archive, in runs."""
+        if not unit.is_video:
+            yield self._of_files(unit)
+            return
+        source = with_size(unit.sources[0])
+        whole = Unit(
+            unit=input_unit([source], self._fingerprint),
+            source=source.name,
+            keys=input_key(source.name, source.size_bytes),
+        )
+        plans = self._plans_as_begun(source, whole, unit.begun)
+        remove_outdated(self._output, unit, plans)
+        left = [chunk for chunks, _, _ in plans for chunk in chunks if chunk.unit not in unit.settled]
+        # A whole video would not fit into memory.
+        if any(isinstance(chunk, VideoChunk) and chunk.chunk_images == WHOLE_VIDEO for chunk in left):
+            self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
+            unit, plans = replace(unit, settled={}), self._plans_as_begun(source, whole, ())
+        videos = ([each for each in chunks if isinstance(each, VideoChunk)] for chunks, _, _ in plans)
+        deferred = [own[0].inputs[0] for own in videos if own and not self._is_routed(own, whole.keys)]
+        if deferred:
+            waiting = [InputVideo(video, whole.keys) for video in deferred]
+            yield [Outcome(status="skipped", num_units=0, waiting=waiting)]
+            return
+        for chunks, _, _ in plans:
+            if any(chunk.is_video and chunk.unit not in unit.settled for chunk in chunks):
+                self._delete_overlays(chunks[0].inputs[0])
+        yield from in_runs(self.name(), whole, plans, unit.settled)
+
+    def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
+        """A video or an archive that was begun keeps the size of its chunks: those of another size would overlap."""
+        tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
+        for size in chunk_sizes(self._job):
+            config = replace(self._config, chunk_images=size)
+            if source.kind == "archive":
+                plans = self._of_archive(source, whole, config)
+            else:
+                plans = [attempted(self.name(), whole, partial(self._plan, source, whole.unit, config))]
+            units = {each.unit for chunks, _, _ in plans for each in chunks}
+            units |= {each.unit.unit for _, failures, _ in plans for each in failures}
+            fit = sum(entry.unit in units for entry in begun), all(e.video_units == len(units) for e in begun)
+            if fit == (len(begun), True):
+                return plans
+            tried.append((fit, plans))
+        return max(tried, key=itemgetter(0))[1]
+
+    def _of_files(self, unit: Input) -> list[ImageChunk]:
+        size, chunks = len(unit.sources) if unit.num_chunks == 1 else self._config.chunk_images, []
+        for start in range(0, len(unit.sources), size):
+            some = Input(sources=unit.sources[start : start + size])
+            keys = b"".join(input_key(source.name, source.size_bytes) for source in some.sources)
+            chunks.append(replace(self._photographs(some.sources, some.name), keys=keys))
+        chunks[0].input_units, chunks[0].ahead = len(chunks), [source.url for source in unit.sources[size:]]
+        return chunks
+
+    def _photographs(self, sources: Sequence[Source], name: str, archive: str | None = None) -> ImageChunk:
+        return ImageChunk(
+            unit=input_unit(sources, self._fingerprint),
+            source=name,
+            names=[source.name for source in sources],
+            files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
+            predictor=self._default,
+            inputs=sources,
+            archive=archive,
+        )
+
+    def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
+        """A run of photographs is long enough that little is read in vain to reach its first one."""
+        contents, plans = opened(self.name(), whole, archive, config.decode, config.keep_columns)
+        members = [replace(each, columns=(*archive.columns, *each.columns)) for each in contents.members]
+        photographs = [member for member in members if member.kind == "image"]
+        chunks: list[Chunk] = [
+            self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)
+            for start in range(0, len(photographs), config.chunk_images)
+        ]
+        has_stacks = any(each.kind == "video" and suffix_of(each.url) in TIFF_SUFFIXES for each in members)
+        for chunk in chunks:  # earlier versions had their first pages among the photographs
+            chunk.is_revised = has_stacks
+        length = min(MOST_UNITS, 1 + max(RUN_FRAMES, 4 * contents.seek_cost) // config.chunk_images)
+        plans += [(chunks[start : start + length], [], None) for start in range(0, len(chunks), length)]
+        for member in members:
+            if member.kind == "video":
+                video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
+                plans.append(
+                    attempted(
+                        self.name(), video, partial(self._plan, member, video.unit, config, archive.name)
+                    )
+                )
+        return plans
+
+    def _plan(
+        self, source: Source, video: str, config: SegmentConfig, archive: str | None = None
+    ) -> Plan[Chunk]:
+        index = index_of(self._job, source)
+        check_size(source, index.height_px, index.width_px, config.decode)
+        if not len(kept := index.selected(config.decode)):
+            raise NothingToDoError(f"{source.name} has no frame between decode.start_s and decode.end_s")
+        files, video = all_frames(source, index).pick(kept.tolist()), numbered_unit(video, index)
+        of_window = {
+            start: files.pick(range(start, stop)) for start, stop in window_spans(len(files), config)
+        }
+        starts, chunks, clock = [*of_window], list[Chunk](), index.clock(kept)
+        for unit, start, stop in chunk_units(video, len(files), config):
+            window = starts[bisect_right(starts, start) - 1]
+            chunks.append(
+                VideoChunk(
+                    unit=unit,
+                    source=source.name,
+                    names=[source.name],
+                    files=of_window[window],
+                    predictor=self._default,
+                    frame_index=kept[start:stop].tolist(),
+                    pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
+                    look=index.look if files.kind == "video" else None,
+                    clock=clock,
+                    video=video,
+                    start=start,
+                    window_start=window,
+                    chunk_images=config.chunk_images,
+                    height_px=index.height_px,
+                    width_px=index.width_px,
+                    inputs=[source],
+                    archive=archive,
+                    is_revised=index.is_revised,
+                )
+            )
+        chunks[0].notes = self._roi.check_video(source.name, index, self._output)
+        end = Unit(unit=unit_id(video, "end"), source=source.name)
+        return chunks, missing_end(self.name(), end, index), keyframes_before(index)
+
+    def _is_routed(self, chunks: Sequence[VideoChunk], keys: bytes) -> bool:
+        """Gives a video's chunks their predictors; False if the router defers the video."""
+        predictors = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
+        if predictors is None:
+            return False
+        for chunk, predictor in zip(chunks, predictors, strict=True):
+            chunk.predictor = predictor
+        return True
+
+    def _delete_overlays(self, source: Source) -> None:
+        """Removes what was drawn of a video before more of its masks are made: it is drawn anew."""
+        for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
+            if storage.exists(url):
+                storage.delete(url)
+
+
+def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
+    """The name of an input as a unit: that of some photographs, or part of those of a video's chunks."""
+    kind = "images" if sources[0].kind == "image" else sources[0].kind
+    sizes = (-1 if source.size_bytes is None else source.size_bytes for source in sources)
+    return unit_id(fingerprint, kind, *(source.name for source in sources), *sizes)
+
+
+def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
+    """A video's index with the times and the selection of its masks."""
+
+    def units(index: VideoIndex) -> Iterator[str]:
+        video = numbered_unit(input_unit([with_size(source)], job.unit_fingerprint), index)
+        num_frames = len(index.selected(job.config.decode))
+        for size in chunk_sizes(job):
+            config = replace(job.config, chunk_images=size)
+            yield from (unit for unit, _, _ in chunk_units(video, num_frames, config))
+
+    return index_as_begun(source, job.config.decode, job.output, units)
+
+
+def numbered_unit(video: str, index: VideoIndex) -> str:
+    """The part of the names of a video's chunks that stands for its frames."""
+    return unit_id(video, *revision(index)) if revision(index) else video
+
+
+def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
+    """This run's `chunk_images`, then those of the output's other runs."""
+    own = job.config.chunk_images
+    yield own
+    yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
+    if job.config.write_objects and not job.output.record.has_times:
+        yield WHOLE_VIDEO
+
+
+def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:
+    """The chunks of a video: their units, each with the frames [start, stop) that it owns."""
+    spans = clip_spans(num_frames, config.chunk_images)
+    return [(unit_id(video, start, stop), start, stop) for start, stop in spans]
+
+
+def window_spans(num_frames: int, config: SegmentConfig) -> list[tuple[int, int]]:
+    """Frames [start, stop) of each window of a video: up to RUN_FRAMES, and a little more in the last one."""
+    chunks = clip_spans(num_frames, config.chunk_images)
+    num_chunks = min(WINDOW_CHUNKS, max(1, RUN_FRAMES // config.chunk_images))
+    return [(chunks[first][0], chunks[last - 1][1]) for first, last in clip_spans(len(chunks), num_chunks)]

@@ -1,0 +1,63 @@
+"""The default predictor, which is the job's model, and the router that can give chunks of videos another one."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import cast
+
+from gwm.config import SegmentConfig
+from gwm.datasets.model import Model
+from gwm.datasets.units import InputVideo
+from gwm.job import Job
+from gwm.masks.chunks import FrameSpec, MaskedChunk, Network, PredictedChunk, Predictor, VideoChunk
+from gwm.roi import RegionsOfInterest
+
+
+@dataclass(frozen=True, slots=True)
+class ModelPredictor:
+    """Makes masks with the job's model. It imports torch late, because planning and decoding need none."""
+
+    notes: tuple[str, ...] = ()
+    """Messages for the user, shown if any chunk uses this predictor."""
+
+    def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
+        """Frames at the model's input size."""
+        model = cast("Model", job.model)
+        return FrameSpec(
+            input_px=model.inputs.for_image(*size_px),
+            needs_anchors=model.needs_anchors,
+            needs_pictures=job.config.loads_pictures,
+        )
+
+    def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:
+        """Loads the model."""
+        from gwm.masks.inference import ModelNetwork
+
+        return ModelNetwork(job, device, num_threads, self.notes)
+
+    def encode(
+        self, job: Job[SegmentConfig], predicted: PredictedChunk, roi: RegionsOfInterest
+    ) -> MaskedChunk:
+        """Postprocesses as the config says."""
+        from gwm.masks.inference import postprocess_chunk
+
+        is_refined = job.config.refine.uses_decoder(still=not predicted.chunk.is_video)
+        return postprocess_chunk(predicted, job.config, roi, is_refined=is_refined)
+
+
+class Router:
+    """Chooses the predictor of each chunk. This base class gives every chunk to the job's model."""
+
+    @cached_property
+    def default(self) -> Predictor:
+        """The predictor of still images."""
+        return ModelPredictor()
+
+    @property
+    def preloads_default(self) -> bool:
+        """Whether workers load the default predictor when they start, and not only when a chunk needs it."""
+        return True
+
+    def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:  # noqa: ARG002
+        """A predictor for each of a video's chunks; or None to defer the video, which `write_masks` then hands back."""
+        return [self.default] * len(chunks)

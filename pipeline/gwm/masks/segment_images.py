@@ -1,0 +1,67 @@
+"""The two inference stages: `SegmentImages` runs each chunk's network, and `RefineMasks` postprocesses its outputs.
+
+A worker on a CPU does both in the first stage. Beside a GPU they run apart, so that Ray scales each by itself;
+after the decoder, the second one only enlarges masks and encodes them.
+"""
+
+from collections.abc import Iterator
+
+from gwm.common.errors import UnitError
+from gwm.common.torch_setup import keep_memory, set_up_torch
+from gwm.config import SegmentConfig
+from gwm.datasets.model import check_refinement
+from gwm.job import Job
+from gwm.masks.chunks import LoadedChunk, MaskedChunk, Network, PredictedChunk, Predictor
+from gwm.masks.routing import Router
+from gwm.roi import RegionsOfInterest
+from gwm.stage import Stage
+
+
+class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
+    """Runs the network of each chunk's predictor, and postprocesses too unless `RefineMasks` follows."""
+
+    has_network = True
+
+    def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
+        self._job, self._router = job, router or Router()
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Sets up torch, and loads the router's default network if most chunks will need it."""
+        set_up_torch(num_threads, device)
+        self._resources, self._roi = (device, num_threads), RegionsOfInterest.of(self._job.output)
+        self._networks = dict[type, tuple[Predictor, Network]]()
+        """The network that was used last, for each kind of predictor."""
+        if self._router.preloads_default:
+            self._network_of(self._router.default)
+
+    def work(self, unit: LoadedChunk) -> Iterator[PredictedChunk | MaskedChunk]:
+        """Segments one chunk."""
+        predictor = unit.chunk.predictor
+        try:
+            predicted = self._network_of(predictor)(unit)
+            yield (
+                predicted
+                if self._job.config.refines_apart
+                else predictor.encode(self._job, predicted, self._roi)
+            )
+        except FloatingPointError as error:
+            raise UnitError(str(error)) from error
+
+    def _network_of(self, predictor: Predictor) -> Network:
+        kind = type(predictor)
+        if kind not in self._networks or self._networks[kind][0] != predictor:
+            self._networks[kind] = predictor, predictor.load(self._job, *self._resources)
+        return self._networks[kind][1]
+
+
+class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
+    """Postprocesses a chunk on a CPU. GwmError: the CRF is asked for and not installed."""
+
+    def __init__(self, job: Job[SegmentConfig]) -> None:
+        self._job, self._roi = job, RegionsOfInterest.of(job.output)
+
+    def work(self, unit: PredictedChunk) -> Iterator[MaskedChunk]:
+        """Turns the network's outputs into masks."""
+        check_refinement(self._job.config.refine)
+        keep_memory()
+        yield unit.chunk.predictor.encode(self._job, unit, self._roi)

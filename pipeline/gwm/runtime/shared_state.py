@@ -1,0 +1,57 @@
+"""A small actor on the driver's machine, in which workers leave their progress and count their restarts."""
+
+from collections import Counter, defaultdict
+from functools import cache
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+
+class SharedState:
+    """The state that a job's workers share with each other and with the driver."""
+
+    def __init__(self) -> None:
+        self._fractions = defaultdict[str, dict[str, float]](dict)
+        self._restarts = Counter[str]()
+
+    def report(self, relay: str, unit: str, fraction: float) -> None:
+        """Stores how far a unit is."""
+        self._fractions[relay][unit] = fraction
+
+    def take_reports(self, relay: str) -> dict[str, float]:
+        """Returns and forgets the latest fraction of each unit."""
+        return self._fractions.pop(relay, {})
+
+    def count_restart(self, actor_id: str) -> int:
+        """Counts a restart of an actor, and returns how many it has had."""
+        self._restarts[actor_id] += 1
+        return self._restarts[actor_id]
+
+
+def shared_state() -> Any:
+    """The handle of this Ray job's actor. The driver asks first, which starts it; workers find it by its name."""
+    context = ray.get_runtime_context()
+    return _actor(context.get_job_id(), context.get_node_id())
+
+
+@cache
+def _actor(job_id: str, node_id: str) -> Any:
+    here = NodeAffinitySchedulingStrategy(node_id, soft=False)
+    actor_class: Any = ray.remote(SharedState)
+    return actor_class.options(
+        name=f"gwm-shared-state-{job_id}",
+        get_if_exists=True,
+        num_cpus=0,
+        max_restarts=-1,
+        scheduling_strategy=here,
+    ).remote()
+
+
+@cache
+def num_restarts() -> int:
+    """How many processes this actor had before this one. Ray's public API only says whether there was any."""
+    context = ray.get_runtime_context()
+    if not context.was_current_actor_reconstructed:
+        return 0
+    return int(ray.get(shared_state().count_restart.remote(context.get_actor_id())))

@@ -1,0 +1,72 @@
+import pickle
+from dataclasses import replace
+
+import cv2
+import pytest
+
+from gwm.common import torch_setup
+from gwm.common.placement import SegmentPlacement, StagePlacement
+from gwm.datasets.masks import encode_mask
+from gwm.masks.chunks import MaskedChunk, PredictedChunk
+from gwm.masks.job import stages_of
+from gwm.masks.load_chunk import LoadChunk
+from gwm.masks.segment_images import RefineMasks, SegmentImages
+from gwm.media.scenes import render_scene
+from gwm_model import ObjectFinder, load_segmenter, read_image
+from gwm_model.config import RefineConfig
+from tests.pipeline.conftest import pass_stages
+from tests.pretended_gpu import pretended_gpu
+
+
+def test_masks_refined_apart_are_those_of_the_object_finder(segment_stages, tmp_path):
+    pytest.importorskip("pydensecrf", reason="the extra crf is not installed")
+    folder = tmp_path / "videos"
+    folder.mkdir()
+    for seed, name in enumerate("abc"):
+        cv2.imwrite(str(folder / f"{name}.png"), render_scene(seed, num_frames=1).frames[0][..., ::-1])
+    (folder / "b.png").write_bytes(b"broken")
+    config = segment_stages.config(refine=RefineConfig(method="crf"))
+    (chunk,) = segment_stages.pass_on(config, LoadChunk, SegmentImages)
+    (done,) = segment_stages.pass_on(config, RefineMasks, planned=[chunk])
+    assert done.chunk.seconds["refine_masks"] > 0
+    assert isinstance(done, MaskedChunk)
+    assert [mask.error is None for mask in done.masks] == [True, False, True]
+    finder = ObjectFinder(segmenter=load_segmenter(segment_stages.model), refine=config.refine)
+    for name, mask in zip("ac", done.masks[::2], strict=True):
+        assert encode_mask(finder.find(read_image(folder / f"{name}.png")).numpy()) == mask.mask_rle
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("write_objects", "method"),
+    [(False, "decoder"), (False, "guided_filter"), (True, "guided_filter"), (True, "auto")],
+)
+def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
+    write_objects, method, segment_stages, make_video, monkeypatch
+):
+    """The masks are those of a CPU worker."""
+    folder = make_video(num_frames=4).parent
+    for seed, name in enumerate("abc"):
+        cv2.imwrite(
+            str(folder / f"{name}.png"),
+            render_scene(seed, num_frames=1, height_px=60 + 40 * seed, width_px=90).frames[0],
+        )
+    (folder / "b.png").write_bytes(b"broken")
+    written = {"write_objects": write_objects, "write_alpha": True, "write_segments": True}
+    config = segment_stages.config(
+        refine=RefineConfig(method=method), precision="float32", batch_size=2, **written
+    )
+    expected = [chunk.masks for chunk in segment_stages.pass_on(config, LoadChunk, SegmentImages)]
+
+    job, on_gpu = segment_stages.job(config), SegmentPlacement(segment_images=StagePlacement(num_gpus=1))
+    _, load, network, refine, _ = stages_of(replace(job, config=replace(job.config, placement=on_gpu)))
+    chunks = pass_stages([load], segment_stages.plan(config))
+    assert all(each.chunk.is_video or len(each.loaded.resized) == 2 for each in chunks)
+    monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    with pretended_gpu() as waits:
+        network.load("cuda", 1)
+        chunks = [made for chunk in chunks for made in network(chunk)]
+    assert [*map(type, chunks)] == [PredictedChunk] * 2
+    assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
+    assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
+    assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected

@@ -1,0 +1,402 @@
+"""Stages on Ray: inputs arrive while they are still being listed, and errors as they were raised."""
+
+import pickle
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from threading import Event, Semaphore
+from types import SimpleNamespace
+from typing import Any
+
+import cv2
+import numpy as np
+import pytest
+import ray
+import ray.data
+
+from gwm.common.console import Progress
+from gwm.common.errors import GwmError
+from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacement, TaskPlacement
+from gwm.config import SegmentConfig
+from gwm.datasets import to_do
+from gwm.datasets.dataset import Dataset
+from gwm.datasets.units import Input
+from gwm.media.sources import Kind, Source
+from gwm.run import uses_ray
+from gwm.runtime import ray_start, workers
+from gwm.runtime.executor import Executor
+from gwm.runtime.failures import unwrap
+from gwm.runtime.progress_relay import SECONDS_BETWEEN_REPORTS
+from gwm.runtime.ray_start import start_ray
+from gwm.runtime.resources import with_devices
+from gwm.runtime.workers import actor_pool
+from gwm.runtime.workload import Workload
+from gwm.stage import Stage
+
+NUM_INPUTS, PATIENCE_S = 60, 120.0
+
+
+@pytest.fixture(autouse=True)
+def _settings(ray_local: None) -> None:
+    """Those that every command makes."""
+    start_ray(ClusterPlacement())
+
+
+def inputs_that_wait(begun: Path) -> Iterator[int]:
+    """Half of the inputs, and the others when a stage has seen one."""
+    for number in range(NUM_INPUTS):
+        if number == NUM_INPUTS // 2:
+            deadline = time.monotonic() + PATIENCE_S
+            while not begun.exists():
+                assert time.monotonic() < deadline, "no input reached the stage while the listing went on"
+                time.sleep(0.01)
+        yield number
+
+
+class Plan(Stage[int, list[int]]):
+    """Two units of one run."""
+
+    def __init__(self, begun: Path) -> None:
+        self._begun = begun
+
+    def work(self, unit: int) -> Iterator[list[int]]:
+        self._begun.touch()
+        yield [2 * unit, 2 * unit + 1]
+
+
+class DoneBy(Stage[int, tuple[int, str]]):
+    """A unit with its worker's task."""
+
+    def work(self, unit: int) -> Iterator[tuple[int, str]]:
+        yield unit, ray.get_runtime_context().get_task_id()
+
+
+@pytest.mark.slow
+def test_work_begins_before_the_listing_ends_and_no_unit_is_lost(tmp_path: Path) -> None:
+    begun, place = tmp_path / "begun", TaskPlacement(num_cpus=0.5)
+    at = SimpleNamespace(plan=place, done_by=place)
+    done = list(Executor(at, on_ray=True).run([Plan(begun), DoneBy()], inputs_that_wait(begun)))
+    seen = dict(done)
+    assert sorted(unit for unit, _ in done) == list(range(2 * NUM_INPUTS))
+    assert all(seen[unit] == seen[unit + 1] for unit in range(0, 2 * NUM_INPUTS, 2)), "a run has one worker"
+
+
+class HalfDone(Stage[str, str]):
+    """Stays in the middle of its unit until the driver has seen that."""
+
+    def __init__(self, seen: Path) -> None:
+        self._seen = seen
+
+    def work(self, unit: str) -> Iterator[str]:
+        deadline = time.monotonic() + PATIENCE_S
+        while not self._seen.exists():
+            assert time.monotonic() < deadline, "the driver has heard nothing"
+            Progress.within_unit(0.5, unit)
+            time.sleep(0.05)
+        yield unit
+
+
+class HalfDoneInPool(HalfDone):
+    has_network = True
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stage", "name"), [(HalfDone, "a-camera"), (HalfDoneInPool, "")])
+def test_the_driver_shows_how_far_a_worker_is_within_its_unit(
+    stage: type[HalfDone], name: str, tmp_path: Path
+) -> None:
+    counts = []
+
+    class Watched(Progress):
+        def _show(self) -> None:
+            super()._show()
+            counts.append(self._done + self._begun)
+            (tmp_path / "seen").touch()
+
+    at = SimpleNamespace(half_done_in_pool=StagePlacement(num_actors=1, num_cpus=0, num_gpus=0))
+    with Watched("work", unit="units", total=2) as progress:
+        for made in Executor(at, on_ray=True).run([stage(tmp_path / "seen")], [name]):
+            progress.ended(made)
+    assert (counts[0], counts[-1]) == (0.5, 1)
+
+
+class Quick(Stage[str, str]):
+    def work(self, unit: str) -> Iterator[str]:
+        Progress.within_unit(0.25, unit)
+        yield unit
+
+
+@pytest.mark.slow
+def test_a_quick_stage_is_seen_before_the_first_result(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm.common.console.SECONDS_BETWEEN_LINES", 0.0)
+    time.sleep(SECONDS_BETWEEN_REPORTS)  # its worker may have reported for another test
+    with Progress("work", unit="units", total=1):
+        assert [*Executor(on_ray=True).run([Quick()], ["a-chunk"])] == ["a-chunk"]
+    assert '"done": 0.25' in capsys.readouterr().err
+
+
+def one_input(kind: Kind, size_bytes: int | None) -> Input:
+    return Input(sources=[Source(kind=kind, url="u", name="n", size_bytes=size_bytes)])
+
+
+def some_inputs() -> list[Input]:
+    small, large = [("video", 2**20)] * 200, [("video", 2**32)] * 3 + [("video", None)]
+    given: Any = [*small, *large, *[("image", 2**32)] * 64, ("frames", 2**32), ("video", None)]
+    return [one_input(*each) for each in given]
+
+
+def test_large_videos_are_planned_side_by_side() -> None:
+    with workers._as_dataset(iter(some_inputs())) as dataset:
+        pages = [pickle.loads(page["units"]) for page in dataset.iter_rows()]
+    assert [each for page in pages for each in page] == some_inputs()
+    assert [len(page) for page in pages] == [1, 1, 2, 4, 8, 16, 32, 64, 64, 9, 1, 1, 1, 64, 1, 1]
+
+
+def test_a_page_that_is_only_half_written_is_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The file grows by a byte each time that its reader waits."""
+    whole, growing = tmp_path / "whole", tmp_path / "growing"
+    inputs = some_inputs()[:5]
+    workers._write_pages(whole, inputs, Event())
+    growing.touch()
+    left = iter(whole.read_bytes())
+
+    def write_a_byte(_: float) -> None:
+        with growing.open("ab") as file:
+            file.write(bytes([next(left)]))
+
+    monkeypatch.setattr(workers, "time", SimpleNamespace(sleep=write_a_byte))
+    pages = [
+        pickle.loads(row["units"]) for table in workers._read_pages(growing) for row in table.to_pylist()
+    ]
+    assert [len(page) for page in pages] == [1, 1, 2, 1]
+    assert [each for page in pages for each in page] == inputs
+    assert next(left, None) is None
+
+
+def listing_that_fails(error: Exception) -> Iterator[int]:
+    yield 0
+    raise error
+
+
+class Passes(Stage[int, int]):
+    def work(self, unit: int) -> Iterator[int]:
+        yield unit
+
+
+class Refuses(Stage[int, int]):
+    def work(self, unit: int) -> Iterator[int]:
+        raise GwmError("the disk is full.")
+
+
+class RefusesInPool(Refuses):
+    has_network = True
+
+
+@pytest.mark.parametrize(
+    ("stage", "make_units"),
+    [
+        (Passes(), lambda: listing_that_fails(GwmError("the disk is full."))),
+        (Refuses(), lambda: [0]),
+        (RefusesInPool(), lambda: [0]),
+    ],
+    ids=["listing", "task", "actor"],
+)
+def test_a_sentence_from_a_worker_arrives_as_it_was(
+    stage: Stage[int, int], make_units: Callable[[], Iterable[int]]
+) -> None:
+    at = SimpleNamespace(refuses_in_pool=StagePlacement(num_cpus=0.5))
+    with pytest.raises(Exception, match="the disk is full") as raised:
+        list(Executor(at, on_ray=True).run([stage], make_units()))
+    answer = unwrap(raised.value)
+    assert type(answer) is GwmError
+    assert str(answer) == "the disk is full."
+
+
+class Breaks(Stage[int, int]):
+    def work(self, unit: int) -> Iterator[int]:
+        raise ZeroDivisionError(f"unit {unit}")
+
+
+def test_another_error_in_a_worker_stops_the_job() -> None:
+    with pytest.raises(ZeroDivisionError) as raised:
+        list(Executor(on_ray=True).run([Breaks()], [0]))
+    assert unwrap(raised.value) is raised.value
+
+
+def test_a_bug_in_the_listing_is_named_with_its_place() -> None:
+    with pytest.raises(Exception, match="ZeroDivisionError: a bug") as raised:
+        list(Executor(on_ray=True).run([Passes()], listing_that_fails(ZeroDivisionError("a bug"))))
+    assert "in listing_that_fails" in str(raised.value)
+
+
+@pytest.mark.slow
+def test_a_round_that_is_broken_off_lists_no_more() -> None:
+    """The next one lists the same inputs."""
+    has_ended = Event()
+
+    def listing() -> Iterator[int]:
+        try:
+            for number in range(100_000):
+                yield number
+                time.sleep(0.01)
+        finally:
+            has_ended.set()
+
+    made = Executor(on_ray=True).run([Passes()], listing())
+    assert next(made) < 100  # two work at a time
+    made.close()
+    assert has_ended.is_set()
+
+
+def test_a_pool_of_no_stated_size_fills_the_cpus_and_leaves_room_for_the_stages_around() -> None:
+    num_cpus = int(ray.cluster_resources()["CPU"])
+    words = actor_pool(StagePlacement())
+    assert words["compute"] == ray.data.ActorPoolStrategy(size=num_cpus)
+    assert num_cpus * words["num_cpus"] <= num_cpus - 1
+
+
+def test_workers_of_a_cluster_are_told_of_the_weights_that_the_command_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    joined: list[dict[str, object]] = []
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "init", lambda **words: joined.append(words))
+    monkeypatch.setattr(ray_start, "_check_answers", lambda _: None)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "raft.pth").touch()
+    weights = {"GWM_RAFT_WEIGHTS": "raft.pth", "GWM_BACKBONE_WEIGHTS": "https://host/dino.pth"}
+    weights["GOMP_SPINCOUNT"] = "2000"
+    for name, value in weights.items():
+        monkeypatch.setenv(name, value)
+    start_ray(ClusterPlacement(address="head:6379"))
+    assert joined[0]["runtime_env"] == {"env_vars": weights | {"GWM_RAFT_WEIGHTS": f"{tmp_path}/raft.pth"}}
+
+
+def test_a_cluster_that_is_not_there_and_actors_that_leave_no_room_are_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)  # as a command finds it
+    with pytest.raises(GwmError, match=r"^Cannot join the Ray cluster at 127.0.0.1:1: Connection refused\.$"):
+        start_ray(ClusterPlacement(address="127.0.0.1:1"))
+    place = SegmentPlacement(segment_images=StagePlacement(num_cpus=0.75, num_actors=1000))
+    with pytest.raises(GwmError, match=r"^The actors of one stage reserve 750 of this machine's \d+ CPUs"):
+        with_devices(SegmentConfig(images="i", model="m", output="o", placement=place))
+
+
+class WorksAhead(Stage[int, int]):
+    def __init__(self) -> None:
+        self.begun = [Event() for _ in range(4)]
+
+    def works_ahead(self, unit: int) -> bool:
+        return True
+
+    def work(self, unit: int) -> Iterator[int]:
+        self.begun[unit].set()
+        if unit == 3:
+            raise GwmError("The last one.")
+        yield unit
+
+
+def test_one_process_works_one_unit_ahead_and_loses_neither_order_nor_errors() -> None:
+    made = Executor(on_ray=False).run([stage := WorksAhead()], [[0, 1, 2, 3]])
+    assert next(made) == 0
+    assert stage.begun[1].wait(PATIENCE_S)
+    assert not stage.begun[2].is_set()
+    assert [next(made), next(made)] == [1, 2]
+    with pytest.raises(GwmError, match="The last one"):
+        next(made)
+
+
+def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("gwm.run.is_running", lambda: False)
+    monkeypatch.setattr("gwm.runtime.workload.has_driver", lambda: False)
+    monkeypatch.setattr("joblib.cpu_count", lambda: 8)
+    (tmp_path / "small.mp4").write_bytes(b"0" * 1000)
+    photograph, video = Source(url="a", name="a", kind="image"), Source(url="b", name="b", kind="video")
+    listed = replace(video, url=str(tmp_path / "small.mp4"))
+    here, cluster = ClusterPlacement(), ClusterPlacement(address="10.0.0.1:6379")
+    for sources, expected in (
+        ([photograph] * 512, True),
+        ([photograph] * 513, False),
+        ([photograph, replace(video, size_bytes=8 * 2**20)], True),
+        ([replace(video, size_bytes=5 * 2**20)] * 2, False),
+        ([listed], True),
+        ([replace(listed, url="s3://bucket/small.mp4")], False),  # its size would take a request
+    ):
+        assert uses_ray(Workload.of(sources), here) is not expected
+        assert uses_ray(Workload.of(sources), cluster)
+    monkeypatch.setattr("joblib.cpu_count", lambda: 2)
+    sizes = [replace(video, url="s3://bucket/b", size_bytes=mib * 2**20) for mib in (32, 33)]
+    assert [uses_ray(Workload.of([each]), here) for each in sizes] == [False, True]
+    long, many = [replace(listed, size_bytes=2**32)], [photograph] * 512
+    assert not Workload.of(long).is_small(), "so it is recorded in MLflow"
+    assert [uses_ray(Workload.of(each), here) for each in (long, long + many, long * 513)] == [
+        False,
+        True,
+        True,
+    ]
+    for name, value in (("joblib.cpu_count", 3), ("gwm.runtime.workload.has_driver", True)):
+        with monkeypatch.context() as other_machine:
+            other_machine.setattr(name, lambda value=value: value)
+            assert uses_ray(Workload.of(long), here)
+    monkeypatch.setattr("gwm.run.is_running", lambda: True)
+    assert uses_ray(Workload.of([photograph]), here)
+    assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
+    assert uses_ray(Workload(training_workers=1), cluster)
+
+
+def test_a_slow_listing_of_finished_photographs_is_no_hang(
+    segment_stages: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its second half is listed only when the driver has heard of what it has skipped, as the watchdog must."""
+    (tmp_path / "videos").mkdir()
+    for number in range(24):
+        cv2.imwrite(str(tmp_path / "videos" / f"{chr(97 + number)}.png"), np.zeros((8, 8, 3), np.uint8))
+    config = segment_stages.config(chunk_images=2)
+    segment_stages.run(config)
+    monkeypatch.setattr(to_do, "LOOKED_UP_AT_ONCE", 2)
+    monkeypatch.setattr(workers, "PAGE_S", 0.0)
+    heard, listed = Semaphore(12), to_do.JobInputs._listed
+
+    def slowly(inputs: to_do.JobInputs) -> Iterator[Source]:
+        for source in listed(inputs):
+            assert heard.acquire(timeout=PATIENCE_S), "nothing reached Ray while finished inputs were skipped"
+            yield source
+
+    monkeypatch.setattr(to_do.JobInputs, "_listed", slowly)
+    output, skipped = Dataset.read(config.output, kind="masks"), 0
+    for outcome in Executor(on_ray=True).run(
+        [Plan(tmp_path / "begun")], to_do.JobInputs(config).to_do(output, output.take_up())
+    ):
+        skipped += outcome.num_units
+        heard.release(2)
+    assert skipped == 12
+
+
+class Loaded(Stage[int, int]):
+    def load(self, device: str, num_threads: int) -> None:
+        self._offset = 10
+
+    def work(self, unit: int) -> Iterator[int]:
+        yield unit + self._offset
+
+
+@pytest.mark.parametrize("on_ray", [False, True])
+def test_a_stage_without_a_network_is_loaded_too(on_ray: bool) -> None:
+    assert [*Executor(on_ray=on_ray).run([Loaded()], [1])] == [11]
+
+
+def test_a_network_without_a_placement_entry_is_a_mistake() -> None:
+    with pytest.raises(ValueError, match="half_done_in_pool has a network"):
+        next(Executor(SimpleNamespace(), on_ray=True).run([HalfDoneInPool(Path())], [""]))
+
+
+def test_ray_data_still_has_the_private_setting_that_lets_planning_run_ahead() -> None:
+    assert "_max_num_blocks_in_streaming_gen_buffer" in vars(ray.data.DataContext())
