@@ -96,7 +96,7 @@ def test_former_calls_give_todays_results() -> None:
     assert {each.shape[2:] for each in doubled} == {(128, 192)}
 
 
-def test_chunks_can_be_built_and_read_as_one_class(tmp_path: Path) -> None:
+def test_chunks_can_be_built_and_read_as_one_class(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from gwm.runtime.engine import in_rounds, run_stages
     from gwm.stages.segment_images import images_of
 
@@ -106,6 +106,7 @@ def test_chunks_can_be_built_and_read_as_one_class(tmp_path: Path) -> None:
     from gwm.datasets.units import Chunk
     from gwm.media.frames import FrameList
 
+    monkeypatch.setattr("gwm.released.is_running", lambda: False)  # another test may have started Ray
     photo = str(TESTS / "released/photos/duck.jpg")
     config = SegmentConfig(images=photo, output=str(tmp_path), model=str(RELEASES["ff6732b"] / "model"))
     job = open_job(config, inputs := JobInputs(config)).begin(inputs.root)

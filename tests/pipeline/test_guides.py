@@ -24,6 +24,7 @@ import fsspec
 import pytest
 
 from gwm.cli.main import main
+from gwm.common.console import LOGGER
 from gwm.common.errors import DONE, PARTIAL
 from tests.few_workers import WORDS
 from tests.pipeline import tour
@@ -82,6 +83,15 @@ def blocks(page: Path) -> Iterator[Block]:
 
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]
+
+
+@pytest.fixture(autouse=True)
+def _logger_restored(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A page shows how to change gwm's logger."""
+    level = LOGGER.level
+    monkeypatch.setattr(LOGGER, "handlers", [*LOGGER.handlers])
+    yield
+    LOGGER.setLevel(level)
 
 
 def commands(text: str) -> list[list[str]]:

@@ -10,10 +10,10 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm import planning
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import Dataset
-from gwm.flow import plan_clips
 from gwm.masks.videos import VideoMasks, shards_by_video
 from gwm.media.video import Clock, probe
 from tests.pipeline.media.test_frame_times import record
@@ -66,7 +66,7 @@ def test_a_begun_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, ca
     options = "decode.fps=5", "chunk_images=2"
     with monkeypatch.context() as earlier:
         earlier.setattr(
-            plan_clips, "sandboxed", lambda _, __, video: replace(probe(video), pts_s=np.arange(12) / 10)
+            planning, "sandboxed", lambda _, __, video: replace(probe(video), pts_s=np.arange(12) / 10)
         )
         earlier.setattr(
             Clock, "as_metadata", lambda _: {b"clock": b'{"start_s": 0, "step_s": 0.2, "began": ""}'}

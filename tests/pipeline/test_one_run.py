@@ -145,6 +145,9 @@ def test_jobs_inside_a_command_get_its_device_and_placement() -> None:
     assert {(each.device, each.placement.address) for each in (prepare, train)} == {("cuda", "head:6379")}
 
 
+MERGING_MODEL = Path(__file__).parents[1] / "released/model"
+
+
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
@@ -152,7 +155,10 @@ def test_jobs_inside_a_command_get_its_device_and_placement() -> None:
         (["chunk_imgaes=8"], "chunk_imgaes"),
         (["flow=nowhere", "refine.use_flow=true"], "There is no optical flow in"),
         (["placement.segment_images.num_actors=1000"], "The actors of one stage reserve"),
-        (["merge.features=backbone", "merge.backbone.weights=nothing.pth"], "merge.backbone cannot be used"),
+        (
+            [f"model={MERGING_MODEL}", "merge.features=backbone", "merge.backbone.weights=nothing.pth"],
+            "merge.backbone cannot be used",
+        ),
         (["examples=nowhere"], "no such folder or file"),
     ],
 )

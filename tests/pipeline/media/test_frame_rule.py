@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gwm import planning
 from gwm.datasets.units import Clip
-from gwm.flow import plan_clips
 from gwm.flow.decode_clip import DecodeClip
 from gwm.masks import load_chunk
 from gwm.masks.chunks import Chunk
@@ -74,7 +74,7 @@ def recording(fault: str, draw: random.Random, folder: Path) -> Path:
 @pytest.fixture(autouse=True)
 def _in_this_process_and_eager_to_seek(monkeypatch):
     monkeypatch.setattr(video, "FAR_FRAMES", 2)
-    for module in (frames, plan_clips, load_chunk):
+    for module in (frames, planning, load_chunk):
         monkeypatch.setattr(module, "sandboxed", lambda _, function, *args, **words: function(*args, **words))
 
 

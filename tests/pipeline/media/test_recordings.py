@@ -18,7 +18,7 @@ from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Failure
 from gwm.export.export import export
-from gwm.masks.chunks import Chunk
+from gwm.masks.chunks import VideoChunk
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.frames import all_frames
 from gwm.media.images import downscale_fetched
@@ -121,7 +121,7 @@ def test_what_a_file_wrongly_calls_a_keyframe_is_not_garbage(videos):
 def test_frames_before_the_first_keyframe_are_counted(videos, segment_stages, suffix):
     (videos / f"a{suffix}").write_bytes(encoded(suffix, range(16), lambda packets: packets[5:]))
     chunk, lost = segment_stages.plan(segment_stages.config())
-    assert (type(chunk), type(lost)) == (Chunk, Failure)
+    assert (type(chunk), type(lost)) == (VideoChunk, Failure)
     assert numbers(videos / f"a{suffix}") == [*range(8, 16)]
     assert "has 3 frames that cannot be decoded" in lost.reason
 

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from gwm.flow import plan_clips
+from gwm import planning
 from gwm.flow.decode_clip import DecodeClip
 from gwm.masks import load_chunk
 from gwm.masks.load_chunk import LoadChunk
@@ -27,7 +27,7 @@ def counted(monkeypatch):
             yield frame
 
     monkeypatch.setattr(streams, "decoded", decoded)
-    for module in (frames, plan_clips, load_chunk):
+    for module in (frames, planning, load_chunk):
         monkeypatch.setattr(module, "sandboxed", lambda _, function, *args, **words: function(*args, **words))
     return counts
 
