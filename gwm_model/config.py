@@ -164,7 +164,7 @@ class ObjectiveConfig:
     head gains nothing by it, and leaves it out.
     """
     motion_weight: float = 1.0
-    """Factor of the motion loss (paper's code: 0.03)."""
+    """Factor of the motion loss (paper's code: 0.03). With 0, the default head trains on pseudo-labels alone."""
     height_px: int | None = None
     """Size at which masks, enlarged, meet the flow, which is then in pixels of that size (paper's code: 480 x 854).
 
@@ -176,7 +176,7 @@ class ObjectiveConfig:
 
     def __post_init__(self) -> None:
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
-        require(self.motion_weight > 0, f"motion_weight must be positive, not {self.motion_weight}")
+        at_least(0, motion_weight=self.motion_weight)
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
         both = (self.height_px is None) == (self.width_px is None)

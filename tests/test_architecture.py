@@ -30,6 +30,7 @@ REVIEWED = {
     GWM / "config.py": "all options, and nothing else",
     GWM / "datasets": "one module for each thing that an output holds",
     GWM / "export": "one module for each family of formats",
+    PROJECT / "gwm_model/networks": "one module for each network or part of one",
     GWM / "runtime": "a job at work",
     GWM / "masks": "the stages of batch inference, and the files that they write",
 }

@@ -54,23 +54,26 @@ class FlowEstimator:
         *,
         start: int = 0,
         stop: int | None = None,
+        only: Sequence[int] | None = None,
     ) -> dict[int, Float[Tensor, "N 2 H W"]]:
         """For each gap the flow of frames [start, stop) to the frames `gap` later, on the device of `frames`.
 
         In px of the frames; [0] = dx to the right, [1] = dy down; NaN where frame t + gap is not in the clip.
-        Frames outside [start, stop) only serve as targets. Raises ValueError for a gap of 0 or a wrong range.
+        Other frames serve as targets. `only` lists the frames instead of a range.
+        Raises ValueError for a gap of 0 or a wrong range.
         """
         stop = len(frames) if stop is None else stop
         if not 0 <= start <= stop <= len(frames):
             raise ValueError(f"frames {start} to {stop} are not within a clip of {len(frames)} frames")
         if 0 in gaps:
             raise ValueError("a gap of 0 frames has no flow")
-        size = (stop - start, 2, *frames.shape[-2:])
+        own = range(start, stop) if only is None else only
+        size = (len(own), 2, *frames.shape[-2:])
         flows = {gap: torch.full(size, torch.nan, device=frames.device) for gap in gaps}
-        wanted = [(gap, t) for gap in flows for t in range(start, stop) if 0 <= t + gap < len(frames)]
-        pairs = [(t, t + gap) for gap, t in wanted]
-        for (gap, t), flow in zip(wanted, self._pair_flow(frames, pairs), strict=True):
-            flows[gap][t - start] = flow
+        wanted = [(gap, row, t) for gap in flows for row, t in enumerate(own) if 0 <= t + gap < len(frames)]
+        pairs = [(t, t + gap) for gap, _, t in wanted]
+        for (gap, row, _), flow in zip(wanted, self._pair_flow(frames, pairs), strict=True):
+            flows[gap][row] = flow
         return flows
 
 

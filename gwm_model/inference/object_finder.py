@@ -44,16 +44,16 @@ from gwm_model.inference.crop_refinement import (
     LARGEST_CROP,
     refine_by_crops,
 )
-from gwm_model.inference.flow_refinement import explain_flow
 from gwm_model.inference.merge import (
     choose_foreground,
     foreground_probability,
     merge_by_border,
     merge_regions,
 )
-from gwm_model.inference.stray_parts import StrayParts, drop_stray_parts, find_stray_parts, remove_stray_parts
-from gwm_model.inference.transfer import to_cpu
+from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
+from gwm_model.inference.transfer import outputs_on_cpu
 from gwm_model.inference.uncrop import uncropped
+from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
@@ -65,40 +65,10 @@ from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only
 
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
-FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
-"""The optical flow of frames, and which of it exists."""
 Features = Literal["none", "compared", "all"]
 
 FULL_MASK = 0.95
 """An object covers no larger fraction of a still image."""
-
-
-@dataclass(frozen=True, slots=True)
-class VideoDecision:
-    """Which regions are the object in all frames of a shot, without its stray parts."""
-
-    labels: Int64[Tensor, " K"]
-    object_is: Int64[Tensor, ""]
-    stray: StrayParts | None
-
-    @staticmethod
-    def second_region(device: torch.device) -> "VideoDecision":
-        """The decision for networks whose two regions are the background and the object."""
-        sides = torch.tensor([0, 1], device=device)
-        return VideoDecision(sides, sides[1], None)
-
-    def probability(
-        self,
-        masks: Float[Tensor, "B K h w"],
-        features: Float[Tensor, "B C i j"],
-        flow: FrameFlow | None = None,
-    ) -> Float[Tensor, "B h w"]:
-        """The object's probability in frames of the video; `flow` and which of it exists are as in `explain_flow`."""
-        labels, object_is = self.labels.expand(len(masks), -1), self.object_is.expand(len(masks))
-        objects = foreground_probability(masks, labels, object_is)
-        if flow is not None:
-            objects = explain_flow(objects, *(torch.from_numpy(part).to(objects.device) for part in flow))
-        return objects if self.stray is None else remove_stray_parts(objects, features, self.stray)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,17 +142,11 @@ class ObjectFinder:
                 if region is not None:
                     probabilities[index] = only_near(probabilities[index], contents[index].crop_maps(region))
             probabilities = decoded(resized, probabilities, self.refine, self._images_at_once)
-        moved = zip(
-            outputs,
-            to_cpu([output.regions for output in outputs]),
-            to_cpu(probabilities),
-            contents,
-            strict=True,
-        )
-        return [
-            uncropped(replace(output, regions=regions, probability=own, is_refined=is_refined), content)
-            for output, regions, own, content in moved
+        outputs = [
+            replace(output, probability=own, is_refined=is_refined)
+            for output, own in zip(outputs, probabilities, strict=True)
         ]
+        return [*map(uncropped, outputs_on_cpu(outputs), contents)]
 
     def content_of(self, resized: Resized) -> Content:
         """The part of an image that the network sees."""
@@ -281,14 +245,16 @@ class ObjectFinder:
         decision: VideoDecision | None,
         flow: FrameFlow | None,
         features: Features,
+        *,
+        with_score: bool = True,
     ) -> list[NetworkOutput]:
         """One pass of the network, without crop refinement; the results stay on the device."""
+        probe = self.segmenter.object_probe if with_score else None
+        with_maps = features == "all" or probe is not None
 
         def predict_batch(indices: list[int]) -> dict[int, NetworkOutput]:
             batch = torch.from_numpy(np.stack([resized[index] for index in indices]))
-            regions, compared, *maps = self._forward(
-                batch, still=decision is None, with_maps=features == "all"
-            )
+            regions, compared, *maps = self._forward(batch, still=decision is None, with_maps=with_maps)
             if decision is None:
                 objects = self._unless_full(self.object_probability(regions, compared))
             else:
@@ -296,10 +262,21 @@ class ObjectFinder:
                     regions, compared, flow and (flow[0][indices], flow[1][indices])
                 )
             kept = torch.empty(len(indices), 0) if features == "none" else compared
-            rows = zip(indices, regions, kept, objects, *maps, strict=True)
-            return {row[0]: NetworkOutput(row[1], row[2], row[3], row[4:]) for row in rows}
+            scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
+            rows = zip(
+                indices,
+                scores,
+                regions,
+                kept,
+                objects,
+                *maps[: None if features == "all" else 0],
+                strict=True,
+            )
+            return {
+                row[0]: NetworkOutput(row[2], row[3], row[4], row[5:], object_score=row[1]) for row in rows
+            }
 
-        outputs = self._cached(resized) if self.cached_logits and decision is None else {}
+        outputs = self._cached(resized) if self.cached_logits and decision is None and probe is None else {}
         missing = {index: image.shape for index, image in enumerate(resized) if index not in outputs}
         for some in on_device(self.device, predict_batch, batches_by_key(missing, self._images_at_once)):
             outputs |= some
@@ -310,7 +287,9 @@ class ObjectFinder:
     def _predict_crops(self, decision: VideoDecision | None, crops: Sequence[Image]) -> list[Tensor]:
         factor = CROP_SCALE if decision is None else 1.0
         closer = replace(self, input_scales=[factor * scale for scale in self.input_scales], cached_logits={})
-        outputs = closer._predict_coarse([*map(closer.inputs.resize, crops)], decision, None, "none")
+        outputs = closer._predict_coarse(
+            [*map(closer.inputs.resize, crops)], decision, None, "none", with_score=False
+        )
         return [output.probability for output in outputs]
 
     def _cached(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:

@@ -25,12 +25,38 @@ def pseudo_label_loss(
 
     So smoke or a swaying crowd that the labeller has marked cannot overrule what clearly moves.
     """
-    target = labels.clamp_min(0) / SURE
-    is_sure = (2 * target - 1).abs() * (labels != NO_LABEL)
-    entropy = F.binary_cross_entropy_with_logits(logits, target, is_sure, reduction="none").mean((1, 2))
-    masks = logits.sigmoid() * is_sure
-    both, either = (masks * target).sum((1, 2)), (masks + target * is_sure).sum((1, 2))
-    dice = 1 - (2 * both + DICE_CELLS) / (either + DICE_CELLS)
     energy = unexplained_energy(flow.flatten(0, 1)).view(len(flow), -1).mean(1)
     weight = LEAST_WEIGHT + (WEIGHT - LEAST_WEIGHT) * NOISE_PX**2 / (energy + NOISE_PX**2)
-    return torch.mean(weight * (entropy + DICE_WEIGHT * dice))
+    return torch.mean(weight * label_losses(logits, labels))
+
+
+def label_losses(logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"]) -> Float[Tensor, " B"]:
+    """The cross-entropy and Dice loss of each frame. For a probe, which cannot memorise one, all frames count alike."""
+    return _losses(logits, *_targets(labels), DICE_CELLS)
+
+
+def patch_label_losses(
+    logits: Float[Tensor, "B P i j"], labels: Float[Tensor, "B h w"]
+) -> Float[Tensor, "B P"]:
+    """The same for each of several probes, on the grid of the patches, where it costs little."""
+    target, is_sure = _targets(labels)
+    marked, is_sure = (
+        F.adaptive_avg_pool2d(each[:, None], (logits.shape[2], logits.shape[3]))
+        for each in (target * is_sure, is_sure)
+    )
+    target = (marked / is_sure.clamp_min(1e-6)).expand_as(logits)
+    cells = DICE_CELLS * logits.shape[2:].numel() / labels.shape[1:].numel()
+    return _losses(logits, target, is_sure, cells)
+
+
+def _targets(labels: Tensor) -> tuple[Tensor, Tensor]:
+    """The probability of the object in each cell, and how sure that is."""
+    target = labels.clamp_min(0) / SURE
+    return target, (2 * target - 1).abs() * (labels != NO_LABEL)
+
+
+def _losses(logits: Tensor, target: Tensor, is_sure: Tensor, dice_cells: float) -> Tensor:
+    entropy = F.binary_cross_entropy_with_logits(logits, target, is_sure, reduction="none").mean((-2, -1))
+    masks = logits.sigmoid() * is_sure
+    both, either = (masks * target).sum((-2, -1)), (masks + target * is_sure).sum((-2, -1))
+    return entropy + DICE_WEIGHT * (1 - (2 * both + dice_cells) / (either + dice_cells))

@@ -16,14 +16,21 @@ from torch import Tensor, nn
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
 from gwm_model.errors import first_line
 from gwm_model.learning.objective import training_loss
-from gwm_model.learning.pseudo_labels import pseudo_label_loss
+from gwm_model.learning.pseudo_labels import label_losses, patch_label_losses, pseudo_label_loss
 from gwm_model.learning.self_training import self_training_loss
 from gwm_model.networks.appearance import appearance_cut
+from gwm_model.networks.heads import joined
+from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.precision import autocast
+from gwm_model.networks.residual_head import ResidualHead, as_regions, enlarged
 from gwm_model.networks.segmenter import Segmenter
 
 SELF_TRAINING_FROM = 0.5
 """The fraction of the training after which masks are good enough to learn from."""
+RIDGE = 0.05
+"""The weight of a probe's squared distance from the built-in model."""
+PROBE_SCALE = 0.002
+"""Adam ignores the scale of a loss. This one keeps the probes out of the logged loss and of gradient clipping."""
 POLY_POWER = 0.9
 POLY_START = 1e-6
 """The warm-up of `poly` begins with this fraction of the rate."""
@@ -46,12 +53,24 @@ class TrainBatch:
     """The fraction of the training's steps that is done."""
     pseudo_labels: Shaped[Tensor, "B i j"] | None = None
     """What moves, on the grid of the segmenter's output (`pseudo_labels.py`)."""
+    probe_weights: Float[Tensor, "B P"] | None = None
+    """How much each frame counts for each of the head's `validation_probes`."""
 
     def tensors(self) -> list[Tensor]:
         """All tensors of the batch."""
         return [
-            each for each in (self.images, self.flow, *self.features, self.pseudo_labels) if each is not None
+            each
+            for each in (self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights)
+            if each is not None
         ]
+
+    def frame(self, row: int) -> "TrainBatch":
+        """One of its frames, as a batch."""
+        own = slice(row, row + 1)
+        labels = None if self.pseudo_labels is None else self.pseudo_labels[own]
+        return TrainBatch(
+            self.images[own], [each[own] for each in self.features], self.flow[own], 0.0, labels
+        )
 
     def to(self, device: torch.device | str) -> "TrainBatch":
         """The batch in float32 on a device; bytes and float16 are sent as such, and become float32 there."""
@@ -62,6 +81,7 @@ class TrainBatch:
             self.flow.to(device).float(),
             self.progress,
             None if self.pseudo_labels is None else self.pseudo_labels.to(device).float(),
+            None if self.probe_weights is None else self.probe_weights.to(device),
         )
 
 
@@ -77,18 +97,44 @@ class SegmenterLoss(nn.Module):
         """The objective of the batch."""
         objective = self.objective
         features = batch.features or self.segmenter.features(batch.images)
+        head = self.segmenter.residual_head
+        if head is not None and head.probe is not None:
+            return self._loss_with_probes(head, head.probe, joined(features), batch)
         logits = self.segmenter.logits(features, batch.images)
+        if head is not None:
+            return self._default_loss(logits, batch)
         masks = logits.softmax(1)
-        loss = torch.stack([training_loss(masks, flow, objective) for flow in batch.flow.unbind(1)]).mean()
-        if self.segmenter.residual_head is not None:
-            labels = batch.pseudo_labels
-            return loss if labels is None else loss + pseudo_label_loss(logits[:, 1], labels, batch.flow)
+        loss = self._motion_loss(masks, batch)
         if features and objective.appearance_weight:
             loss = loss + objective.appearance_weight * appearance_cut(masks, features[-1])
         if objective.self_training_weight and batch.progress >= SELF_TRAINING_FROM:
             learned = self_training_loss(logits, batch.flow, batch.images)
             loss = loss + objective.self_training_weight * learned
         return loss
+
+    def _motion_loss(self, masks: Float[Tensor, "B K h w"], batch: TrainBatch) -> Float[Tensor, ""]:
+        return torch.stack(
+            [training_loss(masks, flow, self.objective) for flow in batch.flow.unbind(1)]
+        ).mean()
+
+    def _default_loss(self, logits: Float[Tensor, "B 2 h w"], batch: TrainBatch) -> Float[Tensor, ""]:
+        loss, labels = self._motion_loss(logits.softmax(1), batch), batch.pseudo_labels
+        return loss if labels is None else loss + pseudo_label_loss(logits[:, 1], labels, batch.flow)
+
+    def _loss_with_probes(
+        self, head: ResidualHead, probe: ObjectProbes, maps: Float[Tensor, "B C i j"], batch: TrainBatch
+    ) -> Float[Tensor, ""]:
+        """The probe has a loss of its own, so that it works without the correction, which is trained on top of it."""
+        prior = head.prior.linear(maps).float()
+        logits = enlarged(prior + probe(maps))
+        of_probes = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()
+        if (labels := batch.pseudo_labels) is not None:
+            of_probes = of_probes + label_losses(logits[:, 0], labels).mean()
+            if (others := head.validation_probes) is not None and batch.probe_weights is not None:
+                losses = patch_label_losses(prior + others(maps), labels) * batch.probe_weights
+                of_probes = of_probes + (losses.mean(0) + RIDGE * others.penalty()).sum()
+        corrected = logits.detach() + head.correction(maps, batch.images, logits.shape[2:])
+        return self._default_loss(as_regions(corrected), batch) + PROBE_SCALE * of_probes
 
 
 def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.AdamW:

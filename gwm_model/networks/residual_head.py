@@ -1,8 +1,11 @@
-"""The default head: the general model's logits, plus a correction that is learned from motion.
+"""The default head: the built-in model's logits, plus a probe and a correction that are trained on motion.
 
-It starts as the general model, so region 1 is the object from the first step on, and no rule has to choose it. What a
-few videos teach is wrong for most other images. So the correction fades as an image resembles the training frames less.
+It starts as the built-in model, so region 1 is the object from the first step on, and no rule has to choose it. The
+probe (`object_probe.py`) transfers to new scenes. The correction fits the training scenes and is wrong for most other
+images, so it fades as an image resembles the training frames less. Models of earlier versions have no probe.
 """
+
+from collections.abc import Sequence
 
 import torch
 from jaxtyping import Float
@@ -11,12 +14,12 @@ from torch.nn import functional as F
 
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import IMAGE_CHANNELS, LinearProbe, joined
+from gwm_model.networks.object_probe import ObjectProbes
+from gwm_model.networks.prototypes import NUM_PROTOTYPES, fit_prototypes
 
 CORRECTION_GAIN = 4.0
 """The general model's logits reach about 3. With this factor, a hundred steps can overrule them."""
 OUTPUT_WEIGHT = 0.25
-NUM_PROTOTYPES = 512
-KMEANS_ROUNDS = 5
 SAME_SCENE, FADE = 0.74, 0.25
 """The correction counts fully from the first similarity on, and not at all where that is lower by the second.
 
@@ -36,20 +39,15 @@ class SimilarityGate(nn.Module):
         self.full_from = nn.Buffer(torch.zeros(()))
 
     @torch.no_grad()
-    def learn(self, patches: Float[Tensor, "N P C"]) -> None:
+    def learn(self, patches: Float[Tensor, "N P C"], *, may_widen: bool = True) -> None:
         """Fits the prototypes to unit patches of random frames by k-means; earlier prototypes count as much as these.
 
-        Every fourth frame is left out. In a corpus too varied for the prototypes, these frames lower the threshold.
+        If the gate `may_widen`, every fourth frame is left out, and in a corpus too varied for the prototypes these
+        lower the threshold. A head with a probe leaves such a corpus to the probe.
         """
         is_left_out = torch.arange(len(patches), device=patches.device) % 4 == 3
-        points = patches[~is_left_out].flatten(0, 1)
-        if self.prototypes.any():
-            points = torch.cat([points, self.prototypes.repeat(1 + len(points) // NUM_PROTOTYPES, 1)])
-        seeds = torch.randint(len(points), (NUM_PROTOTYPES,), generator=torch.Generator().manual_seed(0))
-        centres = points[seeds.to(points.device)]
-        for _ in range(KMEANS_ROUNDS):
-            centres = F.normalize(centres.index_add(0, (points @ centres.T).argmax(1), points), dim=1)
-        self.prototypes.copy_(centres)
+        is_left_out &= may_widen
+        self.prototypes.copy_(fit_prototypes(patches[~is_left_out].flatten(0, 1), self.prototypes))
         self.full_from.fill_(SAME_SCENE)
         if is_left_out.any():
             self.full_from.clamp_(max=self.similarity(patches[is_left_out]).median())
@@ -99,17 +97,51 @@ class ResidualHead(nn.Module):
             nn.Conv2d(IMAGE_CHANNELS, 1, 1),
         )
         _start_at_zero(self.output[1], self.output[3])
+        self.channels = channels
+        self.probe: ObjectProbes | None = None
+        self.validation_probes: ObjectProbes | None = None
+        """While it trains: probes that each see only some of the videos. They are not part of the model."""
+
+    def add_probe(self) -> ObjectProbes:
+        """Returns the head's probe, after giving it an untrained one if it has none."""
+        if self.probe is None:
+            self.probe = ObjectProbes(self.channels)
+        return self.probe
 
     def prior_logits(self, features: list[Tensor]) -> Float[Tensor, "B 1 h w"]:
         """The general model's logits of the object."""
-        return F.interpolate(self.prior.linear(joined(features)).float(), scale_factor=4.0, mode="bicubic")
+        return enlarged(self.prior.linear(joined(features)))
 
     def forward(self, features: list[Tensor], images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B 2 h w"]:
-        """Mask logits, of which the background's are 0; images are RGB in [0, 1]."""
+        """Mask logits, of which the background's are 0; images are RGB in [0, 1]. In training, no gate applies."""
         maps = joined(features)
-        prior = self.prior_logits([maps])
-        small = F.interpolate(images, prior.shape[2:], mode="bilinear", antialias=True)
-        correction = CORRECTION_GAIN * self.output(self.patches(maps) + self.colours(4 * small - 2))
+        base = self.prior_logits([maps])
+        correction = self.correction(maps, images, base.shape[2:])
+        change = None if self.probe is None else self.probe(maps)
         if not self.training:
-            correction = correction * self.gate(features[-1])[:, None, None, None]
-        return torch.cat([torch.zeros_like(prior), prior + correction], 1)
+            in_scene = self.gate(features[-1])[:, None, None, None]
+            correction = correction * in_scene
+            if self.probe is not None and change is not None:
+                # An empty training scene shows no object, and needs all of the probe to stay empty.
+                change = in_scene * change + (1 - in_scene) * self.probe.in_new_scenes(change, features[-1])
+        if change is not None:
+            base = base + enlarged(change)
+        return as_regions(base + correction)
+
+    def correction(
+        self, maps: Float[Tensor, "B C i j"], images: Float[Tensor, "B 3 H W"], size: Sequence[int]
+    ) -> Float[Tensor, "B 1 h w"]:
+        """What the head adds to the object's logits in a training scene."""
+        small = F.interpolate(images, tuple(size), mode="bilinear", antialias=True)
+        correction: Tensor = CORRECTION_GAIN * self.output(self.patches(maps) + self.colours(4 * small - 2))
+        return correction
+
+
+def enlarged(patches: Float[Tensor, "B P i j"]) -> Float[Tensor, "B P h w"]:
+    """Patch logits on the grid of the masks."""
+    return F.interpolate(patches.float(), scale_factor=4.0, mode="bicubic")
+
+
+def as_regions(logits: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 2 h w"]:
+    """The logits of background and object."""
+    return torch.cat([torch.zeros_like(logits), logits], 1)

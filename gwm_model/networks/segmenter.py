@@ -32,6 +32,7 @@ from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet
+from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.residual_head import ResidualHead
 
 FORMAT_VERSION = 1
@@ -143,6 +144,11 @@ class Segmenter(nn.Module):
     def residual_head(self) -> ResidualHead | None:
         """The head, if it is one that corrects the general model."""
         return self.head if isinstance(self.head, ResidualHead) else None
+
+    @property
+    def object_probe(self) -> ObjectProbes | None:
+        """The probe that knows the trained objects; only models that have one give an `object_score`."""
+        return None if self.residual_head is None else self.residual_head.probe
 
     def general_probe(self) -> LinearProbe | None:
         """The general model's probe on this segmenter's device; None if it does not fit the backbone."""
@@ -313,10 +319,12 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
 
 
 def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
-    """A segmenter that these weights fit; older files have no appearance."""
+    """A segmenter that these weights fit; older files have no appearance and no probe."""
     segmenter = Segmenter(config)
     if "appearance.mean" not in weights:
         segmenter.appearance = None
+    if "head.probe.weight" in weights and segmenter.residual_head is not None:
+        segmenter.residual_head.add_probe()
     if "head.least_peak" in weights and segmenter.backbone is not None:
         segmenter.head = PeakedProbe(sum(segmenter.backbone.channels))
     return segmenter

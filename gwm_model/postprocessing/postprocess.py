@@ -43,6 +43,8 @@ class NetworkOutput:
     """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
     is_refined: bool = False
     """Whether `probability` follows the image's edges already, and has only to be enlarged."""
+    object_score: Float[Tensor, ""] | None = None
+    """As in `Prediction`."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -57,6 +59,8 @@ class Prediction:
     """The probability before it was enlarged, which takes less memory to keep."""
     regions: Float[np.ndarray, "K H W"] | None = field(default=None, kw_only=True)
     """The probabilities of the network's K regions, if they were asked for."""
+    object_score: float | None = field(default=None, kw_only=True)
+    """How much the image shows of the objects that the model was trained on, 0 to 1; None for models without one."""
 
     @property
     def probability(self) -> Float[np.ndarray, "H W"]:
@@ -108,7 +112,14 @@ def postprocess(
         regions = np.stack(
             [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
         )
-    return Prediction(probability > 0.5, quality_of(probability), small_probability=refined, regions=regions)
+    score = None if output.object_score is None else float(output.object_score)
+    return Prediction(
+        probability > 0.5,
+        quality_of(probability),
+        small_probability=refined,
+        regions=regions,
+        object_score=score,
+    )
 
 
 def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:

@@ -147,7 +147,7 @@ NAMES = {
         "stages_of": "gwm.masks.job:stages_of",
         "write_lost_files": "gwm.masks.job:write_lost_files",
     },
-    "gwm.commands.train": {"open_job": "gwm.training.job:open_job"},
+    "gwm.commands.train": {"open_job": "gwm.training.job:open_job", "finished": "gwm.released:finished"},
     "gwm.common.local_ray": {"can_start": "gwm.released:can_start"},
     "gwm.datasets.dataset": {
         name: f"gwm.datasets.record:{name}"

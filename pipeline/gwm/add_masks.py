@@ -17,15 +17,17 @@ Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
 
 COLUMNS = [
-    field for field in mask_schema(source="", segments=False) if field.name not in ("source", "frame_index")
+    field
+    for field in mask_schema(source="", segments=False, scores=True)
+    if field.name not in ("source", "frame_index")
 ]
 
 
 class AddMasks:
     """A class for `Dataset.map_batches` that adds masks to rows of images, and keeps all other columns.
 
-    The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality` and
-    `error`. An image that cannot be read has only `error`, and costs no other image its mask.
+    The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality`,
+    `object_score` and `error`. An image that cannot be read has only `error`, and costs no other image its mask.
     """
 
     def __init__(

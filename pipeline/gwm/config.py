@@ -156,10 +156,13 @@ class DecodeConfig(FrameSelection):
     """Frames owned by one clip, the unit of work: bounds memory and the work lost in a kill."""
     max_clips: int | None = None
     """The most clips taken from one video, spread evenly over it; none takes them all."""
+    spread_frames: int | None = None
+    """Take single frames from all over each video, first this many, instead of consecutive ones. max_frames sets it
+    for a new output, unless clip_frames or max_clips asks for consecutive frames."""
 
     def __post_init__(self) -> None:
         FrameSelection.__post_init__(self)
-        at_least(1, clip_frames=self.clip_frames, max_clips=self.max_clips)
+        at_least(1, clip_frames=self.clip_frames, max_clips=self.max_clips, spread_frames=self.spread_frames)
         at_least(1, short_side_px=self.short_side_px, height_px=self.height_px, width_px=self.width_px)
 
 
@@ -298,8 +301,8 @@ class PrepareConfig:
     estimate_flow: EstimateFlowConfig = EstimateFlowConfig()
     store: StoreConfig = StoreConfig()
     max_frames: int | None = None
-    """About how many frames get flow in all, in short clips that are spread over the videos; a larger number later adds
-    to them. None takes all. gwm train reads 160,000 by default."""
+    """About how many frames get flow in all: single frames, spread over as many videos as possible. A larger number
+    later adds to them. None takes all. gwm train reads 160,000 by default."""
     skip_motionless: bool = True
     """Estimate no flow for clips in which nothing moves."""
     frames: bool | None = None
@@ -316,6 +319,10 @@ class PrepareConfig:
     def __post_init__(self) -> None:
         _check_part(self.part)
         at_least(1, max_frames=self.max_frames)
+        is_sampled = self.decode.spread_frames is not None
+        require(
+            not (is_sampled and self.estimate_flow.files), "estimate_flow.files excludes decode.spread_frames"
+        )
         every = self.decode.stride == 1 and self.decode.fps is None
         require(
             every or self.estimate_flow.files is None,
@@ -335,13 +342,16 @@ class TrainConfig:
     """Where the segmenter is trained: auto takes GPUs where there are any; or cpu, or cuda."""
     initial_model: str | None = None
     """A segmenter to start from, as `model` of segment, instead of a fresh head; `segmenter` must say what it is."""
+    validation: str | None = None
+    """Images with true masks, in a layout that gwm evaluate reads, as images/ beside masks/. The trained and the
+    built-in model are scored on up to 200 of them; they never enter training."""
     segmenter: SegmenterConfig = SegmenterConfig()
     objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
     sampling: SamplingConfig = SamplingConfig()
     cache: CacheConfig = CacheConfig()
     num_steps: int = 0
-    """0 takes one step for each frame, but at least 800 and at most 20,000."""
+    """0 takes one step for each frame, but at least 300 (800 for MaskFormer and the U-Net) and at most 20,000."""
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
@@ -357,6 +367,7 @@ class TrainConfig:
     checkpoint_every_steps: int = 500
     log_every_steps: int = 20
     picture_every_steps: int = 500
+    report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()
     placement: TrainPlacement = TrainPlacement()
 
@@ -366,6 +377,11 @@ class TrainConfig:
         at_least(1, checkpoint_every_steps=self.checkpoint_every_steps, log_every_steps=self.log_every_steps)
         at_least(1, picture_every_steps=self.picture_every_steps)
         at_least(0, max_bad_batches=self.max_bad_batches)
+        has_loss = self.objective.motion_weight > 0 or self.segmenter.architecture == "residual"
+        require(
+            has_loss,
+            "objective.motion_weight=0 needs segmenter.architecture=residual, which has pseudo-labels",
+        )
         whole = self.batch_size % self.num_workers == 0
         require(whole, f"batch_size must be a multiple of num_workers ({self.num_workers})")
 
@@ -431,6 +447,8 @@ class SegmentConfig:
     """Where the segmenter computes: auto takes GPUs where there are any; or cpu, or cuda."""
     merge: MergeConfig = MergeConfig()
     refine: RefineConfig = RefineConfig()
+    min_object_score: float | None = None
+    """Images with a lower object_score, 0 to 1, get an empty mask. The report of gwm train suggests a value."""
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
@@ -489,6 +507,11 @@ class SegmentConfig:
         at_least(1, anchor_frames=self.anchor_frames)
         _check_scales(self.input_scales)
         _check_part(self.part)
+        _check_score(self.min_object_score)
+        require(
+            self.min_object_score is None or not self.makes_model,
+            "min_object_score needs the model= of a training",
+        )
         require(self.write_objects or self.tracks == TracksConfig(), "tracks.* needs write_objects=true")
         require(
             self.part is None or not self.makes_model, "part needs a model: every job would learn its own"
@@ -507,6 +530,7 @@ class SegmentConfig:
         asked = {
             "write_segments=true": self.write_segments,
             "write_alpha=true": self.write_alpha,
+            "min_object_score": self.min_object_score is not None,
             "refine.use_flow=true": self.refine.use_flow,
             f"refine.method={self.refine.method}": self.refine.method in ("crf", "sam2"),
         }
@@ -585,6 +609,8 @@ class ExportConfig:
     videos, events, tracks and objects; a folder or bucket prefix for the others."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
+    min_object_score: float | None = None
+    """Masks of images with a lower object_score, 0 to 1, are left out. The report of gwm train suggests a value."""
     crop: bool = False
     """Crop cut-outs to the object's bounding box."""
     background: str | None = None
@@ -607,6 +633,7 @@ class ExportConfig:
 
     def __post_init__(self) -> None:
         require(0 <= self.min_quality <= 1, f"min_quality must be 0 to 1, not {self.min_quality:g}")
+        _check_score(self.min_object_score)
         scale, tables = self.metres_per_px, ("videos", "events", "tracks", "objects")
         require(scale is None or 0 < scale < float("inf"), f"metres_per_px must be positive, not {scale}")
         require(scale is None or self.format == "objects", "metres_per_px is for format=objects")
@@ -647,6 +674,10 @@ def _check_part(part: str | None) -> None:
     found = re.fullmatch(r"([1-9]\d{0,5})/([1-9]\d{0,5})", part or "1/1")
     is_valid = found is not None and int(found[1]) <= int(found[2])
     require(is_valid, f"part must be one of so many, as 3/8, not {part}")
+
+
+def _check_score(score: float | None) -> None:
+    require(score is None or 0 <= score <= 1, f"min_object_score must be 0 to 1, not {score}")
 
 
 def _check_scales(scales: tuple[float, ...]) -> None:

@@ -126,11 +126,18 @@ def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
 
 
 def in_runs(
-    stage: str, whole: Unit, plans: Sequence[Plan[U]], settled: Settled, max_units: int | None = None
+    stage: str,
+    whole: Unit,
+    plans: Sequence[Plan[U]],
+    settled: Settled,
+    max_units: int | None = None,
+    *,
+    is_ordered: bool = False,
 ) -> Iterator[UnitGroup[U]]:
     """The units of a video or an archive in runs, and counts of those that earlier runs have `settled`.
 
-    Of the others it takes `max_units`, spread evenly. What comes first also counts the input, `whole`.
+    Of the others it takes `max_units`, spread evenly; or the first ones of each plan if that `is_ordered`, which then
+    are decoded one by one. What comes first also counts the input, `whole`.
     """
     plans = plans or [
         ([], [failed(whole, stage, NothingToDoError("it has nothing that this command reads"))], None)
@@ -143,7 +150,7 @@ def in_runs(
     for unit in every:
         unit.keys, unit.video_units = whole.keys, len(every)
     by_turns: Iterator[tuple[Unit | None, ...]] = zip_longest(
-        *spread([spread(units) for units, _, _ in plans])
+        *spread([units if is_ordered else spread(units) for units, _, _ in plans])
     )
     wanted: set[str] = {
         *[unit.unit for turn in by_turns for unit in turn if unit and unit.unit not in settled][:max_units]
@@ -160,7 +167,8 @@ def in_runs(
     else:
         counts[0].num_inputs, counts[0].input_units = 1, len(known)
     for units, _, keyframes in plans:
-        yield from _runs([unit for unit in units if unit.unit in wanted], keyframes)
+        taken = [unit for unit in units if unit.unit in wanted]
+        yield from ([unit] for unit in taken) if is_ordered else _runs(taken, keyframes)
     yield from ([failure] for failure in failures)
     yield from ([each] for each in counts)
     if whole.notes:

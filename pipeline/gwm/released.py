@@ -23,6 +23,7 @@ from gwm.datasets.masks import MaskRow, encode_mask
 from gwm.datasets.model import Model, write_cached_logits
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Settled, Unit
+from gwm.datasets.validation import read_validation
 from gwm.job import Job
 from gwm.masks.chunks import (
     ChunkWithData,
@@ -46,6 +47,7 @@ from gwm.recordings.tracks.files import merged
 from gwm.run import SharedOptions, open_run, uses_ray
 from gwm.runtime.executor import Executor, Stages, with_retries
 from gwm.runtime.job_run import JobRun
+from gwm.runtime.progress import write_summary
 from gwm.runtime.workload import Workload
 from gwm_model.config import ObjectiveConfig
 from gwm_model.postprocessing.components import spread_labels
@@ -276,3 +278,18 @@ class VideoObjects:
         for rles, size in self._frames:
             objects = merged(((numbers[label], rle) for label, rle in rles.items()), size)
             yield {"object_ids": [*objects], "objects_rle": [*objects.values()]}
+
+
+def finished(job: Job[Any], counts: Any, state: Any, seconds: float, backbone: Any) -> dict[str, Any]:
+    """Writes and returns the summary of a training, without its comparison with the built-in model."""
+    return write_summary(
+        job,
+        counts=counts,
+        seconds={"total": seconds},
+        steps=job.config.num_steps,
+        loss=state.history[-1].get("loss") if state.history else None,
+        bad_batches=state.bad_batches,
+        fallbacks=state.fallbacks,
+        backbone=backbone,
+        **read_validation(job.output.url),
+    )

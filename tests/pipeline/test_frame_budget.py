@@ -1,6 +1,7 @@
 """gwm prepare pays only for flow that teaches: a frame budget, and no motionless clips."""
 
 import json
+import tarfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
-from gwm.datasets.flow_reader import read_video_flow
-from gwm.datasets.to_do import levelled
+from gwm.config import DecodeConfig
+from gwm.datasets.budget import frames_up_to, levelled, passes
+from gwm.datasets.flow_reader import FrameReader, open_flow_dataset, read_video_flow
+from gwm.datasets.flow_record import BACKGROUND, NEARBY
 from gwm.datasets.verify import verify
 from gwm.media.scenes import render_scene, write_video
 from gwm_model.flow.stillness import is_motionless
@@ -36,11 +39,68 @@ def still(num_frames: int, noise: float = 3.0) -> np.ndarray:
     return (scene + grain).clip(0, 255).astype(np.uint8)
 
 
-def test_a_budget_is_spread_and_a_larger_one_adds_to_it(make_video: Any, tmp_path: Path) -> None:
+def test_a_budget_takes_single_frames_from_all_over_every_video(make_video: Any, tmp_path: Path) -> None:
+    for number in range(6):
+        make_video(f"{number}.mp4", num_frames=60)
+    summary, first = prepare(tmp_path, "max_frames=24")
+    assert first == {(f"{number}.mp4", frame) for number in range(6) for frame in (5, 20, 35, 50)}
+    assert summary["dataset"]["num_shards"] == 6
+    assert prepare(tmp_path, "max_frames=24")[0]["rows"] == 0
+
+    reader = FrameReader(open_flow_dataset(str(tmp_path / "flow")))
+    for frame_id in range(4):  # the texture moves 2 px left and 1 px up
+        assert np.median(reader.read(frame_id).flow, (2, 3)) == pytest.approx(
+            np.array([[-2, -1], [2, 1]]), abs=0.3
+        )
+    assert [each.frame_index for each in reader.read_context(1, NEARBY)] == [16, 24]
+    assert [each.frame_index for each in reader.read_context(1, BACKGROUND)] == [*range(2, 60, 5)]
+
+    summary, more = prepare(tmp_path, "max_frames=96")
+    assert (len(more), first < more, summary["dataset"]["num_shards"]) == (96, True, 18)
+    assert len(prepare(tmp_path)[1]) == 360
+    assert verify(str(tmp_path / "flow")) == []
+
+
+@pytest.mark.parametrize("in_archive", [False, True])
+def test_a_small_budget_reaches_a_video_with_each_frame(
+    in_archive: bool, make_video: Any, tmp_path: Path
+) -> None:
+    videos = [make_video(f"{number}.mp4", num_frames=12) for number in range(9)]
+    if in_archive:
+        with tarfile.open(tmp_path / "videos/some.tar", "w") as archive:
+            for video in videos[:7]:
+                archive.add(video, video.name)
+                video.unlink()
+    assert len({video for video, _ in prepare(tmp_path, "max_frames=5")[1]}) == 5
+    assert sorted(Counter(video for video, _ in prepare(tmp_path, "max_frames=18")[1]).values()) == [2] * 9
+
+
+def test_single_frames_go_where_something_moves(make_video: Any, tmp_path: Path) -> None:
+    make_video("moving.mp4", num_frames=60)
+    write_video(str(tmp_path / "videos/still.mp4"), still(16))
+    summary, frames = prepare(tmp_path, "max_frames=8")
+    assert (Counter(video for video, _ in frames), summary["motionless_clips"]) == ({"moving.mp4": 8}, 1)
+
+
+def test_passes_have_every_frame_once_and_the_sizes_that_the_budget_expects() -> None:
+    rng = np.random.default_rng(0)
+    for num_frames, first, most in rng.integers(1, (3000, 80, 40), (100, 3)).tolist():
+        decode = DecodeConfig(spread_frames=first, clip_frames=most)
+        clips = [clip for own in passes(num_frames, decode) for clip in own]
+        assert sorted(frame for clip in clips for frame in clip) == [*range(num_frames)]
+        assert max(map(len, clips)) <= most
+        expected = frames_up_to(decode, num_frames)
+        expected = expected[expected <= num_frames // 4]
+        assert np.cumsum([0, *map(len, clips)])[: len(expected)].tolist() == expected.tolist()
+
+
+def test_a_budget_of_consecutive_clips_is_spread_and_a_larger_one_adds_to_it(
+    make_video: Any, tmp_path: Path
+) -> None:
     for name, num_frames in {"a.mp4": 160, "b.mp4": 160, "short.mp4": 8}.items():
         make_video(name, num_frames=num_frames)
     write_video(str(tmp_path / "videos/still.mp4"), still(16))
-    summary, first = prepare(tmp_path, "max_frames=72")
+    summary, first = prepare(tmp_path, "max_frames=72", "decode.clip_frames=8")
     assert Counter(video for video, _ in first) == {"a.mp4": 32, "b.mp4": 32, "short.mp4": 8}
     assert summary["motionless_clips"] == 2
     assert {index // 54 for video, index in first if video == "a.mp4"} == {0, 1, 2}

@@ -78,7 +78,7 @@ def test_a_larger_input_is_announced_and_outlasts_an_interruption(
     write_video("my.mp4", render_scene(5, num_frames=3, height_px=48, width_px=64).frames)
     trained = []
 
-    def interrupt(config: TrainConfig) -> None:
+    def interrupt(config: TrainConfig, **_: object) -> None:
         trained.append((config.segmenter.height_px, config.segmenter.width_px))
         raise KeyboardInterrupt
 

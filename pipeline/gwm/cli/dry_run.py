@@ -30,6 +30,7 @@ from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
 from gwm.media.video import probe
 from gwm.runtime.progress import units_in_all
 from gwm.runtime.registered_model import is_builtin, is_registered, lasting_name
+from gwm_model.config import BackboneConfig
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8
@@ -109,7 +110,18 @@ def _inputs(config: SegmentConfig | AdaptConfig) -> Iterator[Source]:
 
 def _train(config: TrainConfig) -> dict[str, Any]:
     flow = open_flow_dataset(config.flow, compact=True)
-    num_steps = config.num_steps or flow.steps_needed()
+    begun, segmenter = Dataset.found(config.output), config.segmenter
+    is_default = (
+        segmenter.uses_general_model
+        and segmenter.suits_residual_head
+        and config.objective.suits_residual_head
+    )
+    has_probe = (
+        is_default
+        and segmenter.backbone.name == BackboneConfig().name
+        and (begun is None or begun.record.has_probe)
+    )
+    num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=has_probe)
     earlier = read_progress(config.output)
     steps_left = max(0, num_steps - earlier.get("done", 0))
     rate = earlier.get("per_s")

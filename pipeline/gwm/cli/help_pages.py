@@ -117,11 +117,14 @@ Optical flow of videos -> a model that finds objects in single images.
 FLOW   the output of gwm prepare
 MODEL  a folder or bucket for the model; default: FLOW-model
 
+MODEL/report.html shows whether training helped on videos that it did not see.
 The same command again resumes where it stopped.
 
 Common options:
   num_steps=5000          so many steps; default: one for each frame, but at
-                          least 800 and at most 20,000
+                          least 300 and at most 20,000
+  validation=FOLDER       images/ with true masks/, on which the trained and
+                          the built-in model are scored
   device=cpu              use CPUs even if there is a GPU
   initial_model=MODEL     start from this model, or from builtin; its network
                           must be the one that the options describe
@@ -168,6 +171,7 @@ Common options:
   images=PHOTOS           the images of the masks, for formats that need both
   polygons=true           outlines in COCO and YouTube-VIS files
   min_quality=0.5         leaves out masks that are less sharp
+  min_object_score=0.6    leaves out images without the trained objects
 """
 
 SERVE = """

@@ -134,8 +134,12 @@ def _failures(summary: Summary, output: str) -> str:
     )
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
     failed += sum(each.get("failed", 0) for each in overlays)
-    if summary["command"] == "export" and (failed or summary.get("low_quality")):
-        left_out = {"without a mask": failed, "below min_quality": summary.get("low_quality", 0)}
+    left_out = {
+        "without a mask": failed,
+        "below min_quality": summary.get("low_quality", 0),
+        "below min_object_score": summary.get("low_object_score", 0),
+    }
+    if summary["command"] == "export" and any(left_out.values()):
         said = [f"{counted(number, 'image')} {why}" for why, number in left_out.items() if number]
         return f"Left out: {' and '.join(said)}."
     if failed:
@@ -158,6 +162,16 @@ def _how_it_went(summary: Summary, output: str) -> str:
         from gwm.datasets.model import expectation  # it loads the codecs
 
         return expectation(summary["examples"])
+    if compared := summary.get("validation") or summary.get("held_out"):
+        measure = (
+            "J on the validation images"
+            if "validation" in summary
+            else "Overlap with pseudo-labels on held-out videos"
+        )
+        figures = (
+            f"{100 * compared['trained']:.1f}, and {100 * compared['builtin']:.1f} for the built-in model"
+        )
+        return f"{measure}: {figures}; see {storage.join(output, NAME)}."
     scores = summary.get("sequences", {})
     if len(scores) > 1:
         lowest = sorted(scores, key=scores.__getitem__)[:LOWEST_SHOWN]

@@ -1,28 +1,24 @@
 """gwm prepare: videos -> flow shards. Its stages are listed in `flow/job.py`."""
 
-from dataclasses import replace
 from typing import Any
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.config import DecodeConfig, PrepareConfig
-from gwm.datasets.dataset import SKIPPED, Dataset
+from gwm.config import PrepareConfig
+from gwm.datasets.dataset import SKIPPED
 from gwm.datasets.to_do import JobInputs
 from gwm.flow.estimate_flow import open_flow_source
-from gwm.flow.job import compute_flow, flow_job
+from gwm.flow.job import compute_flow, flow_job, with_sampling
 from gwm.roi import RegionsOfInterest
 from gwm.run import SharedOptions, open_run
 from gwm.runtime.workload import Workload
-
-SHORT_CLIP_FRAMES = 8
-"""Of a frame budget's clips: it then reaches more videos, and more places in each."""
 
 
 def prepare(config: PrepareConfig) -> dict[str, Any]:
     """Writes the flow of all videos as shards; returns the summary. A rerun does only what is missing."""
     # Whatever cannot work is refused here, before anything is written.
-    config = with_short_clips(config)
     videos = JobInputs(config)
+    config = videos.config = with_sampling(config, videos)
     open_flow_source(config, "cpu")  # the network has its weights; no cluster was joined for this
     roi = RegionsOfInterest.given(config.decode)
     roi.check(videos, config.decode, config.output)
@@ -41,12 +37,3 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
             else f"There is no video in {config.videos}."
         )
     return summary
-
-
-def with_short_clips(config: PrepareConfig) -> PrepareConfig:
-    """Under a frame budget, the default length of clips becomes a short one, or that with which the output began."""
-    if config.max_frames is None or config.decode.clip_frames != DecodeConfig().clip_frames:
-        return config
-    begun = Dataset.found(config.output)
-    clip_frames = (begun and begun.record.number("decode.clip_frames")) or SHORT_CLIP_FRAMES
-    return replace(config, decode=replace(config.decode, clip_frames=clip_frames))

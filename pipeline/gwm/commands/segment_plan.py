@@ -65,6 +65,11 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     begun = Dataset.found(config.output)
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
+    if config.min_object_score is not None and model is not None and model.segmenter().object_probe is None:
+        raise GwmError(
+            f"min_object_score needs a model with an object_score, and model={config.model} has none: only default "
+            "models that this version of gwm has trained on videos do."
+        )
     job = masks_job(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)

@@ -156,6 +156,7 @@ def _object(found: Found) -> web.Response:
         "height_px": height_px,
         "width_px": width_px,
         "quality": found.quality,
+        "object_score": found.object_score,
         "area_fraction": float(found.mask.mean()),
         "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],
         "mask_rle": encode_mask(found.mask).decode(),

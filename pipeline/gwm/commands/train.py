@@ -5,51 +5,63 @@ from collections.abc import Mapping
 from typing import Any
 
 from gwm.config import TrainConfig
+from gwm.datasets.comparison import read_comparison
 from gwm.datasets.model import Model, describe_backbone
 from gwm.datasets.validation import read_validation
-from gwm.job import Job
+from gwm.evaluation.validation_images import ValidationImages
+from gwm.report.training import no_gain_warning, write_training_report
 from gwm.run import SharedOptions, open_run
 from gwm.runtime.mlflow_logger import store_again
 from gwm.runtime.progress import write_summary
 from gwm.training.checkpoints import TrainingState
-from gwm.training.job import begin_training, train_segmenter
+from gwm.training.job import Training, begin_training, train_segmenter
 from gwm.training.loop import published_state
 
 
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun goes on from the last checkpoint."""
+    images = None if config.validation is None else ValidationImages.open(config.validation)
     training = begin_training(config)
-    job, backbone = training.job, describe_backbone(training.segmenter)
-    read = {"frames": training.flow.num_frames, "fraction_read": training.fraction_read}
+    job = training.job
     if training.is_finished:
         stored = store_again(job, job.config.num_steps)
-        return finished(job, {"skipped": 1}, published_state(job.output.url), 0.0, backbone, **read, **stored)
+        scores = {"validation": images.score(Model.open(job.output.url).segmenter())} if images else {}
+        return summarise(training, published_state(job.output.url), 0.0, {**stored, **scores})
 
     with open_run(job, SharedOptions.of(config), training.workload) as run:
         began = time.monotonic()
         state = train_segmenter(run, training)
-        stored = run.store_model(Model.open(job.output.url), job.config.num_steps)
-        return finished(job, {"done": 1}, state, time.monotonic() - began, backbone, **read, **stored)
+        model = Model.open(job.output.url)
+        stored = run.store_model(model, job.config.num_steps)
+        scores = {"validation": images.score(model.segmenter())} if images else {}
+        if scores:
+            metrics = {f"validation_j_{name}": scores["validation"][name] for name in ("trained", "builtin")}
+            run.logger.log_metrics(metrics, step=job.config.num_steps)
+        return summarise(training, state, time.monotonic() - began, {**stored, **scores})
 
 
-def finished(
-    job: Job[TrainConfig],
-    counts: Mapping[str, int],
-    state: TrainingState,
-    seconds: float,
-    backbone: Mapping[str, str],
-    **others: object,
+def summarise(
+    training: Training, state: TrainingState, seconds: float, others: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Writes and returns the summary."""
-    return write_summary(
+    """Writes the summary and the report; returns the summary."""
+    job = training.job
+    checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
+    if warning := no_gain_warning(comparison, others.get("validation")):
+        checked["warning"] = f"{warning} {checked.get('warning', '')}".strip()
+    summary = write_summary(
         job,
-        counts=counts,
+        counts={"skipped" if training.is_finished else "done": 1},
         seconds={"total": seconds},
         steps=job.config.num_steps,
         loss=state.history[-1].get("loss") if state.history else None,
         bad_batches=state.bad_batches,
         fallbacks=state.fallbacks,
-        backbone=backbone,
-        **read_validation(job.output.url),
+        backbone=describe_backbone(training.segmenter),
+        frames=training.flow.num_frames,
+        fraction_read=training.fraction_read,
+        **({"held_out": comparison.summary()} if comparison else {}),
+        **checked,
         **others,
     )
+    write_training_report(job.config, summary, comparison, state.history)
+    return summary

@@ -45,7 +45,7 @@ DELETED_AT_ONCE = 16
 S3 = ("s3", "s3a")
 WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
 """A web server may be silent or out for so long: a list names many, and some are dead."""
-PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos", "examples")
+PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos", "examples", "validation")
 """Values of configurations that are paths, or patterns of some."""
 
 

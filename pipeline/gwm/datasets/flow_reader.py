@@ -18,7 +18,14 @@ from gwm.common import storage
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_record import decode_flow, flow_column, has_flow_column, stored_integers
+from gwm.datasets.flow_record import (
+    NEARBY,
+    ContextFrame,
+    decode_flow,
+    flow_column,
+    has_flow_column,
+    stored_integers,
+)
 from gwm.datasets.ledger import ShardEntry, ShardIndex, as_names, content_digest
 from gwm.datasets.names import sequence_name
 from gwm.media.images import decode_image
@@ -35,11 +42,13 @@ UNITS_FILE = "flow-units.txt"
 """Beside it: these shards, a line for each."""
 MIN_STEPS, MAX_STEPS = 800, 20_000
 """Few frames need the first of these; the second is the paper's number, and more has not been measured."""
+MIN_STEPS_WITH_PROBE = 300
+"""The default head needs fewer, because its probe has converged by then."""
 
 
-def steps_for(num_frames: int) -> int:
+def steps_for(num_frames: int, *, has_probe: bool = False) -> int:
     """Steps that training takes where nobody says how many: one for each frame."""
-    return min(max(MIN_STEPS, num_frames), MAX_STEPS)
+    return min(max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_frames), MAX_STEPS)
 
 
 def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:
@@ -76,6 +85,15 @@ class FlowDataset:
     def num_frames(self) -> int:
         """Frames in all shards."""
         return int(self.index.num_rows.sum(dtype=np.int64))
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether it has single frames with their context, instead of clips of consecutive frames."""
+        return bool(self.dataset.record.number("decode.spread_frames"))
+
+    def of_videos(self, is_taken: npt.NDArray[np.bool_]) -> "FlowDataset":
+        """The shards of some videos; `is_taken` is indexed by the numbers in `index.videos`, which stay."""
+        return replace(self, shards=self.index.where(is_taken[self.index.videos]))
 
     def first_ids(self) -> npt.NDArray[np.int64]:
         """The id of each shard's first frame: ids number the frames of all shards in order."""
@@ -223,6 +241,11 @@ class FrameReader:
         row = self._row(frame_id, ["image", "frame_index"])
         return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
 
+    def read_context(self, frame_id: int, column: str) -> list[ContextFrame]:
+        """A frame's `NEARBY` frames, or the `BACKGROUND` frames of its video, in a dataset of single frames."""
+        row = frame_id if column == NEARBY else int(self.first_ids[self.shard_of(frame_id)])
+        return [ContextFrame(**each) for each in self._row(row, [column])[column][0].as_py()]
+
     def source_size(self, frame_id: int) -> tuple[int, int]:
         """Height and width of the frame's video."""
         row = self._row(frame_id, ["source_height_px", "source_width_px"])
@@ -234,8 +257,9 @@ class FrameReader:
         number = int(frame_id - self.first_ids[shard])  # of the row, which is a row group
         footer = pq.read_metadata(BytesIO(self.footer(url)))
         group = footer.row_group(number)
-        last = group.column(group.num_columns - 1)
-        start, stop = _start(group.column(0)), _start(last) + last.total_compressed_size
+        chunks = (group.column(place) for place in range(group.num_columns))
+        wanted = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in columns]
+        start, stop = _start(wanted[0]), _start(wanted[-1]) + wanted[-1].total_compressed_size
         file = pq.ParquetFile(_Part(storage.read_bytes(url, start, stop), start), metadata=footer)
         return file.read_row_group(number, columns=columns, use_threads=False)
 

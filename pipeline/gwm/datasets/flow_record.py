@@ -18,6 +18,10 @@ One row per frame. Any Parquet reader sees these columns:
 | flow_height_px, flow_width_px     | int32                  | the stored size, H and W                  |
 | source_height_px, source_width_px | int32                  | upright size of the source                |
 
+Datasets of single frames (`decode.spread_frames`) have two more columns, from which training computes backgrounds.
+Both are lists of (frame_index, image) without flow: `nearby` has frames shortly before and after the row's, and
+`background`, in the first row of each shard, frames from all over the video.
+
 Plain lists, because a tensor's type would carry its shape: readers refuse shards of different types together.
 A binary column would be read four times as fast, but only lists are numbers to every reader. Training reads each frame
 once and then keeps it.
@@ -33,7 +37,7 @@ lists, and no flow_height_px, flow_width_px and shot.
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -45,6 +49,15 @@ FLOW_SCALE = 64
 MAX_FLOW_PX = 511.0
 """Flow components saturate at plus or minus this."""
 FLOW_TYPE = pa.list_(pa.field("element", pa.int16(), nullable=False))
+NEARBY, BACKGROUND = "nearby", "background"
+CONTEXT_TYPE = pa.list_(pa.struct({"frame_index": pa.int32(), "image": pa.binary()}))
+
+
+class ContextFrame(NamedTuple):
+    """A frame without flow, as a JPEG at the stored size."""
+
+    frame_index: int
+    image: bytes
 
 
 def flow_column(gap: int) -> str:

@@ -448,11 +448,15 @@ class ShardIndex(Sequence[ShardEntry]):
         digits = stored.hex()
         return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
+    def where(self, is_taken: npt.NDArray[np.bool_]) -> "ShardIndex":
+        """The index of the shards at these places."""
+        return ShardIndex(
+            as_names(unit.encode() for unit in self.units())[is_taken], self._values[is_taken], self._sources
+        )
+
     def only(self, units: npt.NDArray[np.bytes_]) -> "ShardIndex":
         """The index of those shards that are named."""
-        own = as_names(unit.encode() for unit in self.units())
-        is_named = np.isin(own, units)
-        return ShardIndex(own[is_named], self._values[is_named], self._sources)
+        return self.where(np.isin(as_names(unit.encode() for unit in self.units()), units))
 
     @cached_property
     def digest(self) -> str:

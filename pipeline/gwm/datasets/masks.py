@@ -57,6 +57,8 @@ class MaskRow:
     """Share of the pixels that belong to the object."""
     quality: float | None = None
     """The mask's sharpness, 0 to 1, and 0 if it is empty; none in shards of schema version 1."""
+    object_score: float | None = None
+    """How much the image shows of the trained objects, 0 to 1; none for models without one, and in older outputs."""
     segments_rle: list[bytes] | None = None
     """The K regions, each pixel in its most probable one; by option."""
     object_ids: list[int] | None = None
@@ -75,7 +77,9 @@ class MaskRow:
     """Where it lies in there, as in `Member`."""
 
 
-def mask_schema(*, source: str, segments: bool, objects: bool = False, alpha: bool = False) -> pa.Schema:
+def mask_schema(
+    *, source: str, segments: bool, objects: bool = False, alpha: bool = False, scores: bool = False
+) -> pa.Schema:
     """The columns of a mask shard; `source` names the work unit's input in the schema metadata."""
     fields = [
         pa.field("source", pa.string(), nullable=False),
@@ -86,6 +90,8 @@ def mask_schema(*, source: str, segments: bool, objects: bool = False, alpha: bo
         pa.field("area_fraction", pa.float64()),
         pa.field("quality", pa.float64()),
     ]
+    if scores:
+        fields.append(pa.field("object_score", pa.float64()))
     if segments:
         fields.append(pa.field("segments_rle", pa.list_(pa.binary())))
     if objects:
@@ -123,7 +129,10 @@ def with_input_columns(
     rows = [dict(source.columns) for source in inputs]
     for name, type_name in output.record.kept_types:
         if name != KEY:
-            own_name = f"input_{name}" if name in MaskRow.__slots__ else name
+            is_taken = name in MaskRow.__slots__ and (
+                name != "object_score" or output.record.has_object_scores
+            )
+            own_name = f"input_{name}" if is_taken else name
             columns[own_name] = column_of((row.get(name) for row in rows), type_name)
     for name, column in columns.items():
         table = table.append_column(name, column)
@@ -193,6 +202,7 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
         "mask_rle": encode_mask(mask),
         "area_fraction": np.count_nonzero(mask) / mask.size,
         "quality": prediction.quality,
+        "object_score": prediction.object_score,
     }
 
 

@@ -60,6 +60,10 @@ class DatasetRecord:
     shards must have the same columns, and take no archives."""
     has_times: bool = True
     """Whether masks have the columns `pts_s` and `box`. Those that were begun without go on so."""
+    has_object_scores: bool = True
+    """Whether masks have the column `object_score`. Those that were begun without go on so."""
+    has_probe: bool = True
+    """False for a training that was begun before the default head had a probe and whole videos were held out."""
     has_samples: bool = True
     """False if it was begun by a version that read every field of a tar's samples, and ignored X-Robots-Tag."""
     has_old_frames: bool = False
@@ -121,9 +125,15 @@ def encode_record(
         "names": "stem" if "names" in values else "full",
         "samples": True,
     }
-    content |= {} if kind == "model" else {"frames_as_shown": True, "times_as_shown": True}
+    content |= {"probe": True} if kind == "model" else {"frames_as_shown": True, "times_as_shown": True}
     if kind == "masks":
-        content |= {"method": MASK_METHOD, "auto_int8": True, "keys": True, "times": True}
+        content |= {
+            "method": MASK_METHOD,
+            "auto_int8": True,
+            "keys": True,
+            "times": True,
+            "object_scores": True,
+        }
         content |= {"kept_types": [*kept_types]} if kept_types else {}
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
 
@@ -144,6 +154,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         auto_int8=bool(found.get("auto_int8", is_other)),
         has_keys=bool(found.get("keys", is_other)),
         has_times=bool(found.get("times", is_other)),
+        has_object_scores=bool(found.get("object_scores", is_other)),
+        has_probe="probe" in found,
         has_samples="samples" in found,
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),

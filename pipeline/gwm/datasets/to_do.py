@@ -1,5 +1,6 @@
 """What is left to do: the inputs of a job, listed once, less those that earlier runs have settled."""
 
+import sys
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -11,11 +12,11 @@ from itertools import chain, islice
 from typing import get_args
 
 import numpy as np
-import numpy.typing as npt
 
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import PrepareConfig, SegmentConfig
+from gwm.datasets.budget import frames_up_to, levelled
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import (
     HAS_ERROR,
@@ -51,6 +52,7 @@ MOST_KEPT_ROWS = 50_000
 FETCHED_AHEAD = 512
 """Web addresses that one worker takes at a time: it waits for their slow ones together."""
 ROWS_TYPED = 1000
+ARCHIVES_COUNTED = 2
 NEAR_ENOUGH = 0.02
 """So small a rest of the frame budget is not worth another round."""
 
@@ -154,13 +156,31 @@ class JobInputs:
             num_frames += sum(entry.num_rows for entry in held)
             num_units = max((entry.video_units for entry in held), default=budget + 1)
             if len(held) < num_units:
-                unfinished.append((name_hash(source.name), source.name, len(held), num_units))
-        num_clips = max(0 if num_frames else 1, (budget - num_frames) // config.decode.clip_frames)
+                unfinished.append((name_hash(source.name), source.name, len(held), num_units, source.kind))
         if not unfinished or (num_frames and budget - num_frames < NEAR_ENOUGH * budget):
             return {}
-        _, names, have, most = zip(*sorted(unfinished), strict=True)
-        more = levelled(np.array(have), np.array(most), num_clips)
+        _, names, have, most, kinds = zip(*sorted(unfinished), strict=True)
+        videos = np.ones(len(names), np.int64)
+        if config.decode.spread_frames and "archive" in kinds:
+            videos[np.equal(kinds, "archive")] = self._videos_of_an_archive
+        # Motionless clips have no frames, so a video may have more clips than the budget alone would allow.
+        frames = frames_up_to(config.decode, budget + (max(have) + 1) * config.decode.clip_frames)
+        left = budget - num_frames if num_frames else max(budget, frames[1 + max(have)] - frames[max(have)])
+        more = levelled(np.array(have), np.array(most), left, frames, videos)
         return {name: count for name, count in zip(names, more.tolist(), strict=True) if count}
+
+    def num_videos(self) -> int:
+        """About how many videos all parts of the job have together."""
+        sources = iter(self) if self.config.part is None else self._listed()
+        kinds = Counter(source.kind for source in sources)
+        return kinds.total() + (kinds["archive"] and kinds["archive"] * (self._videos_of_an_archive - 1))
+
+    @cached_property
+    def _videos_of_an_archive(self) -> int:
+        """The mean number of videos in the first archives, which are the same for all parts."""
+        archives = [*islice((each for each in self._listed() if each.kind == "archive"), ARCHIVES_COUNTED)]
+        members = unpacked(archives, self.config.decode, sys.maxsize)
+        return max(1, round(sum(member.kind == "video" for member in members) / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
         """Whether a folder of pictures was taken for a video before; None where it is new."""
@@ -229,18 +249,6 @@ class JobInputs:
         yield from known.flush(tidy=tidy)
         if photographs:
             yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
-
-
-def levelled(have: npt.NDArray[np.int64], most: npt.NDArray[np.int64], count: int) -> npt.NDArray[np.int64]:
-    """Shares out `count`, each one to whoever has the fewest and is below its most; among equals, to the first."""
-
-    def up_to(level: int) -> npt.NDArray[np.int64]:
-        return np.asarray(np.clip(level, have, most) - have)
-
-    level = bisect_right(range(int(most.max()) + 1), count, key=lambda level: int(up_to(level).sum())) - 1
-    more = up_to(level)
-    more[np.flatnonzero(up_to(level + 1) > more)[: count - more.sum()]] += 1
-    return more
 
 
 def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:

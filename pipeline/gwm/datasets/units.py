@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from gwm.datasets.flow_record import ContextFrame
 from gwm.datasets.ledger import ShardEntry
 from gwm.media.frames import FrameList
 from gwm.media.sources import Source
@@ -125,6 +126,31 @@ class Clip(Unit):
     def own(self) -> slice:
         """The clip's own frames among those that it lists."""
         return slice(self.owned, self.owned + self.stop - self.start)
+
+    @property
+    def own_places(self) -> Sequence[int]:
+        """Where its own frames are in its lists."""
+        return range(self.own.start, self.own.stop)
+
+
+@dataclass(slots=True, kw_only=True)
+class SampledClip(Clip):
+    """Single frames from all over a video. Its lists also have their neighbours, and the frames for backgrounds."""
+
+    positions: Sequence[int]
+    """The position of each listed frame among the video's kept frames."""
+    sampled: Sequence[int]
+    """The positions of its own frames."""
+    background_positions: Sequence[int]
+    background: Sequence[ContextFrame] = ()
+    """Frames from all over the video, once they are decoded."""
+    nearby: Sequence[Sequence[ContextFrame]] = ()
+    """For each own frame, frames shortly before and after it."""
+
+    @property
+    def own_places(self) -> Sequence[int]:
+        """Where its own frames are in its lists."""
+        return [int(place) for place in np.searchsorted(self.positions, self.sampled)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

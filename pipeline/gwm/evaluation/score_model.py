@@ -23,7 +23,7 @@ from gwm.scoring.metrics import Scores, image_scores, mask_scores, truth_checks
 from gwm.scoring.plan import FramesToScore, ScoredFrames
 from gwm.scoring.predictions import read_truth
 from gwm_model.inference.merge import bipartitions, merge_regions
-from gwm_model.inference.object_finder import VideoDecision
+from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.postprocessing.postprocess import postprocess
 
 FRAMES_AT_ONCE = 8

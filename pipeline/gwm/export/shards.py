@@ -57,7 +57,9 @@ def each_shard_with_images(
             shard = dataset.shard_url(entry.unit)
             if entry.source not in outdated:
                 outdated[entry.source] = _is_outdated(
-                    read_masks(shard, replace(config, min_quality=0))[0], inputs, config.decode
+                    read_masks(shard, replace(config, min_quality=0, min_object_score=None))[0],
+                    inputs,
+                    config.decode,
                 )
             left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
     for name in filter(outdated.get, outdated):
@@ -110,12 +112,15 @@ class FileNames:
 def read_masks(
     shard: str, config: ExportConfig, more: Sequence[str] = ()
 ) -> tuple[list[MaskRow], Counter[str]]:
-    """The rows of a shard with a mask of at least `min_quality`; their number, and the numbers of rows left out.
+    """The rows of a shard that pass `min_quality` and `min_object_score`, and the numbers kept and left out.
 
     Columns with regions and separate objects are read only if `more` names them.
     """
     columns = read_columns(
-        shard, (*COLUMNS, *more), config.decode, optional=["quality", "key", "archive", "position"]
+        shard,
+        (*COLUMNS, *more),
+        config.decode,
+        optional=["quality", "object_score", "key", "archive", "position"],
     )
     rows = [
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
@@ -123,8 +128,10 @@ def read_masks(
     found = [row for row in rows if row.mask_rle is not None]
     if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
         raise without_tracks(untracked[0].source, config)
-    kept = [row for row in found if is_sharp_enough(row.quality, config)]
-    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(kept)}
+    sharp = [row for row in found if is_sharp_enough(row.quality, config)]
+    kept = [row for row in sharp if shows_object(row.object_score, config)]
+    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(sharp)}
+    counts |= {"low_object_score": len(sharp) - len(kept)} if config.min_object_score else {}
     return kept, Counter(images=len(kept), **counts)
 
 
@@ -136,6 +143,18 @@ def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
             f"made those of {config.masks}: make them again, or leave it out."
         )
     return (quality or 0.0) >= config.min_quality
+
+
+def shows_object(object_score: object, config: ExportConfig) -> bool:
+    """Whether an image has `min_object_score`; GwmError if its mask has no score."""
+    if not config.min_object_score:
+        return True
+    if not isinstance(object_score, float):
+        raise GwmError(
+            f"min_object_score needs masks with an object_score, and some in {config.masks} have none: segment into a "
+            "new output with a default model that gwm train has trained, and for videos with fast_path=false."
+        )
+    return object_score >= config.min_object_score
 
 
 def without_tracks(video: str, config: ExportConfig) -> GwmError:

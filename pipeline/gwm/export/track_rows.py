@@ -12,7 +12,7 @@ from gwm.common.console import say_once
 from gwm.config import ExportConfig
 from gwm.datasets.masks import box_of, decode_mask, readable_mask
 from gwm.export.objects import object_columns
-from gwm.export.shards import is_sharp_enough, mask_dataset, without_tracks
+from gwm.export.shards import is_sharp_enough, mask_dataset, shows_object, without_tracks
 from gwm.export.tables import Row
 from gwm.masks.videos import VideoMasks
 from gwm.media.images import Mask
@@ -57,13 +57,19 @@ def _frames(
     video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
 ) -> Iterator[list[dict[str, Any]]]:
     """Shard by shard, the frames with the run lengths of their `objects` by number; none below `min_quality`."""
-    for rows in recorded_rows(video, ["height_px", "width_px", "quality", *(columns or ["mask_rle"])]):
+    scores = ["object_score"] if config.min_object_score else []
+    for rows in recorded_rows(
+        video, ["height_px", "width_px", "quality", *scores, *(columns or ["mask_rle"])]
+    ):
         for row in rows:
             numbers, masks = (row["object_ids"], row["objects_rle"]) if columns else ([1], [row["mask_rle"]])
             if numbers is None:
                 raise without_tracks(video.name, config)
             is_kept = is_sharp_enough(row["quality"], config)
             counts["low_quality"] += not is_kept
+            if is_kept and not shows_object(row.get("object_score"), config):
+                is_kept = False
+                counts["low_object_score"] += 1
             with readable_mask(video.name):
                 row["objects"] = dict(zip(numbers, masks, strict=True)) if is_kept else {}
         yield rows

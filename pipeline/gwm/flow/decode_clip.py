@@ -1,17 +1,31 @@
 """A clip's frames, decoded and resized to the size at which flow is estimated, and the shots that they belong to."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+import cv2
 import numpy as np
+import numpy.typing as npt
 
 from gwm.common.errors import NothingToDoError
 from gwm.config import PrepareConfig
-from gwm.datasets.units import Clip
+from gwm.datasets.flow_record import ContextFrame
+from gwm.datasets.units import Clip, SampledClip
+from gwm.flow.plan_clips import context_of
 from gwm.job import Job
+from gwm.media.video import Frames, fitted_size
 from gwm.roi import RegionsOfInterest
 from gwm.stage import Stage
 from gwm_model.flow.shots import find_cuts
 from gwm_model.flow.stillness import is_motionless
+from gwm_model.images import encode_pixels, resize_image
+
+CONTEXT_JPEG = (
+    cv2.IMWRITE_JPEG_QUALITY,
+    90,
+    cv2.IMWRITE_JPEG_SAMPLING_FACTOR,
+    cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444,
+)
+"""Backgrounds are computed at a smaller size, so their frames need less quality than a frame that is trained on."""
 
 
 class DecodeClip(Stage[Clip, Clip]):
@@ -24,6 +38,7 @@ class DecodeClip(Stage[Clip, Clip]):
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._limits, self._roi = job.config.decode, RegionsOfInterest.of(job.output)
         self._skips = job.config.skip_motionless and job.config.estimate_flow.files is None
+        self._gaps, self._store = job.config.estimate_flow.gaps, job.config.store
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
     def work(self, unit: Clip) -> Iterator[Clip]:
@@ -33,11 +48,46 @@ class DecodeClip(Stage[Clip, Clip]):
             *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
         )
         unit.notes = [*unit.notes, *unit.files.notes(unit.source, self._limits)]
-        begins = np.array([True, *find_cuts(frame.transpose(1, 2, 0) for frame in unit.frames)])
+        begins = _shot_starts(unit, unit.frames)
         unit.shot = np.maximum.accumulate(np.where(begins, unit.frame_index, 0), dtype=np.int32)
-        has_pairs = not begins.all()
-        watched = self._roi.watched(unit.source, (unit.source_height_px, unit.source_width_px), size)
-        frames = unit.frames if watched is None else np.where(watched, unit.frames, unit.frames[0])
-        if self._skips and has_pairs and is_motionless(frames.transpose(0, 2, 3, 1), unit.shot.tolist()):
+        if isinstance(unit, SampledClip):
+            self._keep_moving_frames(unit, unit.frames)
+        elif not begins.all() and self._is_motionless(unit, unit.frames, unit.shot.tolist()):
             raise NothingToDoError("nothing moves in it")
         yield unit
+
+    def _is_motionless(self, clip: Clip, frames: Frames, shots: Sequence[int]) -> bool:
+        """Whether these frames are skipped, because nothing changes in the region of interest."""
+        if not self._skips:
+            return False
+        source_px = clip.source_height_px, clip.source_width_px
+        watched = self._roi.watched(clip.source, source_px, (clip.height_px, clip.width_px))
+        frames = frames if watched is None else np.where(watched, frames, frames[0])
+        return is_motionless(frames.transpose(0, 2, 3, 1), shots)
+
+    def _keep_moving_frames(self, clip: SampledClip, frames: Frames) -> None:
+        """Drops own frames around which nothing moves, and encodes the frames that are only there for backgrounds."""
+        place_of, gaps = {position: place for place, position in enumerate(clip.positions)}, self._gaps
+        windows = {}
+        for position in clip.sampled:
+            places = [place_of[each] for each in context_of(position, clip.positions[-1] + 1, gaps)]
+            if not self._is_motionless(clip, frames[places], [0] * len(places)):
+                windows[position] = places
+        if not windows:
+            raise NothingToDoError("nothing moves in it")
+        size = fitted_size(clip.height_px, clip.width_px, self._store.height_px, self._store.width_px)
+
+        def encoded(place: int) -> ContextFrame:
+            image = resize_image(frames[place].transpose(1, 2, 0), *size)
+            return ContextFrame(clip.frame_index[place], encode_pixels(".jpg", image, CONTEXT_JPEG))
+
+        clip.background = [encoded(place_of[position]) for position in clip.background_positions]
+        clip.nearby = [[encoded(places[0]), encoded(places[-1])] for places in windows.values()]
+        clip.sampled = [*windows]
+
+
+def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:
+    """Whether each frame begins a shot. Where a sampled clip leaves frames out, there may have been a cut."""
+    positions = clip.positions if isinstance(clip, SampledClip) else range(len(frames))
+    runs = np.split(frames.transpose(0, 2, 3, 1), np.flatnonzero(np.diff(positions) > 1) + 1)
+    return np.concatenate([[True, *find_cuts(run)] for run in runs])

@@ -75,7 +75,7 @@ class EstimateFlow(Stage[Clip, Clip]):
             raise ValueError("a clip must be decoded first")
         store, gaps = self._config.store, self._config.estimate_flow.gaps
         size = fitted_size(unit.height_px, unit.width_px, store.height_px, store.width_px)
-        own = range(unit.own.start, unit.own.stop)
+        own = [*unit.own_places]
         exists = {
             gap: np.array([0 <= t + gap < len(frames) and shot[t + gap] == shot[t] for t in own], np.bool_)
             for gap in gaps
@@ -88,9 +88,7 @@ class EstimateFlow(Stage[Clip, Clip]):
         if isinstance(self._source, FlowFiles):
             found = self._source(unit, exists)
         else:
-            found = self._source(
-                torch.from_numpy(np.ascontiguousarray(frames)), gaps, start=own.start, stop=own.stop
-            )
+            found = self._source(torch.from_numpy(np.ascontiguousarray(frames)), gaps, only=own)
         vectors = {}
         for gap in gaps:
             flow_px = torch.as_tensor(found.pop(gap)).cpu().numpy()
@@ -103,8 +101,8 @@ class EstimateFlow(Stage[Clip, Clip]):
             weights_sha256=self._source.weights_sha256 or "",
             precision=self._source.precision,
         )
-        unit.frames, unit.shot = frames[unit.own], shot[unit.own]
-        unit.frame_index, unit.pts_s = unit.frame_index[unit.own], unit.pts_s[unit.own]
+        unit.frames, unit.shot = frames[own], shot[own]
+        unit.frame_index, unit.pts_s = [unit.frame_index[t] for t in own], [unit.pts_s[t] for t in own]
         yield unit
 
 

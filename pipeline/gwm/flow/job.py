@@ -4,7 +4,8 @@ from dataclasses import replace
 from typing import Any
 
 from gwm.common.console import say
-from gwm.config import PrepareConfig
+from gwm.config import DecodeConfig, PrepareConfig
+from gwm.datasets.dataset import Dataset
 from gwm.datasets.to_do import JobInputs
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
@@ -15,6 +16,25 @@ from gwm.run import Run
 from gwm.runtime.executor import Stages
 from gwm.runtime.job_run import JobRun, resolve
 from gwm.runtime.workload import Workload
+
+SHORT_CLIP_FRAMES = 8
+"""The length of a frame budget's clips, where these have to be consecutive frames."""
+
+
+def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
+    """Decides how a frame budget takes frames: singly from all over each video, or as the output has done so far."""
+    decode, begun = config.decode, Dataset.found(config.output)
+    if decode.spread_frames is not None:
+        return config
+    if begun and (spread_frames := begun.record.number("decode.spread_frames")):
+        return replace(config, decode=replace(decode, spread_frames=spread_frames))
+    if config.max_frames is None or decode.clip_frames != DecodeConfig().clip_frames:
+        return config
+    if begun or decode.max_clips or config.estimate_flow.files:
+        clip_frames = (begun and begun.record.number("decode.clip_frames")) or SHORT_CLIP_FRAMES
+        return replace(config, decode=replace(decode, clip_frames=clip_frames))
+    spread_frames = max(1, config.max_frames // max(1, videos.num_videos()))
+    return replace(config, decode=replace(decode, spread_frames=spread_frames))
 
 
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:

@@ -2,12 +2,15 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import islice
+from typing import Any
 
 from gwm.common.errors import UnitError
 from gwm.config import DecodeConfig, PrepareConfig
+from gwm.datasets.budget import passes
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.ledger import input_key
-from gwm.datasets.units import Clip, Input, Unit
+from gwm.datasets.units import Clip, Input, SampledClip, Unit
 from gwm.job import Job
 from gwm.media.frames import all_frames
 from gwm.media.runs import keyframes_before
@@ -25,10 +28,16 @@ from gwm.planning import (
     opened,
     remove_outdated,
     revision,
+    spread,
 )
 from gwm.roi import RegionsOfInterest
 from gwm.stage import Stage
 from gwm_model.images import anchor_positions
+
+BACKGROUND_FRAMES = 12
+"""A sampled clip stores this many frames from all over its video, without flow."""
+NEARBY_FRAMES = 4
+"""How far before and after a single frame gwm looks for motion, and for a background where the camera moves."""
 
 
 class PlanClips(Stage[Input, UnitGroup[Clip]]):
@@ -60,7 +69,14 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
                     plans.append(attempted(self.name(), video, partial(self._plan, member)))
         num_removed = remove_outdated(self._output, unit, plans)
         max_units = None if unit.max_units is None else unit.max_units + num_removed
-        return in_runs(self.name(), whole, plans, unit.settled, max_units)
+        return in_runs(
+            self.name(),
+            whole,
+            plans,
+            unit.settled,
+            max_units,
+            is_ordered=self._config.decode.spread_frames is not None,
+        )
 
     def _unit(self, source: Source, *part: str | int) -> str:
         return unit_id(source.name, source.size_bytes or 0, self._fingerprint, *part)
@@ -89,26 +105,48 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             )
         height_px, width_px = _decoded_size(source, index, decode)
         files = all_frames(source, index)
+
+        def fields(positions: Sequence[int], *name: str | int) -> dict[str, Any]:
+            numbers = kept[positions]
+            return {
+                "unit": self._unit(source, *name, *revision(index)),
+                "is_revised": index.is_revised,
+                "source": source.name,
+                "frame_index": numbers.tolist(),
+                "pts_s": index.pts_s[numbers].tolist(),
+                "files": files.pick(numbers.tolist()),
+                "height_px": height_px,
+                "width_px": width_px,
+                "source_height_px": index.height_px,
+                "source_width_px": index.width_px,
+            }
+
+        if decode.spread_frames is not None:
+            background = anchor_positions(len(kept), BACKGROUND_FRAMES)
+            in_order = (own for clips in passes(len(kept), decode) for own in spread(clips))
+            for number, own in enumerate(islice(in_order, decode.max_clips)):
+                around = (at for each in own for at in context_of(each, len(kept), gaps))
+                listed = sorted({*around, *background})
+                sample: dict[str, Any] = {
+                    "positions": listed,
+                    "sampled": own,
+                    "background_positions": background,
+                }
+                yield SampledClip(start=0, stop=0, owned=0, **sample, **fields(listed, "sampled", number))
+            return
         spans = clip_spans(len(kept), decode.clip_frames)
         for number in anchor_positions(len(spans), decode.max_clips or len(spans)):
             start, stop = spans[number]
             first, last = decoded_span(start, stop, len(kept), gaps)
-            numbers = kept[first:last]
             yield Clip(
-                unit=self._unit(source, start, stop, *revision(index)),
-                is_revised=index.is_revised,
-                source=source.name,
-                start=start,
-                stop=stop,
-                owned=start - first,
-                frame_index=numbers.tolist(),
-                pts_s=index.pts_s[numbers].tolist(),
-                files=files.pick(numbers.tolist()),
-                height_px=height_px,
-                width_px=width_px,
-                source_height_px=index.height_px,
-                source_width_px=index.width_px,
+                start=start, stop=stop, owned=start - first, **fields([*range(first, last)], start, stop)
             )
+
+
+def context_of(position: int, num_frames: int, gaps: Sequence[int]) -> list[int]:
+    """The frames to decode for a single frame: those that its pairs need, and one a little further to each side."""
+    nearby = (min(num_frames - 1, max(0, position + offset)) for offset in (-NEARBY_FRAMES, NEARBY_FRAMES))
+    return sorted({*range(*decoded_span(position, position + 1, num_frames, gaps)), *nearby})
 
 
 def decoded_span(start: int, stop: int, num_frames: int, gaps: Sequence[int]) -> tuple[int, int]:

@@ -5,9 +5,16 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from gwm.config import EstimateFlowConfig, PrepareConfig
-from gwm.datasets.flow_record import flow_array, flow_parquet_options, flow_schema
+from gwm.datasets.flow_record import (
+    BACKGROUND,
+    CONTEXT_TYPE,
+    NEARBY,
+    flow_array,
+    flow_parquet_options,
+    flow_schema,
+)
 from gwm.datasets.ledger import shard_metadata
-from gwm.datasets.units import Clip, ClipFlow, Outcome
+from gwm.datasets.units import Clip, ClipFlow, Outcome, SampledClip
 from gwm.job import Job
 from gwm.media.images import encode_image, resize_image
 from gwm.stage import LastStage
@@ -50,7 +57,12 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
         *(pa.array(flow.exists[gap], pa.bool_()) for gap in config.gaps),
         *(pa.array([side_px] * len(frames), pa.int32()) for side_px in sizes),
     ]
-    return pa.Table.from_arrays(columns, schema=schema)
+    table = pa.Table.from_arrays(columns, schema=schema)
+    if isinstance(clip, SampledClip):
+        background = [clip.background, *[()] * (len(frames) - 1)]
+        for name, rows in ((NEARBY, clip.nearby), (BACKGROUND, background)):
+            table = table.append_column(name, pa.array([[*row] for row in rows], CONTEXT_TYPE))
+    return table
 
 
 def _made_by(flow: ClipFlow, config: EstimateFlowConfig) -> dict[str, str | int]:

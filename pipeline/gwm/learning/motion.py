@@ -64,7 +64,8 @@ def learn_from_motion(
     larger = replace(usual, height_px=round(scale * usual.height_px), width_px=round(scale * usual.width_px))
     job = replace(job, config=replace(job.config, segmenter=larger))
     config = run.options.applied_to(train_config(job, objective, flow, work))
-    training = begin_training(in_small_steps(config) if is_short(flow.num_frames, config.output) else config)
+    config = in_small_steps(config) if is_short(flow.num_frames, config.output) else config
+    training = begin_training(config, adds_probe=False)
     if not training.is_finished:
         train_segmenter(run, training)
     return better_model(job, Model.open(config.output), flow, objective)

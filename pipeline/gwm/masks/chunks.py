@@ -148,6 +148,8 @@ class Regions:
     """[K, h, w] of each image: the regions' probabilities; K is 0 unless they are written."""
     object_probability: Sequence[npt.NDArray[np.float32]]
     """[h, w] of each image."""
+    object_scores: Sequence[float] = ()
+    """Empty for a model without one."""
 
 
 @dataclass(slots=True)

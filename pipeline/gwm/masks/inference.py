@@ -32,7 +32,8 @@ from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
 from gwm_model.images import Downscaled, as_pixels
-from gwm_model.inference.object_finder import ObjectFinder, VideoDecision
+from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
 from gwm_model.postprocessing.components import separate_objects
 from gwm_model.postprocessing.matting import soft_edges
@@ -126,6 +127,7 @@ def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) ->
     return Regions(
         masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
         object_probability=[each.probability.numpy() for each in outputs],
+        object_scores=[float(each.object_score) for each in outputs if each.object_score is not None],
     )
 
 
@@ -140,6 +142,9 @@ def postprocess_chunk(
         )
         for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
     ]
+    for place, score in enumerate(regions.object_scores):
+        probability = outputs[place].probability * (score >= (config.min_object_score or 0.0))
+        outputs[place] = replace(outputs[place], probability=probability, object_score=torch.tensor(score))
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
     rows = rows_of(chunk, loaded, object_masks(outputs, sizes_px, loaded.pictures, config, watched))
     if (

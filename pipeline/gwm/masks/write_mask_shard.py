@@ -50,7 +50,11 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         video = chunk if isinstance(chunk, VideoChunk) else None
         if video is None:
             self._files.write(zip(masks, chunk.files.urls, strict=True), self._num_threads)
-        columns = {"objects": config.write_objects, "alpha": config.write_alpha}
+        columns = {
+            "objects": config.write_objects,
+            "alpha": config.write_alpha,
+            "scores": self.output.record.has_object_scores,
+        }
         table = mask_table(masks, source=chunk.source, segments=config.write_segments, **columns)
         errors = [mask.error for mask in masks]
         inputs = chunk.inputs or [Source(url="", name=name, kind="image") for name in chunk.names]

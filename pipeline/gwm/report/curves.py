@@ -10,6 +10,8 @@ import numpy.typing as npt
 from gwm.common import storage
 
 Floats = npt.NDArray[np.float64]
+History = Sequence[Mapping[str, float]]
+"""The values that a training has logged, each with its `step`."""
 
 WIDTH, HEIGHT = 600, 120
 """The box in which points are given; the page stretches it."""
@@ -43,15 +45,23 @@ def read_losses(model: str) -> Curve | None:
 
 def loss_curve(losses: Sequence[tuple[int, float]]) -> Curve | None:
     """The loss by step; none where fewer than two values are numbers."""
-    finite = np.array([pair for pair in losses if np.isfinite(pair[1])], np.float64)
+    return history_curve([{"step": step, "loss": loss} for step, loss in losses], {"loss": "loss"})
+
+
+def history_curve(history: History, metrics: Mapping[str, str], factor: float = 1.0) -> Curve | None:
+    """Metrics of a training by step, each under its line's name; none with fewer than two steps that have all."""
+    rows = np.array(
+        [[entry["step"], *(entry.get(key, np.nan) for key in metrics.values())] for entry in history]
+    )
+    finite = rows[np.isfinite(rows).all(1)] if len(rows) else rows
     if len(finite) < 2:
         return None
-    steps, values = finite.T
+    steps, values = finite[:, 0], factor * finite[:, 1:].T
     low, high = float(values.min()), float(values.max())
     first, last = f"step {steps[0]:.0f}", f"step {steps[-1]:.0f}"
     return Curve(
-        description=f"training loss from {first} to {last}: {values[0]:.3g} to {values[-1]:.3g}",
-        lines={"loss": _points(steps, values, low, high)},
+        description=f"training {next(iter(metrics))} from {first} to {last}: {values[0, 0]:.3g} to {values[0, -1]:.3g}",
+        lines={name: _points(steps, own, low, high) for name, own in zip(metrics, values, strict=True)},
         x_ends=(first, last),
         y_ends=(f"{low:.3g}", f"{high:.3g}"),
     )

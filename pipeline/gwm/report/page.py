@@ -136,12 +136,25 @@ class Recordings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Block:
+    """A section with a text, and any of a table, curves and rows of pictures side by side."""
+
+    title: str
+    text: str = ""
+    header: Sequence[str] = ()
+    rows: Sequence[Sequence[str]] = ()
+    curves: Mapping[str, Curve] = field(default_factory=dict)
+    samples: Sequence[Sample] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """The content of report.html."""
 
     title: str
     lead: str
     warning: str = ""
+    blocks: Sequence[Block] = ()
     facts: Mapping[str, str] = field(default_factory=dict)
     headline: tuple[str, str] | None = None
     """One figure, and what it is."""

@@ -192,6 +192,7 @@ def _signature() -> Any:
         "mask_rle": DataType.string,
         "area_fraction": DataType.double,
         "quality": DataType.double,
+        "object_score": DataType.double,
         "error": DataType.string,
     }
     outputs = [ColSpec(kind, name, required=False) for name, kind in answers.items()]

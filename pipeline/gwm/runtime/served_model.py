@@ -72,6 +72,7 @@ def answer(mask: MaskRow, folder: str = "") -> Answer:
         "mask_rle": mask.mask_rle.decode() if mask.mask_rle is not None else None,
         "area_fraction": mask.area_fraction,
         "quality": mask.quality,
+        "object_score": mask.object_score,
         "error": mask.error.replace(f"{folder}/", "") if mask.error and folder else mask.error,
     }
 

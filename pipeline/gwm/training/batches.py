@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import cv2
 import numpy as np
+import numpy.typing as npt
 import torch
 from jaxtyping import Float
 from torch import Tensor
@@ -18,7 +19,7 @@ from torch.nn import functional as F
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
 from gwm.roi import RegionsOfInterest
-from gwm.training.pseudo_labels import PseudoLabels
+from gwm.training.pseudo_labels import PseudoLabels, Scene
 from gwm.training.sample_cache import Sample, SampleCache
 from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import InferencePrecision, ObjectiveConfig
@@ -81,7 +82,9 @@ class BatchLoader:
         self.roi = RegionsOfInterest.of(flow.dataset)
         self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
-        """Frames for validation; a batch has the frame before instead."""
+        """Frames for validation; a batch has the frame before instead. Single frames have none, and are trained on."""
+        self.probe_weights: npt.NDArray[np.float32] | None = None
+        """As in `VideoSplit`."""
 
     def _usual_input_size(self) -> tuple[int, int]:
         """The input size for the frames' median aspect ratio: inference keeps that ratio too."""
@@ -113,7 +116,13 @@ class BatchLoader:
         """The frames of the global batches from `first_step` on."""
         by_video = self.config.sampling.frames == "by_video"
         drawn = self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
+        if self.flow.is_sampled:
+            return drawn
         return ([id_ - (id_ in self.held_out) for id_ in ids] for ids in drawn)
+
+    def videos_of(self, ids: Sequence[int]) -> npt.NDArray[np.int32]:
+        """The number of each frame's video."""
+        return self.flow.index.videos[[*map(self.reader.shard_of, ids)]]
 
     def begin_reading(self, ids: Sequence[int], readers: ThreadPoolExecutor) -> Frames:
         """The frames that the cache lacks, while they are being read."""
@@ -130,12 +139,14 @@ class BatchLoader:
             for each, place in zip(samples, share.part(range(len(ids))), strict=True)
         ]
         features = [np.stack(maps) for maps in zip(*(each.features for each in samples), strict=True)]
+        weights = self.probe_weights
         return TrainBatch(
             images=torch.from_numpy(np.stack([each.image for each in samples])),
             features=[torch.from_numpy(maps) for maps in features],
             flow=torch.from_numpy(np.stack(flow)),
             progress=step / self.config.num_steps,
             pseudo_labels=torch.from_numpy(np.stack([each.pseudo_label for each in samples])),
+            probe_weights=None if weights is None else torch.from_numpy(weights[self.videos_of(own)]),
         )
 
     def shown_flow(
@@ -185,16 +196,17 @@ class BatchLoader:
             images.byte().cpu().numpy(),
         )
         samples, is_residual = [], self.segmenter.residual_head is not None
+        scenes = self._scenes(frames, ids, pictures)
         for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
             stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
             flow = flow_for_loss(stored, self.mask_size, self.config.objective)
             label = np.full(self.mask_size, NO_LABEL, np.int8)
-            if frame_id is not None and frame.has_flow.any() and (is_residual or frame_id in self.held_out):
+            if frame_id is not None and self._gets_label(frame, frame_id):
                 prior = prior_of(
                     self.general_probe, [each[place : place + 1] for each in maps], self.mask_size
                 )
                 label, is_overlay = self.pseudo_labels.label(
-                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior
+                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior, scenes.get(frame_id)
                 )
                 if is_residual and flow.shape[2:] == is_overlay.shape:
                     flow = torch.from_numpy(
@@ -208,6 +220,28 @@ class BatchLoader:
             own = [each[place] for each in features]
             samples.append(Sample(pixels[place], own, flow.half().numpy(), frame.has_flow, label))
         return samples
+
+    def _gets_label(self, frame: Frame, frame_id: int) -> bool:
+        return bool(frame.has_flow.any()) and (
+            self.segmenter.residual_head is not None or frame_id in self.held_out
+        )
+
+    def _scenes(
+        self, frames: Sequence[Frame], ids: Sequence[int | None], pictures: Sequence[Image]
+    ) -> dict[int, Scene]:
+        """The backgrounds of a GPU's batch of single frames, on several cores: each frame has its own."""
+        if len(frames) == 1 or not self.flow.is_sampled:
+            return {}
+        triples = zip(frames, ids, pictures, strict=True)
+        wanted = {
+            id_: picture
+            for frame, id_, picture in triples
+            if id_ is not None and self._gets_label(frame, id_)
+        }
+        with ThreadPoolExecutor(min(READERS, len(frames))) as threads:
+            return dict(
+                zip(wanted, threads.map(self.pseudo_labels.scene, wanted, wanted.values()), strict=True)
+            )
 
     def _watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
         """The region of interest in a frame, if its flow dataset has any: the rest is scenery, whatever moves there."""

@@ -5,7 +5,13 @@ from dataclasses import dataclass, replace
 from gwm.common import storage
 from gwm.common.console import say
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import FlowDataset, flow_of_training, fraction_read, open_flow_dataset
+from gwm.datasets.flow_reader import (
+    FlowDataset,
+    flow_of_training,
+    fraction_read,
+    open_flow_dataset,
+    steps_for,
+)
 from gwm.datasets.model import Model
 from gwm.job import Job
 from gwm.run import Run, SharedOptions, uses_ray
@@ -15,6 +21,7 @@ from gwm.runtime.workload import Workload
 from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
+from gwm.training.split import VideoSplit, split_videos
 from gwm_model.config import CONFIG_FILE
 from gwm_model.networks.segmenter import Segmenter
 
@@ -38,8 +45,11 @@ class Training:
         return fraction_read(self.flow.num_frames, self.job.config.num_steps, self.job.config.batch_size)
 
 
-def begin_training(config: TrainConfig) -> Training:
-    """Opens the flow and builds the segmenter; weights that do not fit are refused before anything is written."""
+def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
+    """Opens the flow and builds the segmenter; weights that do not fit are refused before anything is written.
+
+    A default head needs its probe only for new scenes, so a job that segments the videos that it learns adds none.
+    """
     flow = open_flow_dataset(config.flow, compact=True)
     is_finished = storage.exists(storage.join(config.output, CONFIG_FILE))
     job, workload = (
@@ -51,7 +61,9 @@ def begin_training(config: TrainConfig) -> Training:
     segmenter = initial_segmenter(job.config, job.model)
     job = job.begin()
     flow = flow_of_training(job.output.url, flow)
-    num_steps = config.num_steps or flow.steps_needed()
+    if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
+        segmenter.residual_head.add_probe()
+    num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=segmenter.object_probe is not None)
     job = replace(
         job, config=replace(job.config, num_steps=num_steps), values={**job.values, "num_steps": num_steps}
     )
@@ -76,6 +88,16 @@ def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
     )
 
 
+def video_split(training: Training) -> VideoSplit | None:
+    """The videos to validate on; None where the model cannot be compared with the built-in one on any."""
+    segmenter, job = training.segmenter, training.job
+    is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
+    if not (job.output.record.has_probe and is_comparable) or job.config.objective.is_published:
+        return None
+    split = split_videos(training.flow)
+    return split if split and (split.holds_out or segmenter.object_probe is not None) else None
+
+
 def train_segmenter(run: Run, training: Training) -> TrainingState:
     """Trains from the last checkpoint to the last step, and writes the segmenter; returns the final state."""
     job, flow = training.job, training.flow
@@ -89,7 +111,10 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
         if running.is_main:
             run.logger.log_dataset(flow.dataset.url, flow.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
-        work = TrainJob(config=job.config, segmenter=training.segmenter, flow=flow, events=Listener(log.take))
+        split = video_split(training) if running.is_main else None
+        work = TrainJob(
+            config=job.config, segmenter=training.segmenter, flow=flow, events=Listener(log.take), split=split
+        )
         with log.nested:
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray

@@ -21,6 +21,7 @@ from gwm.common.placement import WorkerPlacement
 from gwm.common.storage import write_json
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
+from gwm.datasets.comparison import write_comparison
 from gwm.datasets.flow_reader import FlowDataset
 from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
 from gwm.datasets.validation import write_validation
@@ -28,10 +29,12 @@ from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize,
 from gwm.runtime.resources import torch_device, torch_threads
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
+from gwm.training.gates import fit_gates
+from gwm.training.held_out import HeldOutVideos
 from gwm.training.log import Outbox
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.split import VideoSplit
 from gwm.training.validation import Validation
-from gwm_model.images import anchor_positions
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -41,7 +44,6 @@ from gwm_model.learning.training import (
     make_optimizer,
     train_step,
 )
-from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.segmenter import Segmenter
 
 NUM_PICTURES = 6
@@ -71,8 +73,6 @@ CHECKPOINTS = "training"
 """Folder of the checkpoints in the output."""
 APPEARANCE_FRAMES = 64
 """Frames that teach what patches look like."""
-GATE_FRAMES, GATE_PATCHES = 192, 128
-"""Frames to which the gate is fitted, and patches of each."""
 VALIDATE_EVERY_LOGS = 5
 LOOK_EVERY_STEPS = 10
 """Steps between looks for a preemption notice, at which the ranks wait for each other."""
@@ -94,6 +94,8 @@ class TrainJob:
     """The model that training starts from."""
     segmenter: Segmenter | None = None
     """The initial segmenter, if the driver has built it: then no worker downloads weights."""
+    split: VideoSplit | None = None
+    """The videos to validate on; none skips that."""
 
 
 class Ranks:
@@ -136,8 +138,7 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     if state.bad_batches > config.max_bad_batches:
         state.stopped = rank.why_stopped()
     elif rank.share.rank == 0:
-        write_validation(config.output, rank.validation.run())
-        publish(rank.segmenter, state, config.output)
+        rank.finish()
     rank.tell({"state": state})
 
 
@@ -148,7 +149,9 @@ class Rank:
         config, place = job.config, job.config.placement.train_worker
         set_up_training(place)
         self.job, self.config, self.ranks, self.share = job, config, ranks, ranks.share
-        self.segmenter = (job.segmenter or initial_segmenter(config, job.model)).to(torch_device(place))
+        self.segmenter = job.segmenter or initial_segmenter(config, job.model)
+        add_validation_probes(self.segmenter, split := job.split)
+        self.segmenter.to(torch_device(place))
         if torch_device(place) == "cpu":  # 7 % less time; on GPUs it was not measured
             self.segmenter.head.to(memory_format=torch.channels_last)
         module = SegmenterLoss(self.segmenter, config.objective)
@@ -160,8 +163,14 @@ class Rank:
         is_alone = self.share.world_size == 1 and torch_device(place) == "cuda"
         self.backward = GraphedBackpropagation() if is_alone else backpropagate
         cache = SampleCache(ranks.cache_file(nameless_file(config.cache.directory)), config.cache.max_bytes)
-        self.loader = BatchLoader(job.flow, self.segmenter, cache, config)
+        self.loader = BatchLoader(
+            split.training_flow(job.flow) if split else job.flow, self.segmenter, cache, config
+        )
+        self.loader.probe_weights = split.probe_weights if split else None
         self.validation = Validation(self.loader)
+        self.held_out = (
+            HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
+        )
         self.notice: object = None
         self.told_s = 0.0
 
@@ -188,30 +197,32 @@ class Rank:
         return state
 
     def fit_gate(self) -> None:
-        """Before the first step, shows a residual head's gate what the training frames look like.
+        """Before the first step, fits the gates of a default head."""
+        if (head := self.segmenter.residual_head) is not None and not self.state.step:
+            fit_gates(
+                head,
+                self.loader,
+                self.share,
+                self.job.split,
+                lambda done, total: self.tell({"prepared": done, "total": total}),
+            )
 
-        All ranks take the same frames, from all over the dataset; each prepares its share of them.
-        """
-        head, loader = self.segmenter.residual_head, self.loader
-        if head is None or self.state.step:
-            return
-        count = min(GATE_FRAMES, self.config.num_steps * self.config.batch_size)
-        ids = anchor_positions(loader.flow.num_frames, count)
-        patches = torch.zeros(len(ids), GATE_PATCHES, head.gate.prototypes.shape[1], device=loader.device)
-        places = self.share.part(range(len(ids)))
-        num_batches = math.ceil(len(places) / max(1, self.config.batch_size // self.share.world_size))
-        for number in range(num_batches):
-            self.tell({"prepared": number * len(ids) // num_batches, "total": len(ids)})
-            # Far apart, or several cores would compute one clip's background.
-            some = places[number::num_batches]
-            maps = loader.batch([ids[place] for place in some], 0, Share()).features[-1]
-            for place, (own,) in zip(some, map(unit_patches, torch.split(maps, 1)), strict=True):
-                drawn = np.random.default_rng(place).choice(len(own), GATE_PATCHES)
-                patches[place] = own[drawn].to(loader.device)
-        if self.share.world_size > 1:
-            torch.distributed.all_reduce(patches)
-        head.gate.learn(patches)
-        self.tell({"prepared": len(ids), "total": len(ids)})
+    def validate(self) -> dict[str, float]:
+        """The metrics of both validations."""
+        values = {name: value for name, value in self.validation.run().items() if isinstance(value, float)}
+        if comparison := self.held_out and self.held_out.compare():
+            values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
+        return values
+
+    def finish(self) -> None:
+        """Writes the validations, and then the model."""
+        config = self.config
+        write_validation(config.output, self.validation.run())
+        if self.held_out and (comparison := self.held_out.compare()):
+            write_comparison(config.output, comparison, self.held_out.pictures(config.report.num_samples))
+        if self.segmenter.residual_head is not None:
+            self.segmenter.residual_head.validation_probes = None
+        publish(self.segmenter, self.state, config.output)
 
     def learning_appearance(self, batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
         """The same batches; the first ones teach what patches look like, if the segmenter does not know it yet.
@@ -259,9 +270,7 @@ class Rank:
             if self.share.rank == 0 and (
                 state.step % (VALIDATE_EVERY_LOGS * config.log_every_steps) == 0 or last
             ):
-                values |= {
-                    name: value for name, value in self.validation.run().items() if isinstance(value, float)
-                }
+                values |= self.validate()
             state.history.append(
                 {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
             )
@@ -292,7 +301,7 @@ class Rank:
 
     def why_stopped(self) -> str:
         """The sentence that ends a run with too many bad batches."""
-        state, flow = self.state, self.job.flow
+        state, flow = self.state, self.loader.flow
         ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
         sources = flow.sources(ids)
         named = ", ".join(sources[:SOURCES_NAMED]) + (", ..." if len(sources) > SOURCES_NAMED else "")
@@ -344,6 +353,13 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             f"initial_model={model.url} is another segmenter ({values}): give its config under segmenter."
         )
     return segmenter
+
+
+def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> None:
+    """Gives a head with a probe the copies of it that are trained on only some of the videos."""
+    head = segmenter.residual_head
+    if split is not None and head is not None and head.probe is not None:
+        head.validation_probes = head.probe.copies(split.probe_weights.shape[1])
 
 
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:

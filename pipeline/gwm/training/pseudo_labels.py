@@ -7,8 +7,9 @@ import numpy as np
 import torch
 
 from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
+from gwm.datasets.flow_record import BACKGROUND, NEARBY, ContextFrame
 from gwm_model.bars import find_content
-from gwm_model.images import Image, anchor_positions, resize_image
+from gwm_model.images import Image, anchor_positions, decode_image, resize_image
 from gwm_model.learning.labeller import SCALE, FrameLabel, label_frame
 from gwm_model.scene.background import Background, Map, NumberedFrame, alignment, temporal_variation
 
@@ -18,23 +19,47 @@ MOST_VIDEO_FRAMES = 24
 """A long video gives a frame of each clip, up to so many: the few that show an empty scene must be among them."""
 KNOWN_VIDEOS = 128
 
+Scene = tuple[Image, Background, Map]
+"""A frame at the labeller's size, its background, and its video's `temporal_variation`."""
+
 
 class PseudoLabels:
-    """Labels the frames of a flow dataset. Each clip has a background, which is computed when a frame needs it."""
+    """Labels the frames of a flow dataset. Each clip, or each single frame, gets a background when it needs one."""
 
     def __init__(self, reader: FrameReader, mask_size: tuple[int, int], device: torch.device):
         self.reader, self.device = reader, device
         self.size = SCALE * mask_size[0], SCALE * mask_size[1]
         self.of_video = lru_cache(maxsize=KNOWN_VIDEOS)(self._of_video)
+        self.of_sampled_clip = lru_cache(maxsize=KNOWN_VIDEOS)(self._of_sampled_clip)
         self.of_clip = lru_cache(maxsize=KNOWN_SHARDS)(self._of_clip)
 
-    def label(self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map) -> FrameLabel:
+    def label(
+        self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, scene: Scene | None = None
+    ) -> FrameLabel:
         """What moves in a frame without its bars; `flows` [G, 2, H, W] are those that it has, as they are stored."""
-        frame = resize_image(picture, *self.size)
-        view, background, variation = self.of_clip(self.reader.shard_of(frame_id))
-        return label_frame(
-            frame, background.moved(alignment(view, frame)), variation, flows, prior, self.device
-        )
+        frame, background, variation = scene or self.scene(frame_id, picture)
+        return label_frame(frame, background, variation, flows, prior, self.device)
+
+    def scene(self, frame_id: int, picture: Image) -> Scene:
+        """The part of labelling a frame that needs no network, so that threads can do it beside a GPU."""
+        frame, shard = resize_image(picture, *self.size), self.reader.shard_of(frame_id)
+        if not self.reader.flow.is_sampled:
+            view, background, variation = self.of_clip(shard)
+            return frame, background.moved(alignment(view, frame)), variation
+        of_video, variation = self.of_sampled_clip(shard)
+        nearby = [*map(self._decoded, self.reader.read_context(frame_id, NEARBY))]
+        time = (nearby[0].time + nearby[-1].time) / 2
+        return frame, Background.around(NumberedFrame(frame, time), of_video, nearby), variation
+
+    def _of_sampled_clip(self, shard: int) -> tuple[list[NumberedFrame], Map]:
+        """The frames from all over its video that a shard of single frames has, and their `temporal_variation`."""
+        frames = [
+            *map(self._decoded, self.reader.read_context(int(self.reader.first_ids[shard]), BACKGROUND))
+        ]
+        return frames, temporal_variation(np.stack([frame.picture for frame in frames]))
+
+    def _decoded(self, stored: ContextFrame) -> NumberedFrame:
+        return self._without_bars(decode_image(stored.image), stored.frame_index)
 
     def _of_clip(self, shard: int) -> tuple[Image, Background, Map]:
         """The clip's middle frame, the background in that view, and the video's `temporal_variation`."""
@@ -57,5 +82,7 @@ class PseudoLabels:
             return [*threads.map(self._picture, ids[anchor_positions(len(ids), count)])]
 
     def _picture(self, frame_id: int) -> NumberedFrame:
-        image, number = self.reader.read_image(frame_id)
+        return self._without_bars(*self.reader.read_image(frame_id))
+
+    def _without_bars(self, image: Image, number: int) -> NumberedFrame:
         return NumberedFrame(resize_image(find_content(image).crop(image), *self.size), number)

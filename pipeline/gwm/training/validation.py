@@ -1,4 +1,4 @@
-"""Checks a segmenter's masks against the motion of frames that it was not trained on."""
+"""Checks a segmenter's masks against the motion in its training videos; `held_out.py` checks other videos."""
 
 from collections import defaultdict
 from statistics import mean
@@ -12,20 +12,20 @@ from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.motion_agreement import motion_agreement
 from gwm_model.learning.training import TrainBatch
+from gwm_model.networks.segmenter import Segmenter
 
 MOST_HELD_OUT, ONE_IN = 64, 8
 """At most so many frames are held out, and at most one in so many."""
 
 
 class Validation:
-    """Holds some of a loader's frames out of its batches, and measures `motion_agreement` on them."""
+    """Measures `motion_agreement` on some of a loader's frames, which it holds out if they have neighbours."""
 
     def __init__(self, loader: BatchLoader):
         self.loader, num_frames = loader, loader.flow.num_frames
         if not loader.config.objective.is_published:
-            loader.held_out = frozenset(
-                anchor_positions(num_frames, min(MOST_HELD_OUT, num_frames // ONE_IN))
-            )
+            count = num_frames if loader.flow.is_sampled else num_frames // ONE_IN
+            loader.held_out = frozenset(anchor_positions(num_frames, min(MOST_HELD_OUT, count)))
         self._videos = defaultdict[str, list[TrainBatch]](list)
 
     def run(self) -> dict[str, Any]:
@@ -44,17 +44,7 @@ class Validation:
     def _scores(self, frames: list[TrainBatch]) -> list[float]:
         """The agreement of those frames of one video in which something moves."""
         segmenter, batches = self.loader.segmenter, [each.to(self.loader.device) for each in frames]
-        outputs = [
-            (segmenter.logits(each.features, each.images), each.features)
-            if each.features
-            else segmenter.forward_resized(each.images)
-            for each in batches
-        ]
-        regions = torch.cat([logits for logits, _ in outputs]).softmax(1)
-        features = torch.cat([maps[segmenter.compared_map] for _, maps in outputs])
-        masks = (
-            ObjectFinder(segmenter=segmenter).decide(regions, features).probability(regions, features) > 0.5
-        )
+        masks = object_masks(segmenter, batches)
         scores = (
             motion_agreement(
                 mask, each.flow[0], None if each.pseudo_labels is None else each.pseudo_labels[0]
@@ -62,6 +52,20 @@ class Validation:
             for mask, each in zip(masks, batches, strict=True)
         )
         return [score for score in scores if score is not None]
+
+
+@torch.no_grad()
+def object_masks(segmenter: Segmenter, batches: list[TrainBatch]) -> torch.Tensor:
+    """The masks [N, h, w] of frames of one video, without postprocessing."""
+    outputs = [
+        (segmenter.logits(each.features, each.images), each.features)
+        if each.features
+        else segmenter.forward_resized(each.images)
+        for each in batches
+    ]
+    regions = torch.cat([logits for logits, _ in outputs]).softmax(1)
+    features = torch.cat([maps[segmenter.compared_map] for _, maps in outputs])
+    return ObjectFinder(segmenter=segmenter).decide(regions, features).probability(regions, features) > 0.5
 
 
 def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from gwm_model.learning.pseudo_labels import SURE, pseudo_label_loss
 from gwm_model.learning.training import make_optimizer
 from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.object_probe import CONTRAST_GAIN, MAX_CONTRAST, SHIFT_GAIN
 from gwm_model.networks.residual_head import ResidualHead
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter
 
@@ -72,3 +73,35 @@ def test_the_correction_counts_in_scenes_that_were_trained_on_and_in_no_others()
     assert corrections() == pytest.approx([1, 0, 0], abs=1e-4)
     head.gate.learn(unit_patches(scene(1, 16)))  # as in gwm adapt
     assert corrections() == pytest.approx([1, 1, 0], abs=1e-4)
+
+
+def test_the_probe_counts_where_a_trained_object_or_a_training_scene_is_and_nowhere_else() -> None:
+    def image(scenery: int, *, has_object: bool) -> torch.Tensor:
+        features = torch.eye(64)[scenery].view(1, 64, 1, 1).repeat(1, 1, 6, 8)
+        features[0, :, :2, :2] = torch.eye(64)[0 if has_object else scenery].view(64, 1, 1)
+        return features
+
+    head = ResidualHead([64], 8, LinearProbe(64)).eval()
+    probe = head.add_probe()
+    torch.nn.init.constant_(probe.shift, 1 / SHIFT_GAIN)
+    head.gate.learn(unit_patches(image(1, has_object=True)), may_widen=False)
+    probe.learn_prototypes(0, torch.eye(64)[:1], torch.eye(64)[1:2], num_videos=30)
+    features = [
+        torch.cat([image(2, has_object=True), image(1, has_object=False), image(2, has_object=False)])
+    ]
+    change = head(features, torch.rand(3, 3, 84, 112))[:, 1:] - head.prior_logits(features)
+    assert change[:, 0, 0, 0].tolist() == pytest.approx([1 + CONTRAST_GAIN * MAX_CONTRAST, 1, 0], abs=1e-4)
+    assert change[:, 0, -1, -1].tolist() == pytest.approx([0, 1, 0], abs=1e-4), "new scenery is not raised"
+    assert probe.object_score(features[0])[:, 0].tolist() == pytest.approx([1, 0, 0], abs=1e-4)
+
+
+def test_scenery_that_is_part_of_the_patches_of_small_objects_is_not_raised_in_a_new_scene() -> None:
+    car, road = torch.eye(64)[:2]
+    small_car = torch.nn.functional.normalize(car + road, dim=0)
+    probe = ResidualHead([64], 8, LinearProbe(64)).add_probe()
+    probe.learn_prototypes(0, small_car[None], road[None], num_videos=3)
+    change = probe.in_new_scenes(
+        torch.full((1, 1, 2, 4), 3.0), torch.stack([small_car, road] * 4).T.reshape(1, 64, 2, 4)
+    )
+    assert (change[..., ::2] > 3).all()
+    assert not change[..., 1::2].any()

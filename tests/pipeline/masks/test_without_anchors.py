@@ -21,7 +21,7 @@ from gwm.media.scenes import render_scene, write_davis_layout, write_video
 from gwm_model import ObjectFinder, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.flow import shots
-from gwm_model.inference.object_finder import VideoDecision
+from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.segmenter import Segmenter
 from tests.pipeline.conftest import StagesOfSegment
 from tests.pipeline.evaluation.test_score_sequence import score

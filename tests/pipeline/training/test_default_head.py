@@ -1,6 +1,7 @@
 """The default head learns the same wherever it is trained: on a CPU, on the pretended GPU, and by two workers."""
 
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from gwm.media.scenes import render_scene, write_video
 from gwm.training.pseudo_labels import PseudoLabels
 from gwm_model import load_segmenter
 from gwm_model.config import OptimizerConfig, SegmenterConfig
-from tests.pipeline.conftest import OneProcess, StagesOfPrepare
+from tests.pipeline.conftest import StagesOfPrepare
 from tests.pretended_gpu import pretended_gpu
 
 SCENE = render_scene(0, height_px=64, width_px=96)
@@ -32,7 +33,7 @@ def on_cpu(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Tra
     videos = {"fixed": np.where(SCENE.masks[..., None], SCENE.frames, scenery), "moving": SCENE.frames}
     for name, frames in videos.items():
         write_video(stages.folder / f"videos/{name}.mp4", frames[::3])  # fast enough to count as motion
-    stages.run(prepared := stages.config())
+    stages.run(prepared := stages.config(decode={"spread_frames": 4}))
     config = TrainConfig(
         flow=prepared.output,
         output=str(stages.folder / "model"),
@@ -45,7 +46,9 @@ def on_cpu(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Tra
         log_every_steps=1,
         placement=TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5)),
     )
-    OneProcess().train(config)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ray", None)
+        train(config)
     return config
 
 
@@ -69,6 +72,10 @@ def assert_learned_alike(config: TrainConfig, expected: TrainConfig) -> None:
     assert reference.residual_head.gate.prototypes.any()
     gates = (each.residual_head.gate.state_dict() for each in (model, reference))
     torch.testing.assert_close(*gates, rtol=0, atol=1e-3)
+    assert reference.object_probe.prototypes.any()
+    assert written(config, "held_out.json")["trained"] == pytest.approx(
+        written(expected, "held_out.json")["trained"], abs=0.03
+    )
     images = reference.resize(torch.from_numpy(SCENE.frames[:1]).permute(0, 3, 1, 2))
     logits, prior = reference(images)[:, 1:], reference.residual_head.prior_logits(reference.features(images))
     assert (model(images)[:, 1:] - logits).norm() < 0.05 * (logits - prior).norm()
@@ -86,8 +93,10 @@ def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: 
 
     monkeypatch.setattr(PseudoLabels, "label", noted)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
+    monkeypatch.setattr("gwm.runtime.resources.usable_gpus", lambda: 1)
+    monkeypatch.setitem(sys.modules, "ray", None)
     with pretended_gpu() as waits:
-        OneProcess().train(config)
+        train(config)
     assert any(line.startswith("motion_agreement.py") for line in waits)  # the validation ran there
     assert any((each.label > 90).any() for each in labels)
     assert_learned_alike(config, on_cpu)

@@ -1,0 +1,43 @@
+"""Which of a segmenter's regions are the object in a video: decided once for each shot, so that its masks agree."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from jaxtyping import Bool, Float, Int64
+from torch import Tensor
+
+from gwm_model.inference.flow_refinement import explain_flow
+from gwm_model.inference.merge import foreground_probability
+from gwm_model.inference.stray_parts import StrayParts, remove_stray_parts
+
+FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
+"""The optical flow of frames, and which of it exists."""
+
+
+@dataclass(frozen=True, slots=True)
+class VideoDecision:
+    """Which regions are the object in all frames of a shot, without its stray parts."""
+
+    labels: Int64[Tensor, " K"]
+    object_is: Int64[Tensor, ""]
+    stray: StrayParts | None
+
+    @staticmethod
+    def second_region(device: torch.device) -> "VideoDecision":
+        """The decision for networks whose two regions are the background and the object."""
+        sides = torch.tensor([0, 1], device=device)
+        return VideoDecision(sides, sides[1], None)
+
+    def probability(
+        self,
+        masks: Float[Tensor, "B K h w"],
+        features: Float[Tensor, "B C i j"],
+        flow: FrameFlow | None = None,
+    ) -> Float[Tensor, "B h w"]:
+        """The object's probability in frames of the video; `flow` and which of it exists are as in `explain_flow`."""
+        labels, object_is = self.labels.expand(len(masks), -1), self.object_is.expand(len(masks))
+        objects = foreground_probability(masks, labels, object_is)
+        if flow is not None:
+            objects = explain_flow(objects, *(torch.from_numpy(part).to(objects.device) for part in flow))
+        return objects if self.stray is None else remove_stray_parts(objects, features, self.stray)

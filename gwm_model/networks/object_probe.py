@@ -1,0 +1,109 @@
+"""The part of the default model that transfers to new scenes: a linear probe, gated by the trained objects.
+
+The probe is a change of the built-in model's weights. A ridge keeps it small, so it cannot memorise the training
+scenes. It would still harm images of other things, so it counts only as far as an image shows a trained object.
+Its values were chosen on the pairs traffic, fish and actors of infra/benchmarks/new_scenes.py.
+"""
+
+import torch
+from jaxtyping import Float
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.networks.appearance import unit_patches
+from gwm_model.networks.prototypes import NUM_PROTOTYPES, fit_prototypes
+
+WEIGHT_GAIN, SHIFT_GAIN = 2.0, 30.0
+"""Adam takes steps of one size for all parameters; these factors give the probe's theirs."""
+TOP_PATCHES = 4
+"""An image's object score is the mean of this many patches, so that a small object counts as much as a large one."""
+IMAGE_GATE = 0.55, 0.70
+"""The probe counts not at all up to the first object score, and fully from the second. Unrelated images have 0.3 to
+0.55, and new scenes with the object 0.7 to 0.85."""
+PATCH_GATE = 0.4, 0.6
+"""The same for raising a single patch, by its own similarity."""
+CONTRAST_GATE = -0.03, 0.03
+"""The same by the patch's contrast: its similarity to the objects, minus that to the training scenery. Patches of
+small objects include some of their surroundings, so without this a probe of cars raises the whole road."""
+CONTRAST_GAIN, MAX_CONTRAST = 8.0, 0.15
+"""The contrast is also added to the logits. A probe's own are too low, as pseudo-labels call still objects scenery."""
+TRUSTED_VIDEOS = 8
+"""A probe of fewer videos has seen few kinds of objects, so it lowers the built-in model's logits less."""
+
+
+class ObjectProbes(nn.Module):
+    """One or more probes, each with prototypes of its objects and scenery. A model has one; validation has several."""
+
+    def __init__(self, channels: list[int], count: int = 1):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(count, sum(channels)))
+        self.shift = nn.Parameter(torch.zeros(count))
+        self.centre = nn.Buffer(torch.zeros(sum(channels)))
+        """The mean feature of the training frames. Without it, every change of a weight would shift all logits."""
+        self.prototypes = nn.Buffer(torch.zeros(count, NUM_PROTOTYPES, channels[-1]))
+        self.scenery = nn.Buffer(torch.zeros(count, NUM_PROTOTYPES, channels[-1]))
+        self.trust = nn.Buffer(torch.zeros(count))
+
+    @torch.no_grad()
+    def copies(self, count: int) -> "ObjectProbes":
+        """Several probes that all start as this single one."""
+        other = ObjectProbes([len(self.centre) - self.prototypes.shape[2], self.prototypes.shape[2]], count)
+        for name, tensor in other.state_dict().items():
+            tensor.copy_(self.state_dict()[name])
+        return other
+
+    @torch.no_grad()
+    def learn_prototypes(
+        self, probe: int, objects: Float[Tensor, "N C"], scenery: Float[Tensor, "M C"], num_videos: int
+    ) -> None:
+        """Fits one probe's prototypes to unit patches from this many videos, and keeps what it had learned before."""
+        for prototypes, patches in ((self.prototypes, objects), (self.scenery, scenery)):
+            if len(patches):
+                prototypes[probe] = fit_prototypes(patches, prototypes[probe])
+        self.trust[probe].clamp_(min=min(1.0, num_videos / TRUSTED_VIDEOS))
+
+    def forward(self, maps: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P h w"]:
+        """What each probe adds to the built-in model's patch logits."""
+        weight = WEIGHT_GAIN * self.weight
+        bias = SHIFT_GAIN * self.shift - (weight * self.centre).sum(1)
+        return F.conv2d(maps, weight[..., None, None]).float() + bias[:, None, None]
+
+    def penalty(self) -> Float[Tensor, " P"]:
+        """The squared distance of each probe from the built-in model."""
+        return (WEIGHT_GAIN * self.weight).square().sum(1)
+
+    def object_score(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
+        """How much each image's most similar patches resemble the trained objects, from 0 to 1."""
+        return _score(_similarity(unit_patches(deepest), self.prototypes))
+
+    def in_new_scenes(
+        self, change: Float[Tensor, "B P h w"], deepest: Float[Tensor, "B C h w"]
+    ) -> Float[Tensor, "B P h w"]:
+        """The part of the probes' `change` that applies to images of scenes that they were not trained on.
+
+        A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
+        that resemble a trained object more than they resemble the scenery.
+        """
+        patches = unit_patches(deepest)
+        similarity = _similarity(patches, self.prototypes)
+        contrast = (similarity - _similarity(patches, self.scenery)).reshape(change.shape)
+        change = change + CONTRAST_GAIN * contrast.clamp(-MAX_CONTRAST, MAX_CONTRAST)
+        may_rise = _ramp(similarity, *PATCH_GATE).reshape(change.shape) * _ramp(contrast, *CONTRAST_GATE)
+        gated = change.clamp_min(0) * may_rise + change.clamp_max(0) * self.trust[:, None, None]
+        return gated * _ramp(_score(similarity), *IMAGE_GATE)[..., None, None]
+
+
+def _similarity(
+    patches: Float[Tensor, "B N C"], prototypes: Float[Tensor, "P K C"]
+) -> Float[Tensor, "B P N"]:
+    """The cosine of each unit patch with its nearest prototype."""
+    return (patches[:, None] @ prototypes.mT).amax(3).float()
+
+
+def _score(similarity: Float[Tensor, "B P N"]) -> Float[Tensor, "B P"]:
+    padded = F.pad(similarity, (0, TOP_PATCHES))  # a tiny image has fewer patches
+    return padded.topk(TOP_PATCHES).values.mean(2).clamp(0.0, 1.0)
+
+
+def _ramp(values: Tensor, closed: float, opened: float) -> Tensor:
+    return ((values - closed) / (opened - closed)).clamp(0.0, 1.0)

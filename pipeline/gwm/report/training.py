@@ -1,0 +1,177 @@
+"""The report of gwm train: whether training helped, whether more videos would, and where the model fits worst."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from gwm.common import storage
+from gwm.common.console import counted, version
+from gwm.common.fingerprint import digest
+from gwm.config import TrainConfig
+from gwm.datasets.comparison import KEPT_SHARE, MASKS, Comparison, read_held_out_frames
+from gwm.datasets.samples import Sample
+from gwm.report.curves import History, history_curve
+from gwm.report.page import NAME, Block, Report, update_report
+
+LEAST_GAIN = 0.01
+"""A smaller difference in overlap is taken for none."""
+VIDEOS_LISTED = 10
+
+
+def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> str:
+    """The warning that training did not help; empty if it did, or nothing tells. True masks decide if there are any."""
+    if validation is not None:
+        trained, builtin, where = validation["trained"], validation["builtin"], "J on the validation images"
+    elif comparison is not None:
+        trained, builtin = comparison.trained, comparison.builtin
+        where = "the overlap with pseudo-labels on held-out videos"
+    else:
+        return ""
+    if trained - builtin >= LEAST_GAIN:
+        return ""
+    return (
+        f"Training did not measurably help on new scenes: {where} is {100 * trained:.1f}, and {100 * builtin:.1f} with "
+        "model=builtin. Train on more videos of different scenes in which your objects move, or use the built-in model."
+    )
+
+
+def write_training_report(
+    config: TrainConfig, summary: Mapping[str, Any], comparison: Comparison | None, history: History
+) -> None:
+    """Writes report.html beside the model; one that shows the same is left as it is."""
+    if config.report.num_samples == 0:
+        return
+    validation = summary.get("validation")
+    shown = json.dumps([validation, summary.get("held_out"), summary.get("loss"), version()])
+
+    def content() -> Report:
+        gain = (validation or summary.get("held_out")) or {}
+        return Report(
+            title="Training",
+            lead="The model was trained on the motion in videos, without labels. This page compares it with the "
+            "built-in model on scenes that it was not trained on.",
+            headline=(f"{100 * (gain['trained'] - gain['builtin']):+.1f}", "points over the built-in model")
+            if gain
+            else None,
+            warning=summary.get("warning", ""),
+            blocks=[*_blocks(config, summary, comparison, history)],
+            facts={"flow": config.flow, "frames": f"{summary['frames']:,}", "steps": f"{summary['steps']:,}"},
+        )
+
+    update_report(storage.join(config.output, NAME), digest({"shown": shown}), content)
+
+
+def _blocks(
+    config: TrainConfig, summary: Mapping[str, Any], comparison: Comparison | None, history: History
+) -> Iterator[Block]:
+    validation = summary.get("validation")
+    yield _comparison_block(comparison, validation)
+    if comparison is not None and comparison.by_num_videos:
+        yield _more_videos_block(comparison)
+    if threshold := (validation or summary.get("held_out") or {}).get("min_object_score"):
+        yield Block(
+            title="Finding these objects in a corpus",
+            text=f"Each mask has an object_score. min_object_score={threshold:g} would have kept "
+            f"{100 * KEPT_SHARE:.0f} % of the {'validation images' if validation else 'held-out frames'} that show an "
+            "object. With it, gwm segment gives images with a lower score an empty mask, and gwm export leaves them "
+            "out. Raise it if too many other images pass.",
+        )
+    curves = {
+        "Overlap with the pseudo-labels of held-out videos, in per cent": history_curve(
+            history, {"trained model": "held_out_trained", "built-in model": "held_out_builtin"}, factor=100
+        ),
+        "Training loss": history_curve(history, {"loss": "loss"}),
+    }
+    if drawn := {title: curve for title, curve in curves.items() if curve}:
+        yield Block(title="Curves", curves=drawn)
+    if comparison is not None and (frames := read_held_out_frames(config.output)):
+        yield Block(
+            title="Held-out frames",
+            text="From the worst trained mask to the best, without postprocessing. If the pseudo-labels mark the wrong "
+            "thing, the videos are the cause, and more steps will not help.",
+            samples=[
+                Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
+                for video, index, pictures in frames
+            ],
+        )
+    yield from _worst_videos_block(comparison, summary.get("video_agreements", {}))
+
+
+def _comparison_block(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> Block:
+    rows, notes = [], []
+    if validation is not None:
+        measure = f"J against the true masks of {counted(validation['images'], 'validation image')}"
+        rows.append((measure, *_figures(validation["builtin"], validation["trained"])))
+    if comparison is not None:
+        measure = f"overlap with pseudo-labels in {counted(len(comparison.videos), 'held-out video')}"
+        rows.append((measure, *_figures(comparison.builtin, comparison.trained)))
+        notes.append(
+            "There are few videos, so the model was trained on all. The figure is cross-validated: it is that of "
+            "linear probes which each left some of the videos out."
+            if comparison.is_cross_validated
+            else "The held-out videos never entered training."
+        )
+        notes.append(
+            "Pseudo-labels mark what moves, so the overlap tells a large gain from a small one, and is not J."
+        )
+    else:
+        notes.append(
+            "No video could be held out. That takes two videos in which something moves with the default model, and 64 "
+            "with MaskFormer on the default backbone."
+        )
+    if validation is None:
+        notes.append(
+            "For real J, run the same command with validation=FOLDER, which has images/ and their masks/."
+        )
+    header = ("per cent", "built-in model", "trained model", "gain")
+    return Block(title="Did training help?", text=" ".join(notes), header=header, rows=rows)
+
+
+def _more_videos_block(comparison: Comparison) -> Block:
+    (_, quarter), (_, half), (_, whole) = comparison.by_num_videos
+    if whole - half >= LEAST_GAIN:
+        verdict = "Half of the videos would have done worse, so the flow of more videos is likely to pay."
+    else:
+        share = "A quarter" if whole - quarter < LEAST_GAIN else "Half"
+        verdict = (
+            f"{share} of the videos would have done as well, so more videos like these are unlikely to help."
+        )
+    is_few = len(comparison.videos) < 10
+    return Block(
+        title="Would more videos help?",
+        text=f"{verdict} Each row is a linear probe that was trained beside the model on some of the videos."
+        + " With so few held-out videos, differences of several points may be chance." * is_few,
+        header=("trained on", "built-in model", "probe", "gain"),
+        rows=[
+            (f"{share}: {counted(count, 'video')}", *_figures(comparison.builtin, value))
+            for share, (count, value) in zip(
+                ("a quarter", "half", "all"), comparison.by_num_videos, strict=True
+            )
+        ],
+    )
+
+
+def _worst_videos_block(comparison: Comparison | None, agreements: Mapping[str, float]) -> Iterator[Block]:
+    title = "Videos that fit worst"
+    if comparison is not None:
+        worst = sorted(comparison.videos.items(), key=lambda video: video[1][1])[:VIDEOS_LISTED]
+        yield Block(
+            title=title,
+            text="The held-out videos with the lowest overlap. Look at whether your object is what moves in them.",
+            header=("video", "built-in model", "trained model", "gain"),
+            rows=[(name, *_figures(*values)) for name, values in worst],
+        )
+    elif agreements:
+        yield Block(
+            title=title,
+            text="The training videos whose masks agree least with their motion.",
+            header=("video", "agreement, per cent"),
+            rows=[
+                (name, f"{100 * agreements[name]:.1f}")
+                for name in sorted(agreements, key=agreements.__getitem__)
+            ][:VIDEOS_LISTED],
+        )
+
+
+def _figures(builtin: float, trained: float) -> tuple[str, str, str]:
+    return f"{100 * builtin:.1f}", f"{100 * trained:.1f}", f"{100 * (trained - builtin):+.1f}"

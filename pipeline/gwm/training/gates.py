@@ -1,0 +1,105 @@
+"""Before the first step, the default head's gates learn what the training scenes and their objects look like."""
+
+import math
+from collections.abc import Callable
+
+import numpy as np
+import torch
+import torch.distributed
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.split import VideoSplit
+from gwm_model.images import anchor_positions
+from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
+from gwm_model.networks.appearance import unit_patches
+from gwm_model.networks.heads import joined
+from gwm_model.networks.residual_head import ResidualHead
+
+GATE_FRAMES, GATE_PATCHES = 192, 128
+"""The frames to which the gates are fitted, and the patches of each for the scene gate."""
+OBJECT_PATCHES, OBJECT_LABEL = 16, 0.5
+"""At most this many patches of a frame stand for its objects: those whose pseudo-label is above the second number."""
+SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
+"""The same for its scenery, whose pseudo-label is below the second number."""
+
+
+def fit_gates(
+    head: ResidualHead,
+    loader: BatchLoader,
+    share: Share,
+    split: VideoSplit | None,
+    report: Callable[[int, int], None],
+) -> None:
+    """Fits the gates to frames from all over the dataset. Each rank prepares its share, and all get the same gates."""
+    config, flow = loader.config, loader.flow
+    ids = anchor_positions(flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
+    scenes, objects, scenery, means = (
+        torch.zeros(len(ids), *shape, device=loader.device)
+        for shape in (
+            (GATE_PATCHES, head.channels[-1]),
+            (OBJECT_PATCHES, head.channels[-1]),
+            (SCENERY_PATCHES, head.channels[-1]),
+            (sum(head.channels),),
+        )
+    )
+    places = share.part(range(len(ids)))
+    num_batches = math.ceil(len(places) / max(1, config.batch_size // share.world_size))
+    for number in range(num_batches):
+        report(number * len(ids) // num_batches, len(ids))
+        some = places[number::num_batches]  # far apart, or several cores would compute one clip's background
+        batch = loader.batch([ids[place] for place in some], 0, Share())
+        for row, place in enumerate(some):
+            maps, generator = [each[row : row + 1] for each in batch.features], np.random.default_rng(place)
+            (patches,) = unit_patches(maps[-1])
+            scenes[place] = patches[generator.choice(len(patches), GATE_PATCHES)].to(loader.device)
+            means[place] = joined(maps).float().mean((0, 2, 3)).to(loader.device)
+            if batch.pseudo_labels is not None:
+                covered = _covered(batch.pseudo_labels[row], maps[-1])
+                for sample, is_own in ((objects, covered > OBJECT_LABEL), (scenery, covered < SCENERY_LABEL)):
+                    chosen = generator.permutation(np.flatnonzero(is_own))[: sample.shape[1]]
+                    sample[place, : len(chosen)] = patches[chosen].to(loader.device)
+    for tensor in (scenes, objects, scenery, means) if share.world_size > 1 else ():
+        torch.distributed.all_reduce(tensor)
+    head.gate.learn(scenes, may_widen=head.probe is None)
+    _fit_object_gates(
+        head,
+        (objects, scenery),
+        means.mean(0),
+        loader.videos_of(ids),
+        len(np.unique(flow.index.videos)),
+        split,
+    )
+    report(len(ids), len(ids))
+
+
+def _covered(label: Tensor, features: Tensor) -> np.ndarray:
+    """The share of each patch that a pseudo-label marks; NaN where the frame has no label."""
+    shares = torch.where(label == NO_LABEL, torch.nan, label.float() / SURE)
+    return F.adaptive_avg_pool2d(shares[None], (features.shape[2], features.shape[3])).numpy()
+
+
+def _fit_object_gates(
+    head: ResidualHead,
+    samples: tuple[Tensor, Tensor],
+    mean: Tensor,
+    videos: np.ndarray,
+    num_videos: int,
+    split: VideoSplit | None,
+) -> None:
+    """`samples` has each frame's patches of objects and of scenery, padded with zeros, and `videos` its video."""
+    if head.probe is None:
+        return
+    if not head.probe.weight.any():  # the weights of an initial model rest on its own centre
+        head.probe.centre.copy_(mean)
+
+    def patches_of(frames: np.ndarray) -> tuple[Tensor, Tensor]:
+        objects, scenery = (each[torch.from_numpy(frames).to(each.device)] for each in samples)
+        return objects[objects.any(2)], scenery[scenery.any(2)]
+
+    head.probe.learn_prototypes(0, *patches_of(np.ones(len(videos), bool)), num_videos)
+    if head.validation_probes is not None and split is not None:
+        head.validation_probes.centre.copy_(head.probe.centre)
+        for number, is_seen in enumerate(split.probe_weights.T > 0):
+            head.validation_probes.learn_prototypes(number, *patches_of(is_seen[videos]), int(is_seen.sum()))

@@ -1,0 +1,142 @@
+"""Compares the trained and the built-in model on videos that were not trained on, by their overlap with pseudo-labels.
+
+This tells a large gain from a small one, and is no estimate of J: pseudo-labels miss what stands still.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from statistics import mean
+from typing import cast
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm.datasets.comparison import Comparison, HeldOutFrame, suggested_threshold
+from gwm.datasets.flow_reader import FlowDataset
+from gwm.media.pictures import covered_shares, encode_jpeg, overlay
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.sample_cache import SampleCache
+from gwm.training.split import SHARES, VideoSplit
+from gwm.training.validation import object_masks
+from gwm_model.images import anchor_positions
+from gwm_model.learning.linear_probe import overlap
+from gwm_model.learning.motion_agreement import LEAST_AREA
+from gwm_model.learning.pseudo_labels import SURE
+from gwm_model.learning.training import TrainBatch
+from gwm_model.networks.heads import LinearProbe, joined
+from gwm_model.networks.residual_head import enlarged
+
+MAX_FRAMES = 128
+"""At most this many frames are compared; rank 0 keeps their features in memory."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Compared:
+    """One held-out frame with its masks."""
+
+    frame_id: int
+    video: str
+    image: Tensor
+    label: Tensor
+    builtin: Tensor
+    trained: Tensor
+    by_share: list[Tensor]
+    """The masks of the validation probes, in the order of SHARES."""
+    object_score: float | None
+
+
+class HeldOutVideos:
+    """The validation frames of a split, which are labelled when they are first needed."""
+
+    def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
+        """`loader` is that of the training, and `flow` the whole dataset."""
+        self._split, self._loader = split, loader
+        if split.holds_out:
+            no_cache = SampleCache(loader.cache.file, max_bytes=0)
+            self._loader = BatchLoader(
+                flow.of_videos(split.fold >= 0), loader.segmenter, no_cache, loader.config
+            )
+
+    @cached_property
+    def _frames(self) -> dict[int, TrainBatch]:
+        """The frames in which something moves, by their ids."""
+        loader, size = self._loader, self._loader.config.batch_size
+        ids = anchor_positions(loader.flow.num_frames, min(MAX_FRAMES, loader.config.num_steps * size))
+        if self._split.holds_out:
+            loader.held_out = frozenset(ids)  # so they get pseudo-labels with any head
+        frames = {}
+        for start in range(0, len(ids), size):
+            batch = loader.batch(ids[start : start + size], 0, Share())
+            for row, frame_id in enumerate(ids[start : start + size]):
+                if (cast("Tensor", batch.pseudo_labels)[row] > SURE / 2).float().mean() > LEAST_AREA:
+                    frames[frame_id] = batch.frame(row)
+        return frames
+
+    def compare(self) -> Comparison | None:
+        """The comparison of the model as it is now; None if nothing moves in the held-out frames."""
+        frames, videos = [*self._compared()], defaultdict[str, list[list[float]]](list)
+        for frame in frames:
+            masks = frame.builtin, frame.trained, *frame.by_share
+            videos[frame.video].append([overlap(mask, frame.label) for mask in masks])
+        if not videos:
+            return None
+        means = {name: np.mean(rows, 0).round(4).tolist() for name, rows in sorted(videos.items())}
+        builtin, trained, *by_share = np.mean([*means.values()], 0).round(4).tolist()
+        num_videos = (self._split.probe_weights > 0).sum(0).reshape(-1, len(SHARES)).T.tolist()
+        return Comparison(
+            builtin=builtin,
+            trained=trained,
+            num_frames=len(frames),
+            is_cross_validated=not self._split.holds_out,
+            videos={name: (own[0], own[1]) for name, own in means.items()},
+            by_num_videos=[
+                (round(mean(counts)), value) for counts, value in zip(num_videos, by_share, strict=False)
+            ],
+            min_object_score=suggested_threshold([each.object_score for each in frames]),
+        )
+
+    def pictures(self, count: int) -> Iterator[HeldOutFrame]:
+        """Frames with their three masks drawn over them, spread evenly from the worst trained mask to the best."""
+        frames = sorted(self._compared(), key=lambda frame: overlap(frame.trained, frame.label))
+        for frame in (frames[place] for place in anchor_positions(len(frames), count)):
+            image = np.ascontiguousarray(frame.image.permute(1, 2, 0))
+            drawn = (
+                encode_jpeg(overlay(image, covered_shares(mask.numpy(), *image.shape[:2])))
+                for mask in (frame.label, frame.builtin, frame.trained)
+            )
+            yield HeldOutFrame(frame.video, self._loader.reader.read_image(frame.frame_id)[1], [*drawn])
+
+    def _compared(self) -> list[_Compared]:
+        frames, segmenter = self._frames, self._loader.segmenter
+        was_training = segmenter.training
+        segmenter.eval()
+        compared = [self._compare_frame(frame_id, batch) for frame_id, batch in frames.items()]
+        segmenter.train(was_training)
+        return compared
+
+    @torch.no_grad()
+    def _compare_frame(self, frame_id: int, frame: TrainBatch) -> _Compared:
+        loader, segmenter, batch = self._loader, self._loader.segmenter, frame.to(self._loader.device)
+        head, maps = segmenter.residual_head, joined(batch.features)
+        label = cast("Tensor", frame.pseudo_labels)[0] > SURE / 2
+        prior = cast("LinearProbe", loader.general_probe).linear(maps)
+        by_share, score = [], None
+        if head is not None and (probes := head.validation_probes) is not None:
+            own = self._split.probes_of(int(loader.videos_of([frame_id])[0]))
+            scores = probes.object_score(batch.features[-1])
+            logits = prior + probes.in_new_scenes(probes(maps), batch.features[-1])[:, own]
+            by_share, score = [*(enlarged(logits)[0] > 0).cpu()], float(scores[0, own][-1])
+        return _Compared(
+            frame_id=frame_id,
+            video=loader.flow.sources([frame_id])[0],
+            image=frame.images[0],
+            label=label,
+            builtin=(F.interpolate(prior, label.shape, mode="bicubic")[0, 0] > 0).cpu(),
+            trained=object_masks(segmenter, [batch])[0].cpu() if self._split.holds_out else by_share[-1],
+            by_share=by_share,
+            object_score=score,
+        )

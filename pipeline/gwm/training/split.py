@@ -1,0 +1,64 @@
+"""Decides which videos validate a training, and which videos each validation probe is trained on.
+
+With many videos, an eighth is held out of training. With few, the model needs them all: then only validation probes
+(`ResidualHead.validation_probes`) leave videos out, by cross-validation. In both cases, further probes see a quarter
+and a half of the remaining videos, which shows whether more videos would help.
+"""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from gwm.datasets.flow_reader import FlowDataset
+
+MANY_VIDEOS = 64
+"""Gains flatten at about 30 videos, so from here on a model loses little by those that are held out."""
+HELD_OUT_SHARE, MAX_HELD_OUT = 1 / 8, 128
+NUM_FOLDS = 4
+SHARES = (0.25, 0.5, 1.0)
+"""The shares of a fold's training videos that its probes see."""
+
+
+@dataclass(frozen=True, slots=True)
+class VideoSplit:
+    """Folds of a flow dataset's videos. The arrays are indexed by the numbers in its `index.videos`."""
+
+    fold: npt.NDArray[np.int64]
+    """The fold in which each video is validated; -1 for none."""
+    probe_weights: npt.NDArray[np.float32]
+    """[videos, folds * len(SHARES)]: 0 for a probe that never sees the video. A probe's mean over frames is 1."""
+    holds_out: bool
+    """Whether the validated videos are kept from the model too."""
+
+    def training_flow(self, flow: FlowDataset) -> FlowDataset:
+        """The part of the dataset that the model is trained on."""
+        return flow.of_videos(self.fold < 0) if self.holds_out else flow
+
+    def probes_of(self, video: int) -> slice:
+        """The probes that are validated on a video, in the order of SHARES."""
+        return slice(self.fold[video] * len(SHARES), (self.fold[video] + 1) * len(SHARES))
+
+
+def split_videos(flow: FlowDataset) -> VideoSplit | None:
+    """The split of a dataset, the same in every run; None for a single video."""
+    numbers = flow.index.videos
+    videos = np.random.default_rng(0).permutation(numbers[np.sort(np.unique(numbers, return_index=True)[1])])
+    if len(videos) < 2:
+        return None
+    holds_out, frames = len(videos) >= MANY_VIDEOS, np.bincount(numbers, flow.index.num_rows)
+    fold = np.full(len(frames), -1)
+    if holds_out:
+        fold[videos[: min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(videos)))]] = 0
+        frames[fold == 0] = 0
+    else:
+        fold[videos] = np.arange(len(videos)) % NUM_FOLDS
+    weights = []
+    for number in range(fold.max() + 1):
+        rotated = np.roll(videos, -number * len(videos) // NUM_FOLDS)  # each fold's quarter is another one
+        others = rotated[fold[rotated] != number]
+        for share in SHARES:
+            is_seen = np.isin(np.arange(len(frames)), others[: math.ceil(share * len(others))])
+            weights.append(is_seen * frames.sum() / frames[is_seen].sum())
+    return VideoSplit(fold, np.stack(weights, 1).astype(np.float32), holds_out)

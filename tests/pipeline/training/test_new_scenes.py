@@ -1,0 +1,218 @@
+"""The default model on scenes that it was not trained on: its validation, its report and its object score."""
+
+import json
+import shutil
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+import torch
+
+import gwm
+from gwm.cli.main import main
+from gwm.commands.train import train
+from gwm.config import CacheConfig, ReportConfig, TrainConfig
+from gwm.datasets.comparison import read_comparison
+from gwm.datasets.flow_reader import open_flow_dataset
+from gwm.media.scenes import write_video
+from gwm.report.training import no_gain_warning
+from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.training import loop, split
+from gwm.training.batches import BatchLoader
+from gwm_model import load_segmenter
+from gwm_model.config import OptimizerConfig, SegmenterConfig
+from gwm_model.inference.export import export_onnx
+from tests.fixed_camera import footage, scenery
+
+NUM_VIDEOS = 8
+pytestmark = [pytest.mark.usefixtures("without_ray"), pytest.mark.xdist_group("new scenes")]
+
+
+@pytest.fixture(scope="module")
+def trained(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> TrainConfig:
+    """A finished training on balls before eight sceneries; `stills` beside it has balls before two others."""
+    folder = tmp_path_factory.mktemp("scenes")
+    for name in ("videos", "stills/images", "stills/masks"):
+        (folder / name).mkdir(parents=True)
+    for seed in range(NUM_VIDEOS):
+        write_video(folder / f"videos/<b>{seed}.mp4", footage(24, seed, visit=range(24))[0])
+    for seed in (20, 21):
+        frames, masks = footage(24, seed, visit=range(24))
+        cv2.imwrite(str(folder / f"stills/images/{seed}.png"), frames[12, ..., ::-1])
+        cv2.imwrite(str(folder / f"stills/masks/{seed}.png"), masks[12] * np.uint8(255))
+    config = TrainConfig(
+        flow=str(folder / "flow"),
+        output=str(folder / "model"),
+        validation=str(folder / "stills"),
+        segmenter=SegmenterConfig(height_px=84, width_px=126, hidden_channels=8),
+        optimizer=OptimizerConfig(warmup_steps=2, learning_rate=3e-3),
+        cache=CacheConfig(directory=str(folder)),
+        report=ReportConfig(num_samples=2),
+        precision="float32",
+        num_steps=20,
+        batch_size=4,
+        log_every_steps=2,
+        checkpoint_every_steps=8,
+    )
+    logged = dict[str, float]()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ray", None)
+        patch.setattr(MlflowLogger, "log_metrics", lambda _, metrics, *__, **___: logged.update(metrics))
+        options = ["estimate_flow.estimator=dis", "decode.short_side_px=null", f"max_frames={2 * NUM_VIDEOS}"]
+        assert main(["prepare", str(folder / "videos"), config.flow, *options]) == 0
+        train(config)
+    (folder / "logged.json").write_text(json.dumps(logged))
+    return config
+
+
+def beside(config: TrainConfig, name: str) -> Path:
+    return Path(config.output).parent / name
+
+
+def test_few_videos_are_cross_validated_and_the_figures_are_everywhere(trained: TrainConfig) -> None:
+    summary, logged = (
+        json.loads(beside(trained, name).read_text()) for name in ("model/summary.json", "logged.json")
+    )
+    held_out, validation = summary["held_out"], summary["validation"]
+    assert (held_out["is_cross_validated"], held_out["videos"]) == (True, NUM_VIDEOS)
+    assert [count for count, _ in held_out["by_num_videos"]] == [2, 3, 6]
+    assert held_out["trained"] > held_out["builtin"]
+    assert validation["images"] == 2
+    assert validation["trained"] > 0.5
+    for name in ("trained", "builtin"):
+        assert (logged[f"held_out_{name}"], logged[f"validation_j_{name}"]) == (
+            held_out[name],
+            validation[name],
+        )
+
+    page = beside(trained, "model/report.html").read_text()
+    titles = [
+        "Did training help?",
+        "Would more videos help?",
+        "Curves",
+        "Held-out frames",
+        "Videos that fit worst",
+    ]
+    assert [*map(page.index, titles)] == sorted(map(page.index, titles))
+    assert f"<td>{100 * held_out['builtin']:.1f}</td><td>{100 * held_out['trained']:.1f}</td>" in page
+    assert f"min_object_score={validation['min_object_score']:g}" in page
+    assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6, True, False)
+
+
+def test_validation_images_change_no_weight_and_a_resumed_training_ends_alike(
+    trained: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, step, calls = (
+        replace(trained, output=str(tmp_path), validation=None),
+        loop.train_step,
+        iter(range(99)),
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "train_step", lambda *a, **k: step(*a, **k) if next(calls) < 10 else sys.exit())
+        with pytest.raises(SystemExit):
+            train(config)
+    assert "validation" not in train(config)
+    for name in ("segmenter.safetensors", "held_out.json"):
+        assert (tmp_path / name).read_bytes() == Path(trained.output, name).read_bytes()
+
+
+def test_with_many_videos_the_validated_ones_never_enter_training(
+    trained: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(split, "MANY_VIDEOS", NUM_VIDEOS)
+    batch, seen = BatchLoader.batch, set[str]()
+
+    def noted(loader: BatchLoader, ids: list[int], *others: Any) -> Any:
+        if loader.probe_weights is not None:  # the loader of the training and its gates
+            seen.update(loader.flow.sources(ids))
+        return batch(loader, ids, *others)
+
+    monkeypatch.setattr(BatchLoader, "batch", noted)
+    summary = train(replace(trained, output=str(tmp_path), validation=None, num_steps=4))
+    validated = read_comparison(str(tmp_path)).videos.keys()
+    assert (len(validated), len(seen), summary["held_out"]["is_cross_validated"]) == (
+        1,
+        NUM_VIDEOS - 1,
+        False,
+    )
+    assert not validated & seen
+
+
+def test_no_probe_is_validated_on_a_video_that_it_has_seen(trained: TrainConfig) -> None:
+    flow = open_flow_dataset(trained.flow, compact=True)
+    folds = split.split_videos(flow)
+    assert not any(folds.probe_weights[video, folds.probes_of(video)].any() for video in range(NUM_VIDEOS))
+    assert np.average(folds.probe_weights[flow.index.videos], 0, flow.index.num_rows) == pytest.approx(1)
+    assert split.split_videos(flow.of_videos(np.arange(NUM_VIDEOS) == 0)) is None
+
+
+def test_a_training_that_did_not_help_says_so(trained: TrainConfig, tmp_path: Path) -> None:
+    """The user's true masks show a corner, and not the ball that moves."""
+    shutil.copytree(trained.output, tmp_path, dirs_exist_ok=True)
+    stills = shutil.copytree(trained.validation, tmp_path / "stills")
+    for mask in (stills / "masks").iterdir():
+        cv2.imwrite(str(mask), np.pad(np.full((8, 8), 255, np.uint8), ((56, 0), (88, 0))))
+    summary = train(replace(trained, output=str(tmp_path), validation=str(stills)))
+    assert summary["warning"].startswith("Training did not measurably help on new scenes")
+    assert summary["warning"] in (tmp_path / "report.html").read_text()
+    comparison = read_comparison(str(tmp_path))
+    assert not no_gain_warning(comparison, None)
+    assert "on held-out videos" in no_gain_warning(replace(comparison, trained=comparison.builtin), None)
+
+
+def test_wrong_validation_images_are_refused_before_training(
+    trained: TrainConfig, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["train", trained.flow, str(tmp_path / "model"), f"validation={tmp_path}/nowhere"]) == 1
+    assert "nowhere cannot be used" in capsys.readouterr().err
+    assert not (tmp_path / "model").exists()
+
+
+def test_the_object_score_finds_the_trained_objects_in_a_corpus(
+    trained: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("corpus").mkdir()
+    cv2.imwrite("corpus/ball.png", footage(24, 20, visit=range(24))[0][12, ..., ::-1])
+    cv2.imwrite("corpus/none.png", scenery(21)[..., ::-1])
+
+    def segment(output: str, *options: str) -> list[dict[str, Any]]:
+        assert main(["segment", "corpus", output, "report.num_samples=0", *options]) == 0
+        return pq.read_table(f"{output}/shards").sort_by("source").to_pylist()
+
+    ball, none = segment("all", f"model={trained.output}")
+    assert ball["object_score"] > none["object_score"] + 0.1
+    assert gwm.load(trained.output)("corpus/ball.png").object_score == pytest.approx(
+        ball["object_score"], abs=1e-3
+    )
+    assert ball["area_fraction"] > 0
+    assert [
+        row["area_fraction"] for row in segment("none", f"model={trained.output}", "min_object_score=1")
+    ] == [0, 0]
+    between = f"min_object_score={ball['object_score'] - 0.05:.2f}"
+    assert segment("some", f"model={trained.output}", between)[0]["mask_rle"] == ball["mask_rle"]
+    assert main(["export", "all", "coco.json", between]) == 0
+    assert [image["file_name"] for image in json.loads(Path("coco.json").read_text())["images"]] == [
+        "ball.png"
+    ]
+
+    assert [row["object_score"] for row in segment("builtin", "model=builtin")] == [None, None]
+    capsys.readouterr()
+    for words in (["segment", "corpus", "refused", "model=builtin"], ["export", "builtin", "refused.json"]):
+        assert main([*words, between]) == 1
+        assert "min_object_score needs" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -> None:
+    runtime = pytest.importorskip("onnxruntime")
+    segmenter, ball = load_segmenter(trained.output), footage(24, 20, visit=range(24))[0][12]
+    images = np.stack([segmenter.inputs().resize(each) for each in (ball, scenery(21))])
+    masks, _ = runtime.InferenceSession(export_onnx(segmenter)).run(None, {"images": images})
+    with torch.no_grad():
+        assert masks == pytest.approx(segmenter(torch.from_numpy(images)).softmax(1).numpy(), abs=1e-3)
