@@ -45,11 +45,12 @@ class ObjectProbes(nn.Module):
         self.trust = nn.Buffer(torch.zeros(count))
 
     @torch.no_grad()
-    def copies(self, count: int) -> "ObjectProbes":
-        """Several probes that all start as this single one."""
-        other = ObjectProbes([len(self.centre) - self.prototypes.shape[2], self.prototypes.shape[2]], count)
-        for name, tensor in other.state_dict().items():
-            tensor.copy_(self.state_dict()[name])
+    def selected(self, probes: list[int]) -> "ObjectProbes":
+        """Copies of the probes with these numbers, which may repeat."""
+        deepest = self.prototypes.shape[2]
+        other = ObjectProbes([len(self.centre) - deepest, deepest], len(probes)).to(self.centre.device)
+        own = self.state_dict()
+        other.load_state_dict({name: own[name] if name == "centre" else own[name][probes] for name in own})
         return other
 
     @torch.no_grad()

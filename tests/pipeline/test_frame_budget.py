@@ -13,7 +13,7 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.config import DecodeConfig
-from gwm.datasets.budget import frames_up_to, levelled, passes
+from gwm.datasets.budget import FramesOfClips, levelled, passes
 from gwm.datasets.flow_reader import FrameReader, open_flow_dataset, read_video_flow
 from gwm.datasets.flow_record import BACKGROUND, NEARBY
 from gwm.datasets.verify import verify
@@ -57,7 +57,7 @@ def test_a_budget_takes_single_frames_from_all_over_every_video(make_video: Any,
 
     summary, more = prepare(tmp_path, "max_frames=96")
     assert (len(more), first < more, summary["dataset"]["num_shards"]) == (96, True, 18)
-    assert len(prepare(tmp_path)[1]) == 360
+    assert len(prepare(tmp_path, f"max_frames={10**30}")[1]) == len(prepare(tmp_path)[1]) == 360
     assert verify(str(tmp_path / "flow")) == []
 
 
@@ -89,7 +89,7 @@ def test_passes_have_every_frame_once_and_the_sizes_that_the_budget_expects() ->
         clips = [clip for own in passes(num_frames, decode) for clip in own]
         assert sorted(frame for clip in clips for frame in clip) == [*range(num_frames)]
         assert max(map(len, clips)) <= most
-        expected = frames_up_to(decode, num_frames)
+        expected = FramesOfClips(decode)(np.arange(len(clips)))
         expected = expected[expected <= num_frames // 4]
         assert np.cumsum([0, *map(len, clips)])[: len(expected)].tolist() == expected.tolist()
 
@@ -120,7 +120,8 @@ def test_those_with_the_fewest_clips_get_the_next() -> None:
         expected = have.copy()
         for _ in range(min(count, (most - have).sum())):
             expected[np.where(expected < most, expected, 99).argmin()] += 1
-        assert (have + levelled(have, most, count)).tolist() == expected.tolist()
+        single_frames = FramesOfClips(DecodeConfig(clip_frames=1))
+        assert (have + levelled(have, most, count, single_frames)).tolist() == expected.tolist()
 
 
 def test_motionless_clips_are_skipped_but_not_a_small_object(tmp_path: Path, capfd: Any) -> None:

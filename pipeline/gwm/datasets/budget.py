@@ -8,7 +8,7 @@ that a larger budget adds few shards. A pass is cut into clips of at most `decod
 import math
 from bisect import bisect_right
 from collections.abc import Iterator
-from itertools import count, islice
+from itertools import count, takewhile
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +16,8 @@ import numpy.typing as npt
 from gwm.config import DecodeConfig
 
 Counts = npt.NDArray[np.int64]
+MAX_COUNT = 2**40
+"""No video has more frames, and no budget needs to be larger."""
 
 
 def passes(num_frames: int, decode: DecodeConfig) -> Iterator[list[list[int]]]:
@@ -40,19 +42,27 @@ def _pass_sizes(first: int) -> Iterator[int]:
     yield from (first << number for number in count())
 
 
-def frames_up_to(decode: DecodeConfig, num_frames: int) -> Counts:
-    """The frames in a long video's first 0, 1, 2, ... clips, at least until they are `num_frames`."""
-    if decode.spread_frames is None:
-        return np.arange(num_frames // decode.clip_frames + 2) * decode.clip_frames
-    sizes = [0]
-    for size in islice(_pass_sizes(decode.spread_frames), 2 + num_frames.bit_length()):
-        if sum(sizes) <= num_frames:
-            sizes += map(len, np.array_split(np.arange(size), math.ceil(size / decode.clip_frames)))
-    return np.cumsum(sizes)
+class FramesOfClips:
+    """Maps a number of a long video's first clips to the frames in them, by a function that is linear in pieces."""
+
+    def __init__(self, decode: DecodeConfig) -> None:
+        runs = [(MAX_COUNT // decode.clip_frames, decode.clip_frames)]  # how many clips have how many frames
+        if decode.spread_frames is not None:
+            runs.clear()
+            for size in takewhile(MAX_COUNT.__ge__, _pass_sizes(decode.spread_frames)):
+                num_clips = math.ceil(size / decode.clip_frames)
+                length, num_longer = divmod(size, num_clips)
+                runs += [(num_longer, length + 1), (num_clips - num_longer, length)]
+        counts, lengths = np.array([(0, 0), *(run for run in runs if run[0])]).T
+        self._clips, self._frames = counts.cumsum(), (counts * lengths).cumsum()
+
+    def __call__(self, num_clips: npt.ArrayLike) -> npt.NDArray[np.float64]:
+        """The frames in so many clips."""
+        return np.asarray(np.interp(np.asarray(num_clips), self._clips, self._frames))
 
 
 def levelled(
-    have: Counts, most: Counts, budget: int, frames: Counts | None = None, videos: Counts | int = 1
+    have: Counts, most: Counts, budget: int, frames: FramesOfClips, videos: Counts | int = 1
 ) -> Counts:
     """Shares out a budget as further clips, to the inputs whose videos have the fewest; among equals, to the first.
 
@@ -60,22 +70,18 @@ def levelled(
         have: the clips that each input has.
         most: the clips that each input can have.
         budget: the frames to share out.
-        frames: the result of `frames_up_to`; by default each clip counts as one frame.
+        frames: the frames in a video's first clips.
         videos: the number of videos in each input, which is more than one for an archive.
     """
-    frames = np.arange(most.max() + 1) if frames is None else frames
 
     def up_to(level: int) -> Counts:
         return np.asarray(np.clip(level * videos, have, most))
 
     def cost(clips: Counts) -> npt.NDArray[np.float64]:
-        def total(each: Counts) -> npt.NDArray[np.float64]:
-            return np.asarray(videos * np.interp(each / videos, np.arange(len(frames)), frames))
+        return np.asarray(np.round(videos * (frames(clips / videos) - frames(have / videos)), 6))
 
-        return np.asarray(np.round(total(clips) - total(have), 6))
-
-    level = bisect_right(range(len(frames) - 1), budget, key=lambda level: cost(up_to(level)).sum()) - 1
+    level = bisect_right(range(int(most.max()) + 1), budget, key=lambda level: cost(up_to(level)).sum()) - 1
     clips = up_to(level)
-    num_extra = (budget - cost(clips).sum()) // (frames[level + 1] - frames[level])
+    num_extra = (budget - cost(clips).sum()) // max(1.0, float(frames(level + 1) - frames(level)))
     room = up_to(level + 1) - clips
     return np.asarray(clips - have + np.clip(num_extra - (room.cumsum() - room), 0, room), np.int64)

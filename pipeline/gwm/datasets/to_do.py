@@ -16,7 +16,7 @@ import numpy as np
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import PrepareConfig, SegmentConfig
-from gwm.datasets.budget import frames_up_to, levelled
+from gwm.datasets.budget import MAX_COUNT, FramesOfClips, levelled
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import (
     HAS_ERROR,
@@ -149,7 +149,7 @@ class JobInputs:
         config, self._ledger = self.config, ledger
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
-        budget = config.max_frames // int((config.part or "1/1").partition("/")[2])
+        budget = min(config.max_frames, MAX_COUNT) // int((config.part or "1/1").partition("/")[2])
         num_frames, unfinished = 0, []
         for source in self:
             held = [unit.entry for unit in ledger.find(source.name, source.size_bytes) if unit.is_current]
@@ -163,9 +163,9 @@ class JobInputs:
         videos = np.ones(len(names), np.int64)
         if config.decode.spread_frames and "archive" in kinds:
             videos[np.equal(kinds, "archive")] = self._videos_of_an_archive
-        # Motionless clips have no frames, so a video may have more clips than the budget alone would allow.
-        frames = frames_up_to(config.decode, budget + (max(have) + 1) * config.decode.clip_frames)
-        left = budget - num_frames if num_frames else max(budget, frames[1 + max(have)] - frames[max(have)])
+        frames = FramesOfClips(config.decode)
+        one_clip = int(frames(max(have) + 1) - frames(max(have)))
+        left = budget - num_frames if num_frames else max(budget, one_clip)
         more = levelled(np.array(have), np.array(most), left, frames, videos)
         return {name: count for name, count in zip(names, more.tolist(), strict=True) if count}
 

@@ -55,6 +55,7 @@ class HeldOutVideos:
     def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
         """`loader` is that of the training, and `flow` the whole dataset."""
         self._split, self._loader = split, loader
+        self._latest: list[_Compared] = []
         if split.holds_out:
             no_cache = SampleCache(loader.cache.file, max_bytes=0)
             self._loader = BatchLoader(
@@ -78,7 +79,8 @@ class HeldOutVideos:
 
     def compare(self) -> Comparison | None:
         """The comparison of the model as it is now; None if nothing moves in the held-out frames."""
-        frames, videos = [*self._compared()], defaultdict[str, list[list[float]]](list)
+        frames = self._latest = self._compared()
+        videos = defaultdict[str, list[list[float]]](list)
         for frame in frames:
             masks = frame.builtin, frame.trained, *frame.by_share
             videos[frame.video].append([overlap(mask, frame.label) for mask in masks])
@@ -100,8 +102,8 @@ class HeldOutVideos:
         )
 
     def pictures(self, count: int) -> Iterator[HeldOutFrame]:
-        """Frames with their three masks drawn over them, spread evenly from the worst trained mask to the best."""
-        frames = sorted(self._compared(), key=lambda frame: overlap(frame.trained, frame.label))
+        """Frames of the latest comparison with their three masks drawn in, from the worst trained mask to the best."""
+        frames = sorted(self._latest, key=lambda frame: overlap(frame.trained, frame.label))
         for frame in (frames[place] for place in anchor_positions(len(frames), count)):
             image = np.ascontiguousarray(frame.image.permute(1, 2, 0))
             drawn = (
@@ -125,11 +127,11 @@ class HeldOutVideos:
         label = cast("Tensor", frame.pseudo_labels)[0] > SURE / 2
         prior = cast("LinearProbe", loader.general_probe).linear(maps)
         by_share, score = [], None
-        if head is not None and (probes := head.validation_probes) is not None:
+        if head is not None and head.validation_probes is not None:
             own = self._split.probes_of(int(loader.videos_of([frame_id])[0]))
-            scores = probes.object_score(batch.features[-1])
-            logits = prior + probes.in_new_scenes(probes(maps), batch.features[-1])[:, own]
-            by_share, score = [*(enlarged(logits)[0] > 0).cpu()], float(scores[0, own][-1])
+            probes, deepest = head.validation_probes.selected(own), batch.features[-1]
+            by_share = [*(enlarged(prior + probes.in_new_scenes(probes(maps), deepest))[0] > 0).cpu()]
+            score = float(head.validation_probes.selected(own[-1:]).object_score(deepest))
         return _Compared(
             frame_id=frame_id,
             video=loader.flow.sources([frame_id])[0],

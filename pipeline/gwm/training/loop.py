@@ -359,7 +359,7 @@ def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> Non
     """Gives a head with a probe the copies of it that are trained on only some of the videos."""
     head = segmenter.residual_head
     if split is not None and head is not None and head.probe is not None:
-        head.validation_probes = head.probe.copies(split.probe_weights.shape[1])
+        head.validation_probes = head.probe.selected([0] * split.probe_weights.shape[1])
 
 
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:

@@ -36,9 +36,9 @@ class VideoSplit:
         """The part of the dataset that the model is trained on."""
         return flow.of_videos(self.fold < 0) if self.holds_out else flow
 
-    def probes_of(self, video: int) -> slice:
+    def probes_of(self, video: int) -> list[int]:
         """The probes that are validated on a video, in the order of SHARES."""
-        return slice(self.fold[video] * len(SHARES), (self.fold[video] + 1) * len(SHARES))
+        return [int(self.fold[video]) * len(SHARES) + place for place in range(len(SHARES))]
 
 
 def split_videos(flow: FlowDataset) -> VideoSplit | None:

@@ -201,9 +201,9 @@ def test_the_object_score_finds_the_trained_objects_in_a_corpus(
         "ball.png"
     ]
 
-    assert [row["object_score"] for row in segment("builtin", "model=builtin")] == [None, None]
+    assert [row["object_score"] for row in segment("untrained", "model=builtin")] == [None, None]
     capsys.readouterr()
-    for words in (["segment", "corpus", "refused", "model=builtin"], ["export", "builtin", "refused.json"]):
+    for words in (["segment", "corpus", "refused", "model=builtin"], ["export", "untrained", "refused.json"]):
         assert main([*words, between]) == 1
         assert "min_object_score needs" in capsys.readouterr().err
 
