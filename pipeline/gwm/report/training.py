@@ -16,6 +16,8 @@ from gwm.report.page import NAME, Block, Report, update_report
 LEAST_GAIN = 0.01
 """A smaller difference in overlap is taken for none."""
 VIDEOS_LISTED = 10
+FEW_VIDEOS = 10
+"""With fewer videos than this, which ones a probe gets matters more than how many."""
 
 
 def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> str:
@@ -74,7 +76,7 @@ def _blocks(
             text=f"Each mask has an object_score. min_object_score={threshold:g} would have kept "
             f"{100 * KEPT_SHARE:.0f} % of the {'validation images' if validation else 'held-out frames'} that show an "
             "object. With it, gwm segment gives images with a lower score an empty mask, and gwm export leaves them "
-            "out. Raise it if too many other images pass.",
+            "out. Images that look unlike these score lower, so try the value with gwm export first.",
         )
     curves = {
         "Overlap with the pseudo-labels of held-out videos, in per cent": history_curve(
@@ -128,15 +130,19 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
 
 
 def _more_videos_block(comparison: Comparison) -> Block:
-    (_, quarter), (_, half), (_, whole) = comparison.by_num_videos
-    if whole - half >= LEAST_GAIN:
+    (_, quarter), (_, half), (num_videos, whole) = comparison.by_num_videos
+    if num_videos < FEW_VIDEOS:
+        verdict = (
+            "These videos are too few to tell. Gains usually go on up to about 30 videos of different scenes."
+        )
+    elif whole - half >= LEAST_GAIN:
         verdict = "Half of the videos would have done worse, so the flow of more videos is likely to pay."
     else:
         share = "A quarter" if whole - quarter < LEAST_GAIN else "Half"
         verdict = (
             f"{share} of the videos would have done as well, so more videos like these are unlikely to help."
         )
-    is_few = len(comparison.videos) < 10
+    is_few = len(comparison.videos) < FEW_VIDEOS
     return Block(
         title="Would more videos help?",
         text=f"{verdict} Each row is a linear probe that was trained beside the model on some of the videos."

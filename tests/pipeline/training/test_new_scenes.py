@@ -17,10 +17,10 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.config import CacheConfig, ReportConfig, TrainConfig
-from gwm.datasets.comparison import read_comparison
+from gwm.datasets.comparison import read_comparison, write_comparison
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.media.scenes import write_video
-from gwm.report.training import no_gain_warning
+from gwm.report.training import no_gain_warning, write_training_report
 from gwm.runtime.mlflow_logger import MlflowLogger
 from gwm.training import loop, split
 from gwm.training.batches import BatchLoader
@@ -100,6 +100,7 @@ def test_few_videos_are_cross_validated_and_the_figures_are_everywhere(trained: 
     ]
     assert [*map(page.index, titles)] == sorted(map(page.index, titles))
     assert f"<td>{100 * held_out['builtin']:.1f}</td><td>{100 * held_out['trained']:.1f}</td>" in page
+    assert "too few to tell" in page
     assert f"min_object_score={validation['min_object_score']:g}" in page
     assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6, True, False)
 
@@ -216,3 +217,22 @@ def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -
     masks, _ = runtime.InferenceSession(export_onnx(segmenter)).run(None, {"images": images})
     with torch.no_grad():
         assert masks == pytest.approx(segmenter(torch.from_numpy(images)).softmax(1).numpy(), abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("overlaps", "verdict"),
+    [
+        ((0.3, 0.4, 0.5), "the flow of more videos is likely to pay"),
+        ((0.3, 0.5, 0.5), "Half of the videos would have done as well"),
+        ((0.5, 0.5, 0.5), "A quarter of the videos would have done as well"),
+    ],
+)
+def test_the_report_says_whether_more_videos_would_help(
+    trained: TrainConfig, tmp_path: Path, overlaps: tuple[float, ...], verdict: str
+) -> None:
+    comparison = replace(
+        read_comparison(trained.output), by_num_videos=[*zip((10, 20, 40), overlaps, strict=True)]
+    )
+    write_comparison(str(tmp_path), comparison, [])
+    write_training_report(replace(trained, output=str(tmp_path)), {"frames": 80, "steps": 9}, comparison, [])
+    assert verdict in (tmp_path / "report.html").read_text()
