@@ -17,7 +17,7 @@ WEIGHT_GAIN, SHIFT_GAIN = 2.0, 30.0
 """Adam takes steps of one size for all parameters; these factors give the probe's theirs."""
 TOP_PATCHES = 4
 """An image's object score is the mean of this many patches, so that a small object counts as much as a large one."""
-IMAGE_GATE = 0.55, 0.70
+IMAGE_GATE = 0.6, 0.7
 """The probe counts not at all up to the first object score, and fully from the second. Unrelated images have 0.3 to
 0.55, and new scenes with the object 0.7 to 0.85."""
 PATCH_GATE = 0.4, 0.6
@@ -27,6 +27,8 @@ CONTRAST_GATE = -0.03, 0.03
 small objects include some of their surroundings, so without this a probe of cars raises the whole road."""
 CONTRAST_GAIN, MAX_CONTRAST = 8.0, 0.15
 """The contrast is also added to the logits. A probe's own are too low, as pseudo-labels call still objects scenery."""
+MAX_LOWERING = 1.5
+"""A probe lowers objects of other kinds too. It may not erase those that the built-in model is sure of."""
 TRUSTED_VIDEOS = 8
 """A probe of fewer videos has seen few kinds of objects, so it lowers the built-in model's logits less."""
 
@@ -90,7 +92,7 @@ class ObjectProbes(nn.Module):
         contrast = (similarity - _similarity(patches, self.scenery)).reshape(change.shape)
         change = change + CONTRAST_GAIN * contrast.clamp(-MAX_CONTRAST, MAX_CONTRAST)
         may_rise = _ramp(similarity, *PATCH_GATE).reshape(change.shape) * _ramp(contrast, *CONTRAST_GATE)
-        gated = change.clamp_min(0) * may_rise + change.clamp_max(0) * self.trust[:, None, None]
+        gated = change.clamp_min(0) * may_rise + change.clamp(-MAX_LOWERING, 0) * self.trust[:, None, None]
         return gated * _ramp(_score(similarity), *IMAGE_GATE)[..., None, None]
 
 
