@@ -27,7 +27,7 @@ CONTRAST_GATE = -0.03, 0.03
 small objects include some of their surroundings, so without this a probe of cars raises the whole road."""
 CONTRAST_GAIN, MAX_CONTRAST = 8.0, 0.15
 """The contrast is also added to the logits. A probe's own are too low, as pseudo-labels call still objects scenery."""
-MAX_LOWERING = 1.5
+MAX_LOWERING = 1.0
 """A probe lowers objects of other kinds too. It may not erase those that the built-in model is sure of."""
 TRUSTED_VIDEOS = 8
 """A probe of fewer videos has seen few kinds of objects, so it lowers the built-in model's logits less."""

@@ -85,7 +85,9 @@ def test_a_large_object_outside_the_region_makes_no_speck_of_one_inside(monkeypa
     mask[8:160, 8:160] = mask[80:92, 220:232] = within[:, 210:] = True
     image, coarse = given(mask, mask)
     output = NetworkOutput(torch.empty(0), torch.empty(0), coarse)
-    monkeypatch.setattr(ObjectFinder, "_predict_coarse", lambda _, resized, *__: [output] * len(resized))
+    monkeypatch.setattr(
+        ObjectFinder, "_predict_coarse", lambda _, resized, *__, **___: [output] * len(resized)
+    )
     finder = ObjectFinder(segmenter=Segmenter(SegmenterConfig(architecture="unet", hidden_channels=8)))
     everywhere, inside = (
         finder.predict([], [image], within=[each])[0].probability for each in (None, within)

@@ -33,6 +33,8 @@ TRIED_ELSEWHERE = {
     "model=START": "test_adapt.py",
     "examples=FOLDER": "test_examples.py",
     "initial_model=MODEL": "test_train.py",
+    "validation=FOLDER": "test_new_scenes.py",
+    "min_object_score=0.6": "test_new_scenes.py",
     "precision=float32": "test_one_inference_path.py",
     "max_bytes=100000000": "test_serve.py",
     "max_requests=64": "test_serve.py",
@@ -209,7 +211,7 @@ def test_the_page_of_export_lists_every_format() -> None:
 
 
 def test_the_advice_on_prepare_and_train(folder: Path) -> None:
-    least, most = steps_for(1), steps_for(10**9)
+    least, most = steps_for(1, has_probe=True), steps_for(10**9, has_probe=True)
     assert f"one for each frame, but at least {least} and at most {most:,}" in " ".join(
         PAGES["train"].split()
     )

@@ -111,8 +111,8 @@ def test_flow_that_is_not_finite_is_no_flow(stages, make_video, monkeypatch):
     class Broken:
         weights_sha256, precision = None, "float32"
 
-        def __call__(self, frames, gaps, *, start, stop):
-            return {gap: torch.full((stop - start, *frames[0, :2].shape), torch.nan) for gap in gaps}
+        def __call__(self, frames, gaps, *, only):
+            return {gap: torch.full((len(only), *frames[0, :2].shape), torch.nan) for gap in gaps}
 
     monkeypatch.setattr(estimate_flow, "_source", Broken())
     (failed,) = estimate_flow(clip)

@@ -37,6 +37,7 @@ from gwm.runtime.resources import (
 )
 from gwm.runtime.workers import _on_ray, actor_pool
 from gwm.stage import Stage
+from gwm_model import load_segmenter
 
 CPUS, GPUS = [{"CPU": 2.0}], [{"CPU": 4.0}, {"CPU": 16.0, "GPU": 2.0}]
 Claim = Callable[..., None]
@@ -80,8 +81,7 @@ def run_of(tmp_path: Path, tiny_model: str, rendered_flow: str, monkeypatch: pyt
         monkeypatch.setattr(
             "gwm.commands.prepare.open_flow_source", lambda *_: None
         )  # weights are not the matter
-        monkeypatch.setattr("gwm.training.job.initial_segmenter", lambda *_: None)
-        monkeypatch.setattr("gwm.commands.train.describe_backbone", lambda *_: {})
+        monkeypatch.setattr("gwm.training.job.initial_segmenter", lambda *_: load_segmenter(tiny_model))
         with pytest.raises(KeyboardInterrupt):
             page(replace(configs[page], **values))
         return began[0]

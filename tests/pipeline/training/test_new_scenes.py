@@ -236,3 +236,10 @@ def test_the_report_says_whether_more_videos_would_help(
     write_comparison(str(tmp_path), comparison, [])
     write_training_report(replace(trained, output=str(tmp_path)), {"frames": 80, "steps": 9}, comparison, [])
     assert verdict in (tmp_path / "report.html").read_text()
+
+
+def test_only_the_default_head_can_be_trained_without_the_motion_loss(trained: TrainConfig) -> None:
+    objective = replace(trained.objective, motion_weight=0.0)
+    assert replace(trained, objective=objective, segmenter=SegmenterConfig(architecture="residual"))
+    with pytest.raises(ValueError, match="motion_weight=0 needs"):
+        replace(trained, objective=objective, segmenter=SegmenterConfig(architecture="maskformer"))
