@@ -92,7 +92,7 @@ class ObjectProbes(nn.Module):
         contrast = (similarity - _similarity(patches, self.scenery)).reshape(change.shape)
         change = change + CONTRAST_GAIN * contrast.clamp(-MAX_CONTRAST, MAX_CONTRAST)
         may_rise = _ramp(similarity, *PATCH_GATE).reshape(change.shape) * _ramp(contrast, *CONTRAST_GATE)
-        gated = change.clamp_min(0) * may_rise + change.clamp(-MAX_LOWERING, 0) * self.trust[:, None, None]
+        gated = change.clamp_min(0) * may_rise + change.clamp(-MAX_LOWERING, 0.0) * self.trust[:, None, None]
         return gated * _ramp(_score(similarity), *IMAGE_GATE)[..., None, None]
 
 
