@@ -56,9 +56,9 @@ class SimilarityGate(nn.Module):
         """Each image's similarity to the training frames, at most 1."""
         return (patches @ self.prototypes.T).amax(2).float().mean(1)
 
-    def forward(self, features: Float[Tensor, "B C h w"]) -> Float[Tensor, " B"]:
+    def forward(self, features: Float[Tensor, "B C h w"], fade: Tensor | float = FADE) -> Float[Tensor, " B"]:
         """Each image's weight."""
-        return (1 + (self.similarity(unit_patches(features)) - self.full_from) / FADE).clamp(0.0, 1.0)
+        return (1 + (self.similarity(unit_patches(features)) - self.full_from) / fade).clamp(0.0, 1.0)
 
 
 @torch.no_grad()
@@ -119,7 +119,7 @@ class ResidualHead(nn.Module):
         correction = self.correction(maps, images, base.shape[2:])
         change = None if self.probe is None else self.probe(maps)
         if not self.training:
-            in_scene = self.gate(features[-1])[:, None, None, None]
+            in_scene = self.gate(features[-1], self._fade())[:, None, None, None]
             correction = correction * in_scene
             if self.probe is not None and change is not None:
                 # An empty training scene shows no object, and needs all of the probe to stay empty.
@@ -127,6 +127,10 @@ class ResidualHead(nn.Module):
         if change is not None:
             base = base + enlarged(change)
         return as_regions(base + correction)
+
+    def _fade(self) -> Tensor | float:
+        """The correction of fewer than four videos erases objects even in similar scenes, so it fades sooner."""
+        return FADE if self.probe is None else FADE * (2 * self.probe.trust).clamp(0.25, 1.0).square()
 
     def correction(
         self, maps: Float[Tensor, "B C i j"], images: Float[Tensor, "B 3 H W"], size: Sequence[int]

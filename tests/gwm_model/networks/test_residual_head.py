@@ -115,3 +115,18 @@ def test_an_object_that_the_built_in_model_is_sure_of_survives_beside_a_trained_
     change = probe.in_new_scenes(torch.full((1, 1, 2, 4), -9.0), features)
     assert (change < 0).all()
     assert (3 + change > 0).all()
+
+
+@pytest.mark.parametrize(("num_videos", "weight"), [(1, 0.0), (4, 0.6), (30, 0.6)])
+def test_what_one_video_has_taught_does_not_reach_merely_similar_scenes(
+    num_videos: int, weight: float
+) -> None:
+    scene, other = torch.eye(64)[:2, None, :, None, None].repeat(1, 1, 1, 6, 8)
+    head = ResidualHead([64], 8, LinearProbe(64)).eval()
+    probe = head.add_probe()
+    torch.nn.init.constant_(probe.shift, 1 / SHIFT_GAIN)
+    head.gate.learn(unit_patches(scene), may_widen=False)
+    probe.learn_prototypes(0, torch.eye(64)[5:6], torch.eye(64)[:1], num_videos)
+    features = [torch.cat([scene, 0.64 * scene + (1 - 0.64**2) ** 0.5 * other])]
+    change = head(features, torch.rand(2, 3, 84, 112))[:, 1:] - head.prior_logits(features)
+    assert change[:, 0, 0, 0].tolist() == pytest.approx([1, weight], abs=1e-3)
