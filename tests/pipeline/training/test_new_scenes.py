@@ -210,13 +210,14 @@ def test_the_object_score_finds_the_trained_objects_in_a_corpus(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1500)  # the optimiser of torch's ONNX exporter takes minutes
 def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -> None:
     runtime = pytest.importorskip("onnxruntime")
     segmenter, ball = load_segmenter(trained.output), footage(24, 20, visit=range(24))[0][12]
     images = np.stack([segmenter.inputs().resize(each) for each in (ball, scenery(21))])
     masks, _ = runtime.InferenceSession(export_onnx(segmenter)).run(None, {"images": images})
     with torch.no_grad():
-        assert masks == pytest.approx(segmenter(torch.from_numpy(images)).softmax(1).numpy(), abs=1e-3)
+        np.testing.assert_allclose(masks, segmenter(torch.from_numpy(images)).softmax(1).numpy(), atol=1e-3)
 
 
 @pytest.mark.parametrize(
