@@ -263,17 +263,11 @@ class ObjectFinder:
                 )
             kept = torch.empty(len(indices), 0) if features == "none" else compared
             scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
-            rows = zip(
-                indices,
-                scores,
-                regions,
-                kept,
-                objects,
-                *maps[: None if features == "all" else 0],
-                strict=True,
-            )
+            kept_maps = maps if features == "all" else []
+            rows = zip(indices, scores, regions, kept, objects, *kept_maps, strict=True)
             return {
-                row[0]: NetworkOutput(row[2], row[3], row[4], row[5:], object_score=row[1]) for row in rows
+                index: NetworkOutput(masks, own, probability, tuple(own_maps), object_score=score)
+                for index, score, masks, own, probability, *own_maps in rows
             }
 
         outputs = self._cached(resized) if self.cached_logits and decision is None and probe is None else {}

@@ -46,9 +46,10 @@ class FramesOfClips:
     """Maps a number of a long video's first clips to the frames in them, by a function that is linear in pieces."""
 
     def __init__(self, decode: DecodeConfig) -> None:
-        runs = [(MAX_COUNT // decode.clip_frames, decode.clip_frames)]  # how many clips have how many frames
-        if decode.spread_frames is not None:
-            runs.clear()
+        runs: list[tuple[int, int]] = []  # how many clips have how many frames
+        if decode.spread_frames is None:
+            runs.append((MAX_COUNT // decode.clip_frames, decode.clip_frames))
+        else:
             for size in takewhile(MAX_COUNT.__ge__, _pass_sizes(decode.spread_frames)):
                 num_clips = math.ceil(size / decode.clip_frames)
                 length, num_longer = divmod(size, num_clips)
