@@ -31,6 +31,10 @@ REVIEWED = {
     GWM / "datasets": "one module for each thing that an output holds",
     GWM / "export": "one module for each family of formats",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
+    GWM / "common": "small helpers that know nothing of jobs",
+    GWM / "inputs": "one module for each way in which inputs are stored or named",
+    GWM / "media": "finding, reading and writing images and videos",
+    GWM / "training": "the training job, from its batches to its validation",
     GWM / "runtime": "a job at work",
     GWM / "masks": "the stages of batch inference, and the files that they write",
 }

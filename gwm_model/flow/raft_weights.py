@@ -8,17 +8,17 @@ and as `downsample.1`.
 import hashlib
 import os
 import re
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
+import torch
 from torch import Tensor, nn
 from torchvision.models import get_model, get_model_weights
 
 from gwm_model.config import RAFT_VARIABLE
 from gwm_model.errors import first_line
-from gwm_model.networks.weights import REMOTE, read_weights, weights_errors
+from gwm_model.networks.weights import REMOTE, download, fetched, read_weights
 from gwm_model.networks.weights import WeightsError as WeightsError
 
 RaftName = Literal["raft_large", "raft_small"]
@@ -84,11 +84,32 @@ def _loaded(name: RaftName, weights: str) -> nn.Module:
     return network
 
 
+def downloaded_checkpoint(name: RaftName, weights: str) -> Path | None:
+    """This machine's copy of weights that are downloaded; None for a file. Raises OSError."""
+    weights = (os.environ.get(RAFT_VARIABLE) if weights == "pretrained" else None) or weights
+    if url := _published_url(name, weights):
+        return _downloaded(url)
+    return fetched(weights) if weights.startswith(REMOTE) else None
+
+
+def _published_url(name: RaftName, weights: str) -> str | None:
+    known = get_model_weights(name)
+    short_name = "DEFAULT" if weights == "pretrained" else weights.removeprefix(f"{known.__name__}.")
+    return str(known[short_name].url) if short_name in known.__members__ else None
+
+
+def _downloaded(url: str) -> Path:
+    """Torchvision's weights, where it would keep them itself; their name has the beginning of their hash."""
+    file = url.rpartition("/")[2]
+    hashed = torch.hub.HASH_REGEX.search(file)
+    return download(url, Path(torch.hub.get_dir(), "checkpoints", file), hashed[1] if hashed else None)
+
+
 def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
     """The checkpoint's tensors by their stored names."""
     known = get_model_weights(name)
-    short_name = "DEFAULT" if weights == "pretrained" else weights.removeprefix(f"{known.__name__}.")
-    is_known, shows_bar = short_name in known.__members__, sys.stderr.isatty()
+    url = _published_url(name, weights)
+    is_known = url is not None
     if not is_known and not weights.startswith(REMOTE):
         if not Path(weights).expanduser().exists():
             names = ", ".join(known.__members__)
@@ -97,19 +118,14 @@ def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
             )
         return read_weights(weights)
     try:
-        if not is_known:
-            return read_weights(weights)
-        with weights_errors(weights):  # what lies in torch's hub folder under this name may be anything
-            return dict(
-                known[short_name].get_state_dict(progress=shows_bar, check_hash=True, weights_only=True)
-            )
+        return read_weights(weights if url is None else str(_downloaded(url)))
     except OSError as error:
         reason = getattr(error, "reason", None) or first_line(error)
         if not is_known:
             raise WeightsError(f"weights {weights!r} of {name} cannot be downloaded: {reason}") from error
         raise WeightsError(
             f"the weights of {name} cannot be downloaded ({getattr(reason, 'strerror', None) or reason}): fetch "
-            f"{known[short_name].url} where there is a network, and name the file in {RAFT_VARIABLE}"
+            f"{url} where there is a network, and name the file in {RAFT_VARIABLE}"
         ) from error
 
 

@@ -30,7 +30,7 @@ Flow = Float[np.ndarray, "h w 2"]
 WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
 OUTDOORS_FILE = WEIGHTS_FILE.with_stem("labeller_outdoors")
 """A second network, whose composites had fewer small and resting things. It is better on water, and worse in a dish."""
-NUM_CUES = 16
+NUM_CUES, KNOWN_CUE, PRIOR_CUE = 16, 8, 9
 CHANGE_CUE, LEAST_CHANGE = 3, 0.9
 """The cue log(1 + difference from the background / noise); noise alone stays below 0.7 on average."""
 SCALE = 2
@@ -118,7 +118,16 @@ class FrameLabel(NamedTuple):
     """At or near a logo, a caption or a clock."""
 
 
-@torch.no_grad()
+def motion_cues(
+    frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G 2 H W"]
+) -> Float[np.ndarray, "C h w"]:
+    """The `cues` without the prior, which is all that needs no network; `flows` have their own size."""
+    size = frame.shape[1::-1]
+    factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
+    resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
+    return cues(frame, background, variation, np.stack(resized) * factors, np.zeros(size[::-1], np.float32))
+
+
 def label_logits(
     frame: Picture,
     background: Background,
@@ -128,12 +137,7 @@ def label_logits(
     device: torch.device | str = "cpu",
 ) -> tuple[Map, Map]:
     """Logits of what moves, and of overlays. Arguments as in `cues`, but `flows` and `prior` have their own sizes."""
-    size = frame.shape[1::-1]
-    factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
-    resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
-    given = cues(frame, background, variation, np.stack(resized) * factors, cv2.resize(prior, size))
-    moving, overlay = _logits(given, background.is_known, device)
-    return moving.clip(-MOST_LOGIT, MOST_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE), overlay
+    return _completed(motion_cues(frame, background, variation, flows), prior, device)
 
 
 def label_frame(
@@ -145,9 +149,24 @@ def label_frame(
     device: torch.device | str = "cpu",
 ) -> FrameLabel:
     """A frame's pseudo-label, from its `label_logits`."""
-    completed, overlay = label_logits(frame, background, variation, flows, prior, device)
+    return label_of_cues(motion_cues(frame, background, variation, flows), prior, device)
+
+
+def label_of_cues(
+    given: Float[np.ndarray, "C h w"], prior: Float[np.ndarray, "i j"], device: torch.device | str = "cpu"
+) -> FrameLabel:
+    """The pseudo-label of a frame's `motion_cues`."""
+    completed, overlay = _completed(given, prior, device)
     is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
     return FrameLabel(as_label(completed), is_overlay & (completed < 0))
+
+
+@torch.no_grad()
+def _completed(given: np.ndarray, prior: np.ndarray, device: torch.device | str) -> tuple[Map, Map]:
+    given = given.copy()
+    given[PRIOR_CUE] = cv2.resize(prior, given.shape[:0:-1]) / 3
+    moving, overlay = _logits(given, given[KNOWN_CUE] > 0, device)
+    return moving.clip(-MOST_LOGIT, MOST_LOGIT) + BIAS + PRIOR_WEIGHT * prior.clip(*PRIOR_RANGE), overlay
 
 
 def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:

@@ -318,6 +318,20 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     return segmenter.to(device).eval()
 
 
+def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
+    """A segmenter with the same weights under another config; ValueError if they do not fit."""
+    weights = segmenter.state_dict()
+    other = _segmenter_for(
+        weights, dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
+    )
+    try:
+        other.load_state_dict(weights)
+    except RuntimeError as error:
+        raise ValueError(first_line(error)) from error
+    other.config, other.supervision = config, segmenter.supervision
+    return other.eval()
+
+
 def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
     """A segmenter that these weights fit; older files have no appearance and no probe."""
     segmenter = Segmenter(config)

@@ -2,10 +2,13 @@
 
 import hashlib
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from http.client import HTTPException
 from pathlib import Path
 from pickle import UnpicklingError
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
 
 import torch
@@ -14,6 +17,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 REMOTE = ("http://", "https://")
+RETRY_WAITS_S = (1.0, 3.0, 10.0, 30.0)
 PICKLED = "holds pickled objects other than tensors, which are never loaded"
 PROBLEMS: Mapping[type[Exception], str] = {
     SafetensorError: "is not a readable safetensors file; it may be cut off",
@@ -34,10 +38,32 @@ def fetched(url: str) -> Path:
     """A file on a web server, downloaded once into torch's hub folder; a bar shows it on a terminal. Raises OSError."""
     name = f"{hashlib.sha256(url.encode()).hexdigest()[:16]}{Path(urlsplit(url).path).suffix}"
     path = Path(torch.hub.get_dir()) / "checkpoints" / name
+    return download(url, path)
+
+
+def download(url: str, path: Path, hash_prefix: str | None = None) -> Path:
+    """Downloads a file unless it is there, and prints nothing to stdout. Raises OSError.
+
+    A busy server and a broken connection are tried again.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
-    if not path.exists():
-        torch.hub.download_url_to_file(url, str(path), progress=sys.stderr.isatty())
+    waits_s = iter(RETRY_WAITS_S)
+    while not path.exists():
+        try:
+            torch.hub.download_url_to_file(url, str(path), hash_prefix, progress=sys.stderr.isatty())
+        except (OSError, HTTPException, RuntimeError) as error:  # the last for a wrong hash
+            if not _may_pass(error) or (wait_s := next(waits_s, None)) is None:
+                raise error if isinstance(error, OSError) else OSError(str(error)) from None
+            time.sleep(wait_s)
     return path
+
+
+def _may_pass(error: Exception) -> bool:
+    if isinstance(error, HTTPError):
+        error.close()
+        return error.code in (408, 429) or error.code >= 500
+    cause = error.reason if isinstance(error, URLError) else error
+    return isinstance(cause, ConnectionResetError | TimeoutError | HTTPException | RuntimeError)
 
 
 def read_weights(weights: str) -> dict[str, Tensor]:

@@ -56,6 +56,7 @@ MODULES = {
     "gwm.report.timeline": "gwm.recordings.report.timeline",
     "gwm.report.event_files": "gwm.recordings.report.event_files",
     "gwm.report.recordings": "gwm.recordings.report.pages",
+    "gwm.training.checkpoints": "gwm.datasets.checkpoints",
     "gwm.runtime.engine": "gwm.runtime.executor",
     "gwm_model.postprocessing.tracking": "gwm_model.released.tracking",
     "gwm.media.mp4": "gwm.media.ffmpeg.mp4",
@@ -226,7 +227,13 @@ NAMES = {
         "is_fault_of_device": "gwm.runtime.device_faults:is_fault_of_device",
         "in_rounds": "gwm.released:in_rounds",
     },
+    "gwm.datasets.ledger": {name: f"gwm.datasets.input_index:{name}" for name in ("Held", "Ledger")},
+    "gwm.datasets.to_do": {name: f"gwm.datasets.lost_files:{name}" for name in ("LostFiles", "lost_files")},
     "gwm.runtime.workers": {
+        **{
+            name: f"gwm.runtime.feed:{name}"
+            for name in ("MAX_PAGE_INPUTS", "PAGE_BYTES", "SECONDS_BETWEEN_LOOKS")
+        },
         "needs_no_ray": "gwm.released:needs_no_ray",
         **{
             name: f"gwm.runtime.device_faults:{name}"

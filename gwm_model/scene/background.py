@@ -66,7 +66,7 @@ class Background:
             frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
         is_used = _recurring(levels, is_seen, times)
         median = _quantile(levels, is_used[..., None], 0.5)
-        is_vacated = np.stack([_vacated(*each, median) for each in zip(levels, is_seen, strict=True)])
+        is_vacated = np.stack([vacated(*each, median) for each in zip(levels, is_seen, strict=True)])
         if (is_rested_on := is_vacated.sum(0) >= FEWEST_VACATED).any():
             is_used = np.where(is_rested_on, is_vacated, is_used)
             median = _quantile(levels, is_used[..., None], 0.5)
@@ -179,7 +179,7 @@ def _recurring(
     return np.asarray(is_seen & (support >= least))
 
 
-def _vacated(
+def vacated(
     frame: np.ndarray, is_seen: Bool[np.ndarray, "h w"], median: np.ndarray
 ) -> Bool[np.ndarray, "h w"]:
     """Where a frame shows the scenery behind something that rests for so long that it is in the median.

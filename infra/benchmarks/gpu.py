@@ -111,7 +111,7 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
 
     from gwm.commands.segment_plan import plan_segment
     from gwm.config import SegmentConfig
-    from gwm.datasets.ledger import Ledger
+    from gwm.datasets.input_index import Ledger
     from gwm.datasets.to_do import JobInputs
     from gwm.masks.job import stages_of
     from gwm.media.pictures import encode_jpeg

@@ -25,7 +25,7 @@ from torch.overrides import TorchFunctionMode
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
-from gwm.datasets.ledger import Ledger
+from gwm.datasets.input_index import Ledger
 from gwm.datasets.to_do import JobInputs
 from gwm.masks.job import stages_of
 from gwm_model import Segmenter

@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import starmap
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
@@ -24,10 +24,12 @@ from common import report, rounded
 from decode import write_video
 
 from gwm.common import storage
+from gwm.common.listing import File
 from gwm.common.placement import PreparePlacement, StagePlacement
 from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.ledger import Ledger, ShardEntry, input_key, shard_metadata
+from gwm.datasets.input_index import Ledger
+from gwm.datasets.ledger import input_key, shard_metadata
 from gwm.datasets.masks import MaskRow, mask_table
 from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import Clip, Input, Outcome
@@ -69,8 +71,8 @@ class _NoFlow:
 
     weights_sha256, precision = None, ""
 
-    def __call__(self, frames: torch.Tensor, gaps: Any, *, start: int, stop: int) -> dict[int, torch.Tensor]:
-        return {gap: torch.zeros(stop - start, 2, *frames.shape[2:]) for gap in gaps}
+    def __call__(self, frames: torch.Tensor, gaps: Any, *, only: list[int]) -> dict[int, torch.Tensor]:
+        return {gap: torch.zeros(len(only), 2, *frames.shape[2:]) for gap in gaps}
 
 
 def rate(workers: int, folder: Path) -> float:
@@ -108,11 +110,10 @@ def fake_files(_: str) -> Iterator[tuple[str, int]]:
 
 
 @contextmanager
-def fake_bucket(last: str | None = None) -> Iterator[None]:
-    """Listings find these keys, and at the end another one."""
-    more = [] if last is None else [(last, 1)]
+def fake_bucket() -> Iterator[None]:
+    """Listings find these keys."""
     with (
-        mock.patch.object(storage, "list_file_sizes", lambda url: chain(fake_files(url), more)),
+        mock.patch.object(storage, "list_details", lambda url, **_: starmap(File, fake_files(url))),
         mock.patch.object(storage, "is_folder", return_value=True),
         mock.patch.object(storage, "exists", return_value=False),
     ):
@@ -125,32 +126,6 @@ def fake_images() -> Iterator[Input | Outcome]:
         yield from JobInputs(SegmentConfig(images=BUCKET, output="a", model="")).to_do(
             Dataset(url=""), Ledger([])
         )
-
-
-def known_images() -> Ledger:
-    """What a dataset knows whose masks of all of them are there."""
-    files, entries = fake_files(""), []
-    while some := list(islice(files, CHUNK_IMAGES)):
-        names = [url.removeprefix(f"{BUCKET}/") for url, _ in some]
-        keys = b"".join(input_key(name, num_bytes) for name, (_, num_bytes) in zip(names, some, strict=True))
-        source = f"{names[0]} to {names[-1]}"
-        entries.append(
-            ShardEntry(unit=unit_id(source), source=source, num_rows=len(some), num_bytes=26_000, keys=keys)
-        )
-    return Ledger(entries)
-
-
-def one_joins() -> None:
-    """Prints how long a rerun takes to find the one image that is new: it comes last."""
-    before, ledger = anonymous_bytes(), known_images()
-    config, began = SegmentConfig(images=BUCKET, output="a", model=""), time.perf_counter()
-    with fake_bucket(last=f"{BUCKET}/new.jpg"):
-        left = JobInputs(config).to_do(Dataset(url="", root=BUCKET), ledger)
-        (new,) = (some for some in left if isinstance(some, Input))
-    assert new.name == "new.jpg"
-    case = f"{IMAGES:,} images that are done, and one more"
-    report("growth", case, "seconds to the first unit", time.perf_counter() - began, at_most=60)
-    report("growth", case, "GiB for the ledger", (anonymous_bytes() - before) / 2**30, at_most=2)
 
 
 def adopt(folder: Path) -> None:
@@ -213,7 +188,6 @@ def main() -> None:
     os.environ.setdefault("RAY_AUTH_MODE", "disabled")
     ray.init(address="local", num_cpus=16, num_gpus=8, log_to_driver=False, **NO_DASHBOARD)
     start_ray(PreparePlacement())
-    one_joins()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         adopt(folder)

@@ -19,7 +19,7 @@ from common import DATA, num_rows, report, report_pipeline, steady_rates
 from decode import write_video
 
 from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig
-from gwm.datasets.ledger import Ledger
+from gwm.datasets.input_index import Ledger
 from gwm.datasets.to_do import JobInputs
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow

@@ -29,7 +29,8 @@ from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
 from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.datasets.ledger import Ledger, write_part
+from gwm.datasets.input_index import Ledger
+from gwm.datasets.ledger import write_part
 from gwm.datasets.masks import MaskRow
 from gwm.datasets.to_do import JobInputs
 from gwm.masks.chunks import MaskedChunk

@@ -21,7 +21,7 @@ from common import davis_frames, report, report_pipeline, rounded, steady_rates
 
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
-from gwm.datasets.ledger import Ledger
+from gwm.datasets.input_index import Ledger
 from gwm.datasets.masks import encode_mask
 from gwm.datasets.model import Model, open_object_finder
 from gwm.datasets.to_do import JobInputs

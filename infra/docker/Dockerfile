@@ -24,7 +24,9 @@ FROM base AS dependencies
 WORKDIR /build
 RUN python -m venv /opt/gwm
 COPY pyproject.toml infra/constraints.txt ./
-RUN python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" \
+# For other buckets than S3: --build-arg EXTRAS="gcs azure"
+ARG EXTRAS=""
+RUN python -c "import sys, tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*project['dependencies'], *(each for extra in sys.argv[1:] for each in project['optional-dependencies'][extra]), sep='\n')" ${EXTRAS} \
     > requirements.txt
 
 FROM dependencies AS cpu-dependencies

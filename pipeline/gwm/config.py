@@ -88,6 +88,13 @@ class DecodeLimits:
     tar_field: str | None = None
     """Which image or video of each sample in a tar is read, as jpg or left.png; or all. None takes the video or the
     photograph, and no mask or depth map."""
+    url_column: str | None = None
+    """The column of a list that names the files; none takes url, path, file_name or the like."""
+    clip_column: str | None = None
+    """The column of a list with each video's clips, as [[0, 2.5], [4, 6]] in seconds or as HH:MM:SS.mmm. By default it
+    is clips, or the pair start and end; the word none reads whole videos."""
+    read_annotations: bool = False
+    """Also read folders such as Annotations or masks that lie beside JPEGImages or images."""
 
     def __post_init__(self) -> None:
         require(self.timeout_s > 0, f"timeout_s must be positive, not {self.timeout_s}")
@@ -336,12 +343,13 @@ class TrainConfig:
     """gwm train: flow shards -> segmenter."""
 
     flow: str
-    """A flow dataset written by gwm prepare."""
+    """A flow dataset written by gwm prepare; or several, as a list [a,b], a pattern, or the folder that holds them."""
     output: str
     device: Device = "auto"
     """Where the segmenter is trained: auto takes GPUs where there are any; or cpu, or cuda."""
     initial_model: str | None = None
-    """A segmenter to start from, as `model` of segment, instead of a fresh head; `segmenter` must say what it is."""
+    """A segmenter to start from, as `model` of segment, instead of a fresh head. It brings its own `segmenter` options;
+    the input size, backbone.frozen and backbone.patch_stride_px may be changed."""
     validation: str | None = None
     """Images with true masks, in a layout that gwm evaluate reads, as images/ beside masks/. The trained and the
     built-in model are scored on up to 200 of them; they never enter training."""
@@ -351,7 +359,8 @@ class TrainConfig:
     sampling: SamplingConfig = SamplingConfig()
     cache: CacheConfig = CacheConfig()
     num_steps: int = 0
-    """0 takes one step for each frame, but at least 300 (800 for MaskFormer and the U-Net) and at most 20,000."""
+    """0 takes one step for each frame, but at least 300 (800 for MaskFormer and the U-Net) and at most 20,000. A larger
+    number continues a training, also a finished one."""
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
@@ -456,7 +465,8 @@ class SegmentConfig:
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
-    """Images of one chunk, the unit of work. A rerun may change it, as batch_size; begun videos keep theirs."""
+    """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256. A
+    rerun may change it, as batch_size; videos that were begun keep theirs."""
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""

@@ -11,9 +11,10 @@ from gwm.common import storage
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import checked_url
+from gwm.datasets.ledger import ShardEntry, checked_url
 from gwm.datasets.units import Failure, Input, Outcome, Settled, Status, Unit
 from gwm.inputs.files import Contents, read_contents
+from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.media.runs import Numbers, continued
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source
@@ -95,7 +96,12 @@ def check_size(source: Source, height_px: int, width_px: int, limits: DecodeLimi
 
 
 def opened(
-    stage: str, whole: Unit, archive: Source, limits: DecodeLimits, keep_columns: Sequence[str] = ()
+    stage: str,
+    whole: Unit,
+    archive: Source,
+    limits: DecodeLimits,
+    keep_columns: Sequence[str] = (),
+    frames: bool | None = False,
 ) -> tuple[Contents, list[Plan[Any]]]:
     """What an archive holds, and the failure of `whole` if it cannot be read to its end."""
     contents, failures = Contents([], "", 1), []
@@ -108,6 +114,7 @@ def opened(
             keep_columns,
             None,
             limits,
+            frames,
         )
         whole.notes = contents.notes
         if contents.damage:
@@ -115,6 +122,12 @@ def opened(
     except UnitError as error:
         failures = [failed(whole, stage, error)]
     return contents, [([], failures, None)] if failures else []
+
+
+def frames_as_begun(begun: Sequence[ShardEntry], frames: bool | None) -> bool | None:
+    """Whether an archive's numbered images are videos: as its shards have them, or else as `frames` says."""
+    done = [entry for entry in begun if entry.num_rows]
+    return any(entry.source.endswith(FRAMES_SUFFIX) for entry in done) if done else frames
 
 
 def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
@@ -148,7 +161,7 @@ def in_runs(
         *(each.unit for each in failures),
     ]
     for unit in every:
-        unit.keys, unit.video_units = whole.keys, len(every)
+        unit.keys, unit.versions, unit.video_units = whole.keys, whole.versions, len(every)
     by_turns: Iterator[tuple[Unit | None, ...]] = zip_longest(
         *spread([units if is_ordered else spread(units) for units, _, _ in plans])
     )

@@ -65,7 +65,7 @@ def test_the_model_is_opened_once_and_the_inputs_are_listed_once(
     """In one process, as few photographs are done, with a report that shows them and their masks as files."""
     photographs, calls = tmp_path / "videos", Counter[str]()
     photographs.mkdir()
-    load_segmenter, list_file_sizes = gwm_model.load_segmenter, storage.list_file_sizes
+    load_segmenter, list_details = gwm_model.load_segmenter, storage.list_details
 
     def load(*args: Any, **kwargs: Any) -> Any:
         calls["model"] += 1
@@ -73,11 +73,11 @@ def test_the_model_is_opened_once_and_the_inputs_are_listed_once(
 
     def list_files(url: str, **kwargs: Any) -> Any:
         calls["inputs"] += Path(url) == photographs
-        return list_file_sizes(url, **kwargs)
+        return list_details(url, **kwargs)
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)  # other tests may have started it
     monkeypatch.setattr(gwm_model, "load_segmenter", load)
-    monkeypatch.setattr(storage, "list_file_sizes", list_files)
+    monkeypatch.setattr(storage, "list_details", list_files)
     config = segment_stages.config(write_files=True, report=ReportConfig(num_samples=4))
     for number, name in enumerate(("beach", "dog", "dog and cat")):
         cv2.imwrite(str(photographs / f"{name}.png"), np.full((30, 40, 3), 80 * number, np.uint8))

@@ -55,7 +55,7 @@ def with_a_gpu(config: TrainConfig, folder: Path) -> TrainConfig:
 
 
 def with_a_model_of_another_size(config: TrainConfig, folder: Path) -> TrainConfig:
-    save_segmenter(build_segmenter(replace(SMALL, height_px=32)), folder / "other")
+    save_segmenter(build_segmenter(replace(SMALL, hidden_channels=16)), folder / "other")
     return replace(config, initial_model=str(folder / "other"))
 
 

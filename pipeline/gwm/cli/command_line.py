@@ -6,6 +6,7 @@ The usual mistakes with IN and OUT are found here, before anything is written.
 import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 
@@ -15,9 +16,11 @@ from gwm.common import storage
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
+from gwm.config import DecodeLimits
 from gwm.datasets.dataset import kind_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
+from gwm.media.clip_lists import WHOLE_VIDEOS
 from gwm.media.sources import LIST_SUFFIXES, find_images, matched_by
 
 MEDIA_COMMANDS = ("prepare", "adapt", "segment")
@@ -83,7 +86,7 @@ def _refuse_mistakes(command: str, config: Any) -> None:
     if storage.exists(other) and _is_input(command, other) and not _is_input(command, source):
         raise GwmError(f"The input comes first, and that is {other}: gwm {command} {other} {source}.")
     if command in MEDIA_COMMANDS:
-        _refuse_input(source, config.decode.trust_lists)
+        _refuse_input(source, config.decode)
     if command in RESULTS:
         better = beside(source, _ending(command, {}))
         _refuse_output(source, config.output, better)
@@ -102,12 +105,17 @@ def _is_input(command: str, place: str) -> bool:
         return False
 
 
-def _refuse_input(source: str, trust_lists: bool | None) -> None:
+def _refuse_input(source: str, limits: DecodeLimits) -> None:
     """GwmError for results of gwm, and for a text file that is no list."""
     if not is_web(source) and storage.is_folder(source) and kind_of(source) is not None:
         raise GwmError(f"{source} was made by gwm: give the photographs or videos themselves.")
     if source.lower().endswith(tuple(LIST_SUFFIXES)) and (is_web(source) or storage.exists(source)):
-        listed = list(islice(find_images(source, archives=True, trust_lists=trust_lists), LINES_TRIED))
+        listed = list(
+            islice(
+                find_images(source, archives=True, limits=replace(limits, clip_column=WHOLE_VIDEOS)),
+                LINES_TRIED,
+            )
+        )
         if not any(
             is_web(entry.url) or entry.url.startswith(REFUSED) or _is_there(entry.url) for entry in listed
         ):

@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from math import ceil
 from typing import Any
 
@@ -14,6 +15,8 @@ from gwm.cli.status import read_progress
 from gwm.common import storage
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.local_ray import is_one_machine
+from gwm.common.placement import ClusterPlacement
 from gwm.config import (
     AdaptConfig,
     DecodeConfig,
@@ -24,13 +27,14 @@ from gwm.config import (
     TrainConfig,
 )
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import MAX_STEPS, fraction_read, open_flow_dataset, steps_for
+from gwm.datasets.flow_reader import MAX_STEPS, fraction_read, open_training_flow, steps_for
+from gwm.datasets.record import read_record
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
 from gwm.media.video import probe
 from gwm.runtime.progress import units_in_all
 from gwm.runtime.registered_model import is_builtin, is_registered, lasting_name
-from gwm_model.config import BackboneConfig
+from gwm.runtime.resources import with_devices
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8
@@ -38,6 +42,12 @@ VIDEOS_OPENED = 8
 
 def describe(config: object) -> dict[str, Any]:
     """Inputs found, what is done of them and what is left, for any configuration that runs on Ray."""
+    if isinstance(config, PrepareConfig | AdaptConfig | SegmentConfig | TrainConfig):
+        needs_no_gpu = isinstance(config, PrepareConfig) and not config.estimate_flow.has_network
+        if is_one_machine(ClusterPlacement(address=config.placement.address)):
+            with_devices(
+                replace(config, device="cpu") if needs_no_gpu else config
+            )  # refuses what cannot be placed
     match config:
         case PrepareConfig():
             return _prepare(config)
@@ -57,9 +67,7 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
     some = Spread[Source](VIDEOS_OPENED)
 
     def noted() -> Iterator[Source]:
-        for source in find_videos(
-            config.videos, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
-        ):
+        for source in find_videos(config.videos, frames=config.frames, archives=True, limits=config.decode):
             some.add(source)
             yield source
 
@@ -81,7 +89,11 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
 def _num_frames(source: Source, decode: DecodeConfig) -> float:
     """The frames that an input gives; of an archive, by some of its videos."""
     if source.kind == "archive":
-        videos = [member for member in unpacked([source], decode, sys.maxsize) if member.kind == "video"]
+        videos = [
+            member
+            for member in unpacked([source], decode, sys.maxsize, frames=None)
+            if member.kind != "image"
+        ]
         some = [videos[place] for place in anchor_positions(len(videos), VIDEOS_OPENED)]
         return sum(_num_frames(video, decode) for video in some) * len(videos) / max(1, len(some))
     with suppress(UnitError):
@@ -103,25 +115,14 @@ def _adapt(config: AdaptConfig) -> dict[str, Any]:
 
 
 def _inputs(config: SegmentConfig | AdaptConfig) -> Iterator[Source]:
-    return find_images(
-        config.images, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
-    )
+    return find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
 
 
 def _train(config: TrainConfig) -> dict[str, Any]:
-    flow = open_flow_dataset(config.flow, compact=True)
-    begun, segmenter = Dataset.found(config.output), config.segmenter
-    is_default = (
-        segmenter.uses_general_model
-        and segmenter.suits_residual_head
-        and config.objective.suits_residual_head
-    )
-    has_probe = (
-        is_default
-        and segmenter.backbone.name == BackboneConfig().name
-        and (begun is None or begun.record.has_probe)
-    )
-    num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=has_probe)
+    from gwm.training.job import default_steps  # it imports torch
+
+    flow = open_training_flow(config.flow)
+    num_steps = config.num_steps or default_steps(config, flow, read_record(config.output))
     earlier = read_progress(config.output)
     steps_left = max(0, num_steps - earlier.get("done", 0))
     rate = earlier.get("per_s")

@@ -23,7 +23,7 @@ import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.places import PATHS, RESULTS
 from gwm.common import storage
-from gwm.common.console import inform, print_result, say, version, without_secrets
+from gwm.common.console import inform, print_result, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
@@ -34,13 +34,15 @@ from gwm_model.errors import first_line
 
 PREFIX = "gwm-"
 DRIVER_BYTES = 2**30
-"""Memory reserved for a job's main process, so that the cluster spreads jobs over its machines.
+"""Memory reserved for a job's driver, so that the head does not start more jobs than it can hold.
 
 No CPU is reserved, because the process mostly waits and the workers use all of them.
 """
+ON_THE_HEAD = {"node:__internal_head__": 0.001}
+"""Ray may put a driver that reserves memory on any machine, and the loss of a spot machine would end the job."""
 SECONDS_TO_STOP = 30
 """Ray's default of 3 is too short for a command to stop in order."""
-SECONDS_BETWEEN_LOOKS = 3.0
+SECONDS_BETWEEN_LOOKS, PENDING_S = 3.0, 30.0
 MORE_WORK = ("cutouts", "prune", "retry_quarantined", "write_files")
 """Options that are no part of a job's name, though a job without them leaves something undone."""
 
@@ -167,6 +169,7 @@ def _send(
             # A second node on the same disk deletes the job's folder to unpack it anew, and MLflow needs a current one.
             entrypoint=f'cd .. && exec python -m gwm {command} --config "$OLDPWD/{command}.yaml"',
             entrypoint_memory=DRIVER_BYTES,
+            entrypoint_resources=ON_THE_HEAD,
             runtime_env={
                 "working_dir": folder,
                 "py_modules": [str(Path(package.__path__[0])) for package in (gwm_model, gwm)],
@@ -183,9 +186,13 @@ def _send(
 
 def _follow(client: JobSubmissionClient, job_id: str) -> int:
     """Shows a job's log on stdout until it ends; returns the exit code of its command."""
-    shown = 0
+    shown, began_s = 0, time.monotonic()
     while True:
         job = client.get_job_info(job_id)
+        if job.status == JobStatus.PENDING and time.monotonic() - began_s > PENDING_S:
+            say_once(
+                f"gwm: {job_id} has not started yet: it needs 1 GiB of the head's memory, which other jobs may hold."
+            )
         try:
             log = client.get_job_logs(job_id)
         except RuntimeError:
@@ -215,7 +222,10 @@ def _refuse_relative_places(config: Any) -> None:
         value = getattr(config, name, None)
         if not value or (name.endswith("model") and is_named(value)) or not storage.is_local(value):
             continue
-        if not Path(value.removeprefix("file://")).is_absolute():
+        if not all(
+            Path(each.removeprefix("file://")).is_absolute() or not storage.is_local(each)
+            for each in storage.listed_places(value)
+        ):
             raise GwmError(
                 f"{name}={value} is a path on this machine: a cluster needs a URL, or an absolute path that all of "
                 "its machines share."

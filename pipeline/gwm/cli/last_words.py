@@ -13,7 +13,7 @@ import yaml
 
 from gwm.cli.places import beside
 from gwm.common import storage
-from gwm.common.console import counted, duration, print_result, printable, without_secrets
+from gwm.common.console import counted, duration, print_result, printable, say, without_secrets
 from gwm.datasets.dataset import Dataset
 from gwm.report.page import NAME
 from gwm.scoring.layouts import IMAGES
@@ -25,6 +25,9 @@ LOWEST_SHOWN = 3
 
 def show_result(summary: Summary, source: str, output: str, seconds: float) -> None:
     """Prints a command's result, for people or for programs."""
+    is_on_screen = sys.stdout.isatty() and sys.stderr.isatty()
+    if is_partial(summary) and not is_on_screen:
+        say(f"gwm: {' '.join(_failed(summary, output))}")
     if not sys.stdout.isatty():
         print_result(
             without_secrets(json.dumps({**summary, "next": next_step(summary, source, output)})) + "\n"
@@ -32,6 +35,12 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
         return
     for line in result_lines(summary, source, output, seconds):
         print_result(printable(without_secrets(line)) + "\n")
+
+
+def is_partial(summary: Summary) -> bool:
+    """Whether a command has ended with something undone, so that it exits with 2."""
+    undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
+    return bool(undone or summary.get("registration_error"))
 
 
 def show_plan(plan: Summary) -> None:
@@ -61,7 +70,7 @@ def next_step(summary: Summary, source: str, output: str) -> str:
             return _command("train", output, beside(output, "-model"))
         case "train" | "adapt" as command:
             if command == "train":  # the videos from which the flow was made
-                source = Dataset.read(source, kind="flow").record.inputs
+                source = Dataset.read(summary.get("flows", [source])[0], kind="flow").record.inputs
             return _command("segment", source, beside(source, "-masks"), f"model={output}")
     video = summary.get("overlays", {}).get("look_at", "")
     look_at = summary.get("cutouts", {}).get("look_at") or (video if video.endswith(".mp4") else "")
@@ -114,15 +123,22 @@ def _things(num_rows: int, num_photographs: int, num_videos: int, without: int =
 
 def _problems(summary: Summary, output: str) -> list[str]:
     """A sentence for each thing that went wrong."""
-    sentences = [_failures(summary, output)]
-    if reason := summary.get("registration_error"):
-        sentences.append(f"The model was not registered: {reason}. The same command tries it again.")
+    sentences = _failed(summary, output)
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
         sentences.append(
             f"{counted(untrusted, 'video')} cannot be trusted: an export to videos.csv says why."
         )
     if warning := summary.get("warning"):
         sentences.append(f"Warning: {warning}")
+    return sentences
+
+
+def _failed(summary: Summary, output: str) -> list[str]:
+    sentences = [_failures(summary, output)]
+    if summary["command"] == "export" and summary.get("errors"):
+        sentences.append("The column error of the mask shards says why.")
+    if reason := summary.get("registration_error"):
+        sentences.append(f"The model was not registered: {reason}. The same command tries it again.")
     return [*filter(None, sentences)]
 
 
@@ -144,7 +160,14 @@ def _failures(summary: Summary, output: str) -> str:
         return f"Left out: {' and '.join(said)}."
     if failed:
         report = storage.join(output, NAME)
-        reasons = report if storage.exists(report) else storage.join(output, "quarantine")
+        places = {
+            storage.join(output, "quarantine"): units.get("quarantined"),
+            f"the column error in {storage.join(output, 'shards')}": summary.get("errors"),
+        }
+        reasons = " or ".join(place for place, count in places.items() if count)
+        reasons = (
+            report if reasons and storage.exists(report) else reasons or storage.join(output, "summary.json")
+        )
         noai = (
             f", {summary['noai']:,} of them skipped as their servers ask (decode.skip_noai)"
             if "noai" in summary

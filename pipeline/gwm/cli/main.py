@@ -344,8 +344,9 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
 
 
 def _exit_code(summary: Mapping[str, Any]) -> int:
-    undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
-    return PARTIAL if undone or summary.get("registration_error") else DONE
+    from gwm.cli.last_words import is_partial
+
+    return PARTIAL if is_partial(summary) else DONE
 
 
 def _unwrap(error: Exception) -> BaseException:

@@ -44,6 +44,7 @@ def input_of(command: str, config: Any) -> str:
 
 def with_keys(command: str, words: Sequence[str]) -> list[str]:
     """All words as key=value. Words without a key are, in order, the places that no other word names."""
+    words = _with_whole_lists(words)
     named = [word for word in words if KEY.match(word)]
     keys = {word.partition("=")[0] for word in named}
     free = [choice for choice in PLACES[command].values() if not keys.intersection(choice)]
@@ -68,7 +69,8 @@ def beside(source: str, ending: str) -> str:
 
     The output of a pattern is named after its folder. Inputs that gwm only reads have their output in this folder.
     """
-    while set("*?[").intersection(posixpath.basename(source)):
+    source = storage.listed_places(source)[0]
+    while set("*?[{").intersection(posixpath.basename(source)):
         source = posixpath.dirname(source) or "."
     protocol, is_remote, rest = source.partition("://")
     if is_registered(source):
@@ -82,6 +84,17 @@ def beside(source: str, ending: str) -> str:
     if is_remote or Path(source).is_file():
         source = posixpath.splitext(source)[0]
     return f"{source}{ending}"
+
+
+def _with_whole_lists(words: Sequence[str]) -> list[str]:
+    """The words, with `key=[a,` and `b]` joined again where a shell has split a list at its spaces."""
+    joined = list[str]()
+    for word in words:
+        if joined and re.fullmatch(rf"({KEY.pattern})?\[[^]]*", joined[-1]) and not KEY.match(word):
+            joined[-1] += f" {word}"
+        else:
+            joined.append(word)
+    return joined
 
 
 def _as_typed(places: list[str]) -> list[str]:
@@ -102,4 +115,8 @@ def _key(choices: tuple[str, ...], place: str) -> str:
 
 def _tidy(place: str) -> str:
     """The place without the slash that shells add at its end; Windows' paths with slashes of our kind."""
-    return place.rstrip("/") if "://" in place else posixpath.normpath(place.replace(os.sep, "/"))
+    return (
+        place.rstrip("/")
+        if "://" in place or storage.listed_places(place) != [place]
+        else posixpath.normpath(place.replace(os.sep, "/"))
+    )

@@ -26,6 +26,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     roi.keep_in(job.output)
     if not config.skip_motionless:
         storage.delete_folder(storage.join(job.output.url, SKIPPED))
+        videos.forget_ledger(job.output)
 
     workload = Workload.left_of(job, videos)
     with open_run(job, SharedOptions.of(config), workload) as run:

@@ -26,6 +26,7 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import sam_obstacle
+from gwm.datasets.moves import nearby, with_inputs_nearby
 from gwm.learning.example_images import ExampleSearch
 from gwm.learning.plan import chosen_inputs
 from gwm.learning.review_session import ReviewSession
@@ -75,9 +76,13 @@ def review(config: ReviewConfig) -> None:
 
 def open_session(config: ReviewConfig) -> ReviewSession:
     """The session of a mask dataset; GwmError if its model, its images or its examples cannot be had."""
-    masks = Dataset.read(config.masks, kind="masks")
+    masks = with_inputs_nearby(Dataset.read(config.masks, kind="masks"))
     images = storage.absolute(config.images or masks.record.inputs)
-    used = storage.absolute(given) if (given := config.examples or masks.record.text("examples")) else None
+    used = (
+        nearby(storage.absolute(given), masks.url)
+        if (given := config.examples or masks.record.text("examples"))
+        else None
+    )
     learning = read_as_begun(
         AdaptConfig(images=images, output=masks.url, decode=FrameSelection.of(config.decode)),
         (),
@@ -100,7 +105,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
             None if config.images else masks.root,
             frames=was_video,
             archives=masks.record.has_keys,
-            trust_lists=config.decode.trust_lists,
+            limits=config.decode,
         )
         return chosen_inputs(learning, search.watch(sources))
 

@@ -18,7 +18,7 @@ from gwm.masks.overlays import videos_of
 from gwm.recordings.check import check_videos
 from gwm.recordings.report.section import recording_sections
 from gwm.recordings.students.job import Students
-from gwm.recordings.students.records import fast_path_summary, known_agreements, records_by_video
+from gwm.recordings.students.records import fast_path_summary, known_agreements, records_by_video, way_of
 from gwm.recordings.tracks.job import track_videos
 from gwm.report.masks import write_segment_report
 from gwm.run import Run, open_run
@@ -74,7 +74,8 @@ def summarise(
     """Checks the masks of new videos against their motion, and writes the summary."""
     job, sums = running.job, running.sum_up()
     records = records_by_video(job.output, running.entries)
-    check_videos(running, plan.inputs, known_agreements(records))
+    with_background = {name for name, own in records.items() if way_of(own) != "full"}
+    check_videos(running, plan.inputs, known_agreements(records), with_background)
     return running.write_summary(
         images=running.totals.num_rows,
         errors=running.totals.num_errors,

@@ -1,7 +1,7 @@
 """Checks the config of `gwm segment`, and decides what the command will do, before anything is trained or written."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
@@ -11,6 +11,7 @@ from gwm.common.fingerprint import Scalar
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import Model, check_finder, check_refinement
+from gwm.datasets.moves import follow_inputs
 from gwm.datasets.to_do import JobInputs
 from gwm.job import Job
 from gwm.masks.job import masks_job, own_model
@@ -26,6 +27,8 @@ from gwm_model.config import CONFIG_FILE
 
 if TYPE_CHECKING:
     from gwm.learning.plan import LearningPlan
+
+LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,13 +62,19 @@ class SegmentPlan:
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
     """Returns the plan, or raises a GwmError for whatever cannot work."""
     inputs = JobInputs(config) if inputs is None else inputs
+    config = inputs.config = with_chunk_size(config, inputs)
     check_refinement(config.refine)
     kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
     begun = Dataset.found(config.output)
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
-    if config.min_object_score is not None and model is not None and model.segmenter().object_probe is None:
+    if (
+        config.min_object_score is not None
+        and begun is None
+        and model
+        and model.segmenter().object_probe is None
+    ):
         raise GwmError(
             f"min_object_score needs a model with an object_score, and model={config.model} has none: only default "
             "models that this version of gwm has trained on videos do."
@@ -84,6 +93,17 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
         kept_types=kept_types,
         roi=roi,
     )
+
+
+def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
+    """Takes larger chunks for a large corpus, unless the config states a size: the driver pays by the chunk."""
+    if config.chunk_images != SegmentConfig(images="", output="").chunk_images:
+        return config
+    if begun := inputs.output:
+        is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES
+    else:
+        is_large = inputs.has_only_images(MANY_IMAGES)
+    return replace(config, chunk_images=LARGE_CHUNK_IMAGES) if is_large else config
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
@@ -111,7 +131,9 @@ def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: boo
 def check_learned(config: SegmentConfig, images: JobInputs) -> None:
     """GwmError if the output's own model has learned from other images, or has started from another model."""
     learned_from = Dataset.read(own_model(config), kind="model").record.inputs
-    if learned_from != storage.absolute(config.images):
+    if learned_from != storage.absolute(config.images) and not follow_inputs(
+        own_model(config), config.images, images, masks=images.output
+    ):
         raise GwmError(
             f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
             f"{config.images}, or choose another output."

@@ -5,16 +5,19 @@ from collections.abc import Mapping
 from typing import Any
 
 from gwm.config import TrainConfig
+from gwm.datasets.checkpoints import TrainingState
 from gwm.datasets.comparison import read_comparison
 from gwm.datasets.model import Model, describe_backbone
 from gwm.datasets.validation import read_validation
 from gwm.evaluation.validation_images import ValidationImages
 from gwm.report.training import no_gain_warning, write_training_report
-from gwm.run import SharedOptions, open_run
+from gwm.run import Run, SharedOptions, open_run
+from gwm.runtime.bottleneck import of_training
 from gwm.runtime.mlflow_logger import store_again
 from gwm.runtime.progress import write_summary
-from gwm.training.checkpoints import TrainingState
+from gwm.runtime.workload import Workload
 from gwm.training.job import Training, begin_training, train_segmenter
+from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
 
 
@@ -24,8 +27,10 @@ def train(config: TrainConfig) -> dict[str, Any]:
     training = begin_training(config)
     job = training.job
     if training.is_finished:
-        stored = store_again(job, job.config.num_steps)
-        scores = {"validation": images.score(Model.open(job.output.url).segmenter())} if images else {}
+        stored, scores = store_again(job, job.config.num_steps), {}
+        if images:
+            with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
+                scores = validation_scores(run, images, Model.open(job.output.url))
         return summarise(training, published_state(job.output.url), 0.0, {**stored, **scores})
 
     with open_run(job, SharedOptions.of(config), training.workload) as run:
@@ -33,11 +38,18 @@ def train(config: TrainConfig) -> dict[str, Any]:
         state = train_segmenter(run, training)
         model = Model.open(job.output.url)
         stored = run.store_model(model, job.config.num_steps)
-        scores = {"validation": images.score(model.segmenter())} if images else {}
-        if scores:
-            metrics = {f"validation_j_{name}": scores["validation"][name] for name in ("trained", "builtin")}
-            run.logger.log_metrics(metrics, step=job.config.num_steps)
-        return summarise(training, state, time.monotonic() - began, {**stored, **scores})
+        scores = validation_scores(run, images, model) if images else {}
+        busy = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
+        run.logger.log_bottleneck(busy)
+        return summarise(training, state, time.monotonic() - began, {**stored, **scores, **busy})
+
+
+def validation_scores(run: Run, images: ValidationImages, model: Model) -> dict[str, Any]:
+    """Scores the trained and the built-in model on the validation images, for the summary and for MLflow."""
+    scores = images.score(model.segmenter())
+    metrics = {f"validation_j_{name}": scores[name] for name in ("trained", "builtin")}
+    run.logger.log_metrics(metrics, step=run.job.config.num_steps)
+    return {"validation": scores}
 
 
 def summarise(
@@ -46,8 +58,9 @@ def summarise(
     """Writes the summary and the report; returns the summary."""
     job = training.job
     checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
-    if warning := no_gain_warning(comparison, others.get("validation")):
-        checked["warning"] = f"{warning} {checked.get('warning', '')}".strip()
+    warnings = divergence_warning(state.history), no_gain_warning(comparison, others.get("validation"))
+    if any(warnings):
+        checked["warning"] = " ".join(filter(None, (*warnings, checked.get("warning"))))
     summary = write_summary(
         job,
         counts={"skipped" if training.is_finished else "done": 1},
@@ -59,6 +72,7 @@ def summarise(
         backbone=describe_backbone(training.segmenter),
         frames=training.flow.num_frames,
         fraction_read=training.fraction_read,
+        flows=[each.url for each in training.flow.datasets],
         **({"held_out": comparison.summary()} if comparison else {}),
         **checked,
         **others,

@@ -33,6 +33,7 @@ NOT_PART_OF_A_RESULT = (
     "decode.url_timeout_s",
     "decode.trust_lists",
     "decode.skip_noai",
+    "decode.read_annotations",
     "decode.roi",
     "decode.ignore",
     "skip_motionless",
@@ -50,6 +51,8 @@ WORK_SIZES = ("chunk_images", "batch_size")
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "decode.tar_field": None,
+    "decode.url_column": None,
+    "decode.clip_column": None,
     "decode.frame_rate": None,
     "decode.start_s": 0.0,
     "decode.end_s": None,

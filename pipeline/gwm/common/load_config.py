@@ -116,9 +116,17 @@ def _replace(values: dict[str, Any], layer: Mapping[str, Any], section: str = ""
                     f"'{key}' is a section: name one of its options, as {key}.{next(iter(inner))}=."
                 )
             case tuple() | list(), str():
-                values[name] = tuple(part for part in value.strip("[]").split(",") if part)
+                values[name] = _as_list(value)
             case _:
                 values[name] = None if value in ("", "~", "null") else value
+
+
+def _as_list(text: str) -> tuple[str, ...]:
+    """The items of `[a, b]`, `['a', 'b']`, `(a,b)` or `a,b`."""
+    text = text.strip()
+    inside = text[1:-1] if text[:1] + text[-1:] == "()" else text.strip("[]")
+    items = (re.sub(r"^(['\"])(.*)\1$", r"\2", part.strip()) for part in inside.split(","))
+    return tuple(filter(None, items))
 
 
 def _nested(word: str) -> Any:

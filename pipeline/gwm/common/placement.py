@@ -35,7 +35,7 @@ class StagePlacement(WorkerPlacement):
     """Where a stage with a network runs: on a pool of workers that keep it in memory."""
 
     num_actors: int | None = None
-    """Workers of the pool; none fills the cluster as it is when the command starts."""
+    """Workers of the pool; none fills the cluster, and grows when machines join it."""
 
     def __post_init__(self) -> None:
         WorkerPlacement.__post_init__(self)

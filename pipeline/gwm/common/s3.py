@@ -5,7 +5,9 @@ where one breaks off, common/storage.py reads it again.
 """
 
 import time
+from datetime import datetime
 from typing import Any
+from xml.etree import ElementTree
 
 import s3fs
 from botocore.exceptions import ClientError
@@ -36,10 +38,32 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
         """The client of botocore, for which s3fs asks before each request."""
         client = await super().set_session(*given, **named)
         client.meta.events.register("needs-retry.s3", _delay_s, unique_id="gwm")
+        client.meta.events.register("before-parse.s3.ListObjectsV2", _parse_keys, unique_id="gwm-keys")
         return client
 
     def mkdir(self, path: str, **_: Any) -> None:
         """Nothing: a bucket has no folders, and s3fs would make a bucket that is missing."""
+
+
+def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: Any) -> None:
+    """Takes the objects out of a page of keys, and leaves the rest to botocore, whose parser is ten times as slow."""
+    try:
+        page = ElementTree.fromstring(response_dict["body"])  # noqa: S314  as botocore does
+    except ElementTree.ParseError:
+        return
+    space = page.tag[: page.tag.find("}") + 1]
+    if objects := page.findall(f"{space}Contents"):
+        customized_response_dict["Contents"] = [
+            {
+                "Key": each.findtext(f"{space}Key", ""),
+                "Size": int(each.findtext(f"{space}Size") or 0),
+                "ETag": each.findtext(f"{space}ETag", ""),
+                "LastModified": datetime.fromisoformat(each.findtext(f"{space}LastModified") or "1970-01-01"),
+            }
+            for each in objects
+        ]
+        page[:] = [each for each in page if each.tag != f"{space}Contents"]
+        response_dict["body"] = ElementTree.tostring(page)
 
 
 def _delay_s(

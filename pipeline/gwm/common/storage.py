@@ -13,7 +13,6 @@ import os
 import posixpath
 import re
 import shutil
-import stat
 import tempfile
 import time
 import uuid
@@ -21,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from http import HTTPStatus
+from itertools import compress, starmap
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar, cast
 
@@ -30,8 +30,10 @@ from fsspec.core import split_protocol
 from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import glob_translate
 
+from gwm.common import listing
 from gwm.common.console import REFUSED, split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError
+from gwm.common.listing import File
 from gwm.common.retries import retried
 from gwm.common.storage_errors import explained, server_status
 
@@ -42,7 +44,7 @@ TEMPORARY_PREFIX = ".gwm-"
 EMPTY_FOR_S = 5.0
 """A file that is being created on a disk without hard links may be empty for so long."""
 DELETED_AT_ONCE = 16
-S3 = ("s3", "s3a")
+S3, GCS, AZURE = ("s3", "s3a"), ("gs", "gcs"), ("az", "abfs", "abfss")
 WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
 """A web server may be silent or out for so long: a list names many, and some are dead."""
 PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos", "examples", "validation")
@@ -61,6 +63,12 @@ def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
         raise BadUrlError(
             f"Credentials do not belong into {without_secrets(url)}: "
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
+        )
+    if protocol in AZURE and "@" in rest.partition("/")[0]:  # listings would lose the account
+        container, _, host = rest.partition("/")[0].partition("@")
+        raise BadUrlError(
+            f"Write {protocol}://{container}/{rest.partition('/')[2]} without the account, and set "
+            f"AZURE_STORAGE_ACCOUNT_NAME={host.partition('.')[0]}."
         )
     with explained(url):
         try:
@@ -170,6 +178,17 @@ def size_bytes(url: str) -> int:
     return int(_ask(url, lambda filesystem, path: filesystem.size(path)))
 
 
+def details(url: str) -> File:
+    """What a listing would say of one file."""
+    if is_local(url):
+        with explained(url):
+            found = Path(absolute(url)).stat()
+        return File(url, found.st_size, listing.version_on_disk(found))
+    if split_protocol(url)[0] in WEB:
+        return File(url, size_bytes(url))
+    return listing.described(url, _ask(url, lambda filesystem, path: filesystem.info(path)))
+
+
 def list_files(url: str) -> Iterator[str]:
     """`list_file_sizes` without the sizes."""
     for path, _ in list_file_sizes(url):
@@ -182,75 +201,52 @@ def list_folder(url: str) -> list[str]:
 
 
 def list_file_sizes(url: str, *, is_deep: bool = True) -> Iterator[tuple[str, int]]:
-    """Full URLs and sizes in bytes of all files below a folder or prefix; none where it is missing.
+    """`list_details` as pairs of URL and size in bytes."""
+    for file in list_details(url, is_deep=is_deep):
+        yield file.url, file.size_bytes
 
-    They are sorted by their URLs, and the first ones come before the listing is complete.
+
+def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> Iterator[File]:
+    """All files below a folder or prefix, with full URLs; none where it is missing.
+
+    They are sorted by their URLs, and the first ones come before the listing is complete. Files whose paths below the
+    folder do not begin with `begins_with` may be left out.
     """
     protocol = split_protocol(url)[0]
     filesystem, path = open_filesystem(url)
     start = "" if is_local(url) else f"{protocol}://"
     with explained(url):
         if is_local(url):
-            found = _files_on_disk(Path(path), is_deep=is_deep)
+            found = listing.on_disk(Path(path), is_deep=is_deep)
         elif protocol in S3:
-            found = _s3_objects(filesystem, path, is_deep=is_deep)
+            bucket, _, prefix = path.partition("/")
+            request = partial(filesystem.call_s3, "list_objects_v2")
+            keys = listing.S3Listing(bucket, lambda **named: _retried(url, partial(request, **named)))
+            found = keys.files(f"{prefix.rstrip('/')}/" * bool(prefix) + begins_with, is_deep=is_deep)
+        elif protocol in (*GCS, *AZURE):
+            found = listing.by_folder(path, partial(_list_one, url, filesystem), is_deep=is_deep)
         else:
             _forget_listings(filesystem)
             depth = None if is_deep else 1
             entries = _retried(url, lambda: filesystem.find(path, maxdepth=depth, detail=True))
-            found = ((name, int(entry.get("size") or 0)) for name, entry in sorted(entries.items()))
-        for name, num_bytes in found:
+            found = starmap(listing.described, sorted(entries.items()))
+        for name, num_bytes, version in found:
             if not name.endswith("/") and not name.rsplit("/", 1)[-1].startswith(TEMPORARY_PREFIX):
-                yield start + name, num_bytes
+                yield File(start + name, num_bytes, version)
 
 
-def _files_on_disk(
-    folder: Path, *, is_deep: bool, above: frozenset[str] = frozenset()
-) -> Iterator[tuple[str, int]]:
-    """Files of a folder in the order of an object store, where `b-1` comes before `b/1`.
-
-    Symbolic links are followed, but not back into a folder that the walk is in. A link that leads nowhere is listed,
-    so that its reader says what is missing.
-    """
-    real = os.path.realpath(folder)
-    if real in above or not folder.is_dir():
-        return
-    with os.scandir(folder) as entries:  # names alone: a folder may have millions
-        names = sorted(entry.name + "/" * _is_folder(entry) for entry in entries)
-    start = f"{folder.as_posix().rstrip('/')}/"
-    for name in names:
-        if not name.endswith("/"):
-            try:
-                found = os.stat(start + name)  # noqa: PTH116  a Path takes longer than the call
-            except OSError:
-                yield start + name, 0
-            else:
-                yield from [(start + name, found.st_size)] if stat.S_ISREG(found.st_mode) else ()
-        elif is_deep:
-            yield from _files_on_disk(folder / name, is_deep=True, above=above | {real})
+def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
+    try:
+        return [*_retried(url, partial(filesystem.ls, path, detail=True))]
+    except FileNotFoundError:
+        return []
 
 
-def _is_folder(entry: os.DirEntry[str]) -> bool:
-    with contextlib.suppress(OSError):  # of a link that leads back to itself
-        return entry.is_dir()
-    return False
-
-
-def _s3_objects(
-    filesystem: fsspec.AbstractFileSystem, path: str, *, is_deep: bool
-) -> Iterator[tuple[str, int]]:
-    """Keys below a prefix, a page of 1000 at a time."""
-    bucket, _, prefix = path.partition("/")
-    request = {"Bucket": bucket, "Prefix": f"{prefix.rstrip('/')}/" if prefix else ""}
-    if not is_deep:
-        request["Delimiter"] = "/"
-    while True:
-        page = _retried(f"s3://{bucket}", partial(filesystem.call_s3, "list_objects_v2", **request))
-        for entry in page.get("Contents", ()):
-            yield f"{bucket}/{entry['Key']}", int(entry["Size"])
-        if not page.get("IsTruncated"):
-            return
-        request["ContinuationToken"] = page["NextContinuationToken"]
+def existing(urls: Iterable[str]) -> set[str]:
+    """Those of these files that are there; a bucket is asked for several at a time."""
+    urls = [*urls]
+    answers = map(exists, urls) if all(map(is_local, urls)) else listing.in_order(exists, urls)
+    return {*compress(urls, answers)}
 
 
 def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
@@ -444,6 +440,12 @@ def download(url: str, target: Path) -> None:
         shutil.copyfileobj(source, file)
 
 
+def listed_places(value: str) -> list[str]:
+    """The places of an option that is written as a list, `[a, b]`; else the one that it names."""
+    is_list = value.startswith("[") and value.endswith("]") and "," in value
+    return [each.strip() for each in value[1:-1].split(",") if each.strip()] if is_list else [value]
+
+
 def absolute_weights(weights: str) -> str:
     """The path of weights made absolute, if they are a local file; a word or a URL as it is."""
     is_file = weights not in ("pretrained", "none") and Path(weights).exists()
@@ -461,7 +463,8 @@ def with_absolute_paths(config: T) -> T:
         elif field.name == "weights":
             changed[field.name] = absolute_weights(value)
         elif field.name in PLACES and value is not None:
-            changed[field.name] = absolute(value)
+            places = [*map(absolute, listed_places(value) if field.name == "flow" else [value])]
+            changed[field.name] = f"[{','.join(places)}]" if places[1:] else places[0]
     result: T = dataclasses.replace(section, **changed)
     return result
 

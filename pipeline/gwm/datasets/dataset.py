@@ -15,10 +15,12 @@ several units of one input, the others are then lost.
 import base64
 import json
 import uuid
-from array import array
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 from typing import Any
 
@@ -30,9 +32,12 @@ from gwm.common import storage
 from gwm.common.console import Progress, say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
+from gwm.common.listing import in_order
 from gwm.datasets import ledger
-from gwm.datasets.ledger import READERS, Ledger, ShardEntry, ShardIndex, shard_entry, unit_of, with_rows
+from gwm.datasets.input_index import Ledger
+from gwm.datasets.ledger import READERS, ShardEntry, shard_entry, unit_of, with_rows
 from gwm.datasets.record import FILE, DatasetRecord, Kind, Naming, encode_record, parse_record, read_record
+from gwm.datasets.shard_index import INDEXED, ListedUnits, ShardIndex, ShardTable
 from gwm_model.config import CONFIG_FILE
 
 OWN_FAULT = "UnitError"
@@ -150,90 +155,101 @@ class Dataset:
         """
         if retry:
             storage.delete_all(self._quarantine_urls())
-        parts, by_size = ledger.part_urls(self.url), ledger.by_size(self.url)
-        known, new = self._shards(by_size, chain(self.shard_sizes(), self.shard_sizes(SKIPPED)))
-        unread = []
-        for url in self._quarantine_urls():
-            entry = by_size.get((unit_of(url), 0))
-            if entry is None:
-                unread.append(url)
-            else:
-                known.append(entry)
-        with ThreadPoolExecutor(READERS) as threads:
-            read = dict(zip(unread, threads.map(_read_record, unread), strict=True))
-        storage.delete_all([url for url, entry in read.items() if entry is None])
-        new += [entry for entry in read.values() if entry is not None]
-        if len(parts) > ledger.MAX_PARTS:
-            ledger.replace_parts(self.url, parts, [*known, *new])
-        else:
-            ledger.write_part(self.url, new)
-        return Ledger([*known, *new])
+        return Ledger(rows=self._updated_rows())
+
+    def rewrite_ledger(self) -> None:
+        """Replaces the ledger by one part, without rows about what has gone."""
+        deque(self._updated_rows(merges=True), maxlen=0)
+
+    def _updated_rows(self, *, merges: bool = False) -> Iterator[pa.RecordBatch]:
+        """A row for each unit that has ended. The ledger gets those that it lacks, and too many parts merge."""
+        parts = ledger.list_parts(self.url)
+        failed = ((url, 0) for url in self._quarantine_urls() if url == self.quarantine_url(unit_of(url)))
+        folders = [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
+        shards, skipped, quarantine = folders
+        merges |= len(parts) > ledger.MAX_PARTS
+        with ExitStack() as stack:
+            new_part = cache(lambda: stack.enter_context(ledger.new_part(self.url)))
+            for rows in self._known_rows(folders, parts):
+                if merges:
+                    new_part()(rows)
+                yield rows
+            records = in_order(
+                _read_record, (self.quarantine_url(unit) for unit, _ in quarantine.unclaimed())
+            )
+            new = chain(
+                _read_shards(shards, self.shard_url), _read_shards(skipped, self.skipped_url), records
+            )
+            for rows in ledger.batches_of(filter(None, new)):
+                new_part()(rows)
+                yield rows
+        storage.delete_all(parts if merges else ())
+
+    def _known_rows(
+        self, folders: Sequence[ListedUnits], parts: Mapping[str, int] | None = None
+    ) -> Iterator[pa.RecordBatch]:
+        """The ledger's newest row about each of these files."""
+        for rows in ledger.newest_rows(self.url, parts) if any(len(each.units) for each in folders) else ():
+            is_known = np.any([each.claim(rows) >= 0 for each in folders], 0)
+            if is_known.any():
+                yield rows.filter(is_known)
+
+    def rows(self, folder: str = "shards") -> Iterator[pa.RecordBatch]:
+        """A row for each shard there is, in no order; only shards that the ledger does not know are read."""
+        listed = ListedUnits(self.shard_sizes(folder))
+        yield from self._known_rows([listed])
+        url_of = self.skipped_url if folder == SKIPPED else self.shard_url
+        yield from ledger.batches_of(_read_shards(listed, url_of))
 
     def entries(self) -> list[ShardEntry]:
-        """One for each shard there is, sorted by unit; only shards that the ledger does not know are read."""
-        known, new = self._shards(ledger.by_size(self.url), self.shard_sizes())
-        return sorted([*known, *new], key=lambda entry: entry.unit)
+        """One for each shard there is, sorted by unit. For millions of shards, `table` takes a tenth of the memory."""
+        return sorted(chain.from_iterable(map(ledger.entries_of, self.rows())), key=lambda entry: entry.unit)
 
-    def skipped(self) -> list[ShardEntry]:
+    def table(self) -> ShardTable:
+        """The `entries` in arrays."""
+        return ShardTable(self.rows(), by_unit=True)
+
+    def skipped(self) -> Sequence[ShardEntry]:
         """One for each unit that had nothing to compute."""
-        files = [*self.shard_sizes(SKIPPED)]
-        return [*chain(*self._shards(ledger.by_size(self.url), files))] if files else []
+        return ShardTable(self.rows(SKIPPED), by_unit=True)
 
     def index(self) -> ShardIndex:
-        """`entries` for millions of shards: no object is made for each."""
-        sizes = array("q")
-
-        def listed() -> Iterator[bytes]:
-            for url, num_bytes in self.shard_sizes():
-                sizes.append(num_bytes)
-                yield unit_of(url).encode()
-
-        units = ledger.as_names(listed())
-        order, values, sources = np.argsort(units), np.zeros(len(units), ledger.INDEXED), dict[str, int]()
-        units, values["num_bytes"], values["video"] = units[order], np.array(sizes)[order], -1
-
-        def enter(rows: Mapping[str, Sequence[Any]]) -> None:
-            named = ledger.as_names(unit.encode() for unit in rows["unit"])
-            places = np.searchsorted(units, named).clip(max=len(units) - 1)
-            found = np.flatnonzero(
-                (units[places] == named) & (values["num_bytes"][places] == rows["num_bytes"])
-            )
-            values["num_rows"][places[found]] = np.take(rows["num_rows"], found)
-            values["video"][places[found]] = [
-                sources.setdefault(rows["source"][row], len(sources)) for row in found.tolist()
+        """The `entries` as training needs them."""
+        listed, sources = ListedUnits(self.shard_sizes()), dict[str, int]()
+        values = np.zeros(len(listed.units), INDEXED)
+        values["num_bytes"], values["video"] = listed.sizes, -1
+        known = ledger.newest_rows(self.url) if len(values) else ()
+        for rows in chain(known, ledger.batches_of(_read_shards(listed, self.shard_url))):
+            places = listed.claim(rows)
+            rows, places = rows.filter(places >= 0), places[places >= 0]
+            values["num_rows"][places] = rows["num_rows"].to_numpy()
+            values["video"][places] = [
+                sources.setdefault(name, len(sources)) for name in rows["source"].to_pylist()
             ]
-
-        for rows in ledger.read_batches(self.url) if len(units) else ():
-            enter(rows)
-        unknown = values["video"] < 0
-        urls = [self.shard_url(unit.decode()) for unit in units[unknown]]
-        read = [*_read_shards([*zip(urls, values["num_bytes"][unknown].tolist(), strict=True)])]
-        if read:
-            enter({name: [getattr(entry, name) for entry in read] for name in ledger.SCHEMA.names})
         is_ours = values["video"] >= 0
-        return ShardIndex(units[is_ours], values[is_ours], [*sources])
+        return ShardIndex(listed.units[is_ours], values[is_ours], [*sources])
 
-    def _shards(
-        self, by_size: Mapping[tuple[str, int], ShardEntry], files: Iterable[tuple[str, int]]
-    ) -> tuple[list[ShardEntry], list[ShardEntry]]:
-        """The shards that the ledger knows, and the others, which are read."""
-        known, unread = [], []
-        for url, num_bytes in files:
-            entry = by_size.get((unit_of(url), num_bytes))
-            if entry is None:
-                unread.append((url, num_bytes))
-            else:
-                known.append(entry)
-        return known, [*_read_shards(unread)]
-
-    def remove(self, inputs: Mapping[str, Collection[int] | None]) -> None:
+    def remove(self, inputs: Mapping[str, Collection[int] | None], known: Ledger | None = None) -> None:
         """Takes inputs out of the units that hold them: by unit, the hashes of photographs' names, or None for all.
 
-        A shard that keeps some rows is written again in one piece, so that nobody ever misses these.
+        A shard that keeps some rows is written again in one piece, so that nobody ever misses these. Their stamps are
+        those that are `known`.
         """
         with ThreadPoolExecutor(READERS) as threads:
-            left = list(threads.map(self._remove, inputs.keys(), inputs.values()))
-        ledger.write_part(self.url, [entry for entry in left if entry is not None])
+            left = filter(None, threads.map(self._remove, inputs.keys(), inputs.values()))
+            ledger.write_part(self.url, [*(left if known is None else map(known.stamped, left))])
+
+    def record_stamps(self, known: Ledger) -> None:
+        """Writes down the new stamps of inputs that were only copied or touched, so that no rerun reads these again."""
+        sizes, writer = known.take_restamped(), ledger.PartWriter(self.url)
+        for rows in ledger.newest_rows(self.url) if sizes else ():
+            for entry in ledger.entries_of(rows.filter([unit in sizes for unit in rows["unit"].to_pylist()])):
+                if not entry.source:  # it was removed since
+                    sizes.pop(entry.unit, None)
+                elif sizes.get(entry.unit) == entry.num_bytes:
+                    del sizes[entry.unit]
+                    writer.add(known.stamped(entry))
+        writer.write()
 
     def photographs_in(self, entry: ShardEntry) -> list[str]:
         """The names of the photographs whose masks a shard holds; none of a unit in quarantine."""
@@ -281,7 +297,7 @@ class Dataset:
 
     def skip(self, entry: ShardEntry, reason: str) -> ShardEntry:
         """Writes down that a unit has nothing to compute, and why."""
-        metadata = ledger.shard_metadata(entry.keys, entry.video_units) | {
+        metadata = ledger.shard_metadata(entry.keys, entry.video_units, entry.versions) | {
             "source": entry.source,
             "reason": reason,
         }
@@ -296,6 +312,7 @@ class Dataset:
         record = {"unit": entry.unit, "source": entry.source, "stage": stage, "attempts": attempts}
         record |= {"reason": reason, "traceback": traceback}
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
+        record |= {"checksums": ledger.encode_checksums(entry.versions)} if entry.versions else {}
         text = without_secrets(json.dumps(record, indent=1, sort_keys=True)) + "\n"
         storage.write_bytes(self.quarantine_url(entry.unit), text.encode())
 
@@ -329,14 +346,13 @@ def check_writable(url: str) -> None:
         )
 
 
-def _read_shards(shards: Sequence[tuple[str, int]]) -> Iterator[ShardEntry]:
-    """The entries of shards that a killed run has left, of which there may be many."""
-    if shards:
-        with (
-            Progress("list of shards", unit="shards", total=len(shards)) as progress,
-            ThreadPoolExecutor(READERS) as threads,
-        ):
-            for entry in threads.map(lambda shard: ledger.read_shard_entry(*shard), shards):
+def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[ShardEntry]:
+    """The entries of the shards that no row has claimed. A killed run has left them, and there may be many."""
+    if total := listed.num_unclaimed:
+        with Progress("list of shards", unit="shards", total=total) as progress:
+            for entry in in_order(
+                lambda each: ledger.read_shard_entry(url_of(each[0]), each[1]), listed.unclaimed()
+            ):
                 if entry is not None:
                     yield entry
                 progress.advance()
@@ -349,13 +365,15 @@ def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
         source=str(record["source"]),
         keys=base64.b64decode(record["inputs"]),
         video_units=int(record["video_units"]),
+        versions=ledger.decode_checksums(record.get("checksums", "")),
     )
 
 
 def _read_record(url: str) -> ShardEntry | None:
-    """The entry of a unit in quarantine; none where it is there by no fault of its own, or the record is damaged."""
-    try:
+    """The entry of a unit in quarantine. Its record is deleted if it is damaged, or the fault was not the unit's."""
+    with suppress(ValueError, KeyError, TypeError, RecursionError):
         record = json.loads(storage.read_bytes(url))
-        return quarantine_entry(record) if OWN_FAULT in record["traceback"] else None
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return None
+        if OWN_FAULT in record["traceback"]:
+            return quarantine_entry(record)
+    storage.delete(url)
+    return None

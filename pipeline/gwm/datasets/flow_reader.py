@@ -1,6 +1,7 @@
 """A flow dataset as training sees it: an index of frames, a deterministic order, and single frames read on demand."""
 
 import json
+import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,9 +16,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common import storage
-from gwm.common.console import say
+from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError, UnitError
-from gwm.datasets.dataset import Dataset
+from gwm.datasets.dataset import Dataset, kind_of
 from gwm.datasets.flow_record import (
     NEARBY,
     ContextFrame,
@@ -26,8 +27,11 @@ from gwm.datasets.flow_record import (
     has_flow_column,
     stored_integers,
 )
-from gwm.datasets.ledger import ShardEntry, ShardIndex, as_names, content_digest
+from gwm.datasets.ledger import ShardEntry, content_digest
 from gwm.datasets.names import sequence_name
+from gwm.datasets.record import FILE, read_record
+from gwm.datasets.shard_index import ShardIndex, as_names
+from gwm.inputs.patterns import expand_braces, has_glob, split_glob
 from gwm.media.images import decode_image
 
 SHUFFLE_SHARDS = 256
@@ -74,6 +78,9 @@ class FlowDataset:
     shards: Sequence[ShardEntry]
     gaps: tuple[int, ...]
     dataset: Dataset
+    """The first one, if there are several."""
+    by_prefix: Mapping[str, Dataset] = field(default_factory=dict)
+    """Where it joins several datasets: each by the prefix that the sources of its shards have."""
     index: ShardIndex = field(init=False, repr=False, compare=False)
     """The shards as arrays."""
 
@@ -89,7 +96,26 @@ class FlowDataset:
     @property
     def is_sampled(self) -> bool:
         """Whether it has single frames with their context, instead of clips of consecutive frames."""
-        return bool(self.dataset.record.number("decode.spread_frames"))
+        return any(map(_is_sampled, self.datasets))
+
+    def is_sampled_at(self, shard: int) -> bool:
+        """The same of one shard."""
+        return _is_sampled(self.origin(shard)[0] if self.by_prefix else self.dataset)
+
+    @property
+    def datasets(self) -> list[Dataset]:
+        """All that its shards come from."""
+        return [*self.by_prefix.values()] or [self.dataset]
+
+    def origin(self, shard: int) -> tuple[Dataset, str]:
+        """The dataset that holds a shard, and the name of the shard's video there."""
+        source = self.shards[shard].source
+        prefix = max(filter(source.startswith, self.by_prefix), key=len, default="")
+        return self.by_prefix.get(prefix, self.dataset), source.removeprefix(prefix)
+
+    def of_shards(self, places: npt.NDArray[np.int64]) -> "FlowDataset":
+        """The shards at these ascending places."""
+        return replace(self, shards=ShardIndex.of(self.shards[place] for place in places.tolist()))
 
     def of_videos(self, is_taken: npt.NDArray[np.bool_]) -> "FlowDataset":
         """The shards of some videos; `is_taken` is indexed by the numbers in `index.videos`, which stay."""
@@ -106,7 +132,7 @@ class FlowDataset:
         return content_digest(self.shards)
 
     def steps_needed(self) -> int:
-        """Steps that training takes where nobody says how many: one for each frame."""
+        """The default number of steps for MaskFormer and the U-Net; see `steps_for`."""
         return steps_for(self.num_frames)
 
     def sources(self, frame_ids: Sequence[int]) -> list[str]:
@@ -167,6 +193,46 @@ def open_flow_dataset(url: str, *, compact: bool = False) -> FlowDataset:
     if not shards:
         raise GwmError(f"The flow dataset {url} is empty: gwm prepare fills it.")
     return FlowDataset(shards, gaps, dataset)
+
+
+def _is_sampled(dataset: Dataset) -> bool:
+    return bool(dataset.record.number("decode.spread_frames"))
+
+
+def open_training_flow(spec: str) -> FlowDataset:
+    """One flow dataset, or several as one: a list as [a,b], a pattern, or a folder that holds them."""
+    urls = [*dict.fromkeys(url for place in storage.listed_places(spec) for url in _flow_datasets_in(place))]
+    flows = [open_flow_dataset(url, compact=True) for url in urls]
+    if other := next((each for each in flows if each.gaps != flows[0].gaps), None):
+        raise GwmError(
+            f"{urls[0]} has flow for estimate_flow.gaps={[*flows[0].gaps]}, and {other.dataset.url} for "
+            f"{[*other.gaps]}: one training needs the same gaps in all its flow datasets."
+        )
+    if len(flows) == 1:
+        return flows[0]
+    names = [url.rpartition("/")[2] for url in urls]
+    prefixes = [f"{name}{f'-{n}' * (names.count(name) > 1)}/" for n, name in enumerate(names, 1)]
+    by_prefix = dict(zip(prefixes, flows, strict=True))
+    say_once(f"gwm: training on {len(flows)} flow datasets: {', '.join(urls)}.", logging.INFO)
+    index = ShardIndex.joined({prefix: each.index for prefix, each in by_prefix.items()})
+    return FlowDataset(
+        index, flows[0].gaps, flows[0].dataset, {key: each.dataset for key, each in by_prefix.items()}
+    )
+
+
+def _flow_datasets_in(place: str) -> list[str]:
+    """The flow datasets that a place names; the place itself if it names none, so that opening it says why."""
+    if read_record(place) is not None:
+        return [storage.absolute(place)]
+    found = []
+    for each in expand_braces(place):
+        folder, pattern = split_glob(each) if has_glob(each) else (storage.absolute(each), "**")
+        matches = storage.glob_matcher(f"{pattern}/{FILE}")
+        records = (url for url in storage.list_files(folder) if url.endswith(f"/{FILE}"))
+        folders = [url.rpartition("/")[0] for url in records if matches(storage.relative(url, folder))]
+        flows = [url for url in folders if kind_of(url) == "flow" and not url.endswith("/work/flow")]
+        found += flows or [each]
+    return found
 
 
 def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
@@ -253,7 +319,7 @@ class FrameReader:
 
     def _row(self, frame_id: int, columns: Sequence[str]) -> pa.Table:
         shard = self.shard_of(frame_id)
-        url = self.flow.dataset.shard_url(self.flow.shards[shard].unit)
+        url = self.flow.origin(shard)[0].shard_url(self.flow.shards[shard].unit)
         number = int(frame_id - self.first_ids[shard])  # of the row, which is a row group
         footer = pq.read_metadata(BytesIO(self.footer(url)))
         group = footer.row_group(number)

@@ -13,25 +13,23 @@ import hashlib
 import json
 import time
 import uuid
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import asdict, dataclass
-from functools import cached_property
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, NamedTuple, overload
+from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
+from gwm.common.listing import in_order
+from gwm.inputs.checksums import stamp
 from gwm.inputs.files import present
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, suffix_of
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, Source, suffix_of
 
 FOLDER, CHECKED = "ledger", "checked"
 READERS = 16
@@ -45,10 +43,13 @@ KEY = np.dtype([("name", "<u8"), ("size", "<u4")])
 """What the ledger keeps of an input: a hash of its name, and its size."""
 ANY_SIZE = 2**31 - 1
 """Stands for a size that is not known, as in a list."""
-INDEXED = np.dtype([("num_bytes", "<i8"), ("num_rows", "<i4"), ("video", "<i4")])
-UUID_LENGTH, ROWS_AT_ONCE = 36, 2**16
 HAS_ERROR = 2**31
 """Added to the size of an image that has no mask."""
+VERSION = np.dtype([("checksum", "<u4"), ("stamp", "<u4")])
+"""What tells two files of one name and size apart; see `inputs/checksums.py`. Shards hold only the checksums."""
+ROWS_AT_ONCE = 2**12
+SMALL_PART_BYTES = 2**23
+"""Smaller parts are read whole and several at a time, and larger ones as a stream."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +70,8 @@ class ShardEntry:
     """`input_key` of each of its photographs, or of its video, or of the archive that holds them."""
     video_units: int = 0
     """How many units its video or its archive has in all; 0 for photographs that are files of their own."""
+    versions: bytes = field(default=b"", compare=False, repr=False)
+    """A VERSION for each key; empty in what earlier versions wrote, whose inputs are known by their size alone."""
 
     @property
     def is_video(self) -> bool:
@@ -98,6 +101,7 @@ SCHEMA = pa.schema(
         pa.field("sha256", pa.string(), nullable=False),
         pa.field("keys", pa.binary(), nullable=False),
         pa.field("video_units", pa.int64(), nullable=False),
+        pa.field("versions", pa.binary(), nullable=False),
     ]
 )
 
@@ -116,21 +120,39 @@ class DatasetTotals:
 
 def totals(entries: Iterable[ShardEntry]) -> DatasetTotals:
     """The sums over these shards."""
-    done = [entry for entry in entries if entry.is_done]
+    num_shards = num_rows = num_bytes = num_photographs = 0
+    videos = set[str]()
+    for entry in (each for each in entries if each.is_done):
+        num_shards, num_rows, num_bytes = (
+            num_shards + 1,
+            num_rows + entry.num_rows,
+            num_bytes + entry.num_bytes,
+        )
+        if entry.is_video:
+            videos.add(entry.source)
+        else:
+            num_photographs += entry.num_rows
     return DatasetTotals(
-        num_shards=len(done),
-        num_rows=sum(entry.num_rows for entry in done),
-        num_bytes=sum(entry.num_bytes for entry in done),
-        num_photographs=sum(entry.num_rows for entry in done if not entry.is_video),
-        num_videos=len({entry.source for entry in done if entry.is_video}),
+        num_shards=num_shards,
+        num_rows=num_rows,
+        num_bytes=num_bytes,
+        num_photographs=num_photographs,
+        num_videos=len(videos),
     )
 
 
 def content_digest(entries: Iterable[ShardEntry]) -> str:
     """Equal for equal shards, wherever they lie: a unit's name stands for its input and all that decides the result."""
-    if isinstance(entries, ShardIndex):
-        return entries.digest
-    return digest({entry.unit: entry.num_bytes for entry in entries})
+    return getattr(entries, "digest", None) or digest({entry.unit: entry.num_bytes for entry in entries})
+
+
+def sorted_digest(sizes: Iterable[tuple[str, int]]) -> str:
+    """The `content_digest` of units with their sizes, sorted by unit, without a copy of them all as text."""
+    hashed = hashlib.sha256(b"{")
+    for number, (unit, num_bytes) in enumerate(sizes):
+        hashed.update(f"{', ' if number else ''}{json.dumps(unit)}: {num_bytes}".encode())
+    hashed.update(b"}")
+    return hashed.hexdigest()[:32]
 
 
 def name_digest(name: str) -> bytes:
@@ -156,15 +178,37 @@ def with_errors(keys: bytes, has_error: Sequence[bool]) -> bytes:
     return marked.tobytes()
 
 
-def shard_metadata(keys: bytes, video_units: int) -> dict[bytes, bytes]:
+def input_versions(checksums: Iterable[int], sources: Iterable[Source]) -> bytes:
+    """The VERSION of each of these inputs."""
+    return np.array(
+        [*zip(checksums, (stamp(each.version) for each in sources), strict=True)], VERSION
+    ).tobytes()
+
+
+def shard_metadata(keys: bytes, video_units: int, versions: bytes = b"") -> dict[bytes, bytes]:
     """What a shard's schema says of its inputs, so that the ledger can be made anew from the shards."""
-    return {b"inputs": base64.b64encode(keys), b"video_units": str(video_units).encode()}
+    checksums = {b"checksums": encode_checksums(versions).encode()} if versions else {}
+    return {b"inputs": base64.b64encode(keys), b"video_units": str(video_units).encode(), **checksums}
+
+
+def encode_checksums(versions: bytes) -> str:
+    """The checksums of these versions as text. Stamps would make the shards of equal inputs differ."""
+    return base64.b64encode(np.frombuffer(versions, VERSION)["checksum"].tobytes()).decode()
+
+
+def decode_checksums(text: str | bytes) -> bytes:
+    """The versions with these checksums, and without stamps."""
+    checksums = np.frombuffer(base64.b64decode(text), "<u4")
+    return np.stack([checksums, np.zeros_like(checksums)], 1).tobytes()
 
 
 def with_rows(table: pa.Table, is_kept: Sequence[bool]) -> pa.Table:
     """Some of the rows of a shard of photographs, whose metadata says no more than they hold."""
     keys = np.frombuffer(base64.b64decode(table.schema.metadata[b"inputs"]), KEY)[np.array(is_kept)]
-    metadata = shard_metadata(keys.tobytes(), 0)
+    versions = np.frombuffer(decode_checksums(table.schema.metadata.get(b"checksums", b"")), VERSION)
+    metadata = shard_metadata(
+        keys.tobytes(), 0, versions[np.array(is_kept)].tobytes() if len(versions) else b""
+    )
     metadata[b"num_errors"] = str(int((keys["size"] >= HAS_ERROR).sum())).encode()
     return table.filter(pa.array(is_kept)).replace_schema_metadata({**table.schema.metadata, **metadata})
 
@@ -198,6 +242,7 @@ def shard_entry(unit: str, data: bytes, num_bytes: int | None = None) -> ShardEn
         sha256="" if num_bytes else hashlib.sha256(data).hexdigest(),
         keys=base64.b64decode(metadata.get(b"inputs", b"")),
         video_units=int(metadata.get(b"video_units", b"0")),
+        versions=decode_checksums(metadata.get(b"checksums", b"")),
     )
 
 
@@ -223,37 +268,71 @@ def by_size(url: str) -> dict[tuple[str, int], ShardEntry]:
 
 def read_parts(url: str) -> list[ShardEntry]:
     """The rows of all parts, the oldest first; a damaged part counts as missing."""
-    while True:
-        try:
-            with ThreadPoolExecutor(READERS) as threads:
-                return [entry for part in threads.map(read_part, part_urls(url)) for entry in part or ()]
-        except GwmError as error:
-            if not isinstance(error.__cause__, FileNotFoundError):
-                raise  # or else another job has just put the parts together
+    return [entry for batch in reversed([*newest_rows(url)]) for entry in entries_of(batch)]
 
 
-def read_batches(url: str) -> Iterator[dict[str, list[Any]]]:
-    """Some columns of all parts, some rows at a time; a part that is damaged, or has just gone, counts as missing."""
-    for part in part_urls(url):
-        with suppress(pa.ArrowException, OSError, UnitError), present(part), storage.open_read(part) as file:
-            batches = pq.ParquetFile(file).iter_batches(
-                ROWS_AT_ONCE, columns=["unit", "source", "num_rows", "num_bytes"]
-            )
-            yield from (batch.to_pydict() for batch in batches)
+def list_parts(url: str) -> dict[str, int]:
+    """The parts of a dataset's ledger with their sizes, the oldest first."""
+    return dict(sorted(storage.list_file_sizes(storage.join(url, FOLDER), is_deep=False)))
 
 
 def part_urls(url: str) -> list[str]:
     """The parts of a dataset's ledger, the oldest first."""
-    return storage.list_folder(storage.join(url, FOLDER))
+    return [*list_parts(url)]
+
+
+def newest_rows(url: str, parts: Mapping[str, int] | None = None) -> Iterator[pa.RecordBatch]:
+    """The rows of all parts, the newest part first and a few rows at a time; a damaged part counts as missing."""
+    sizes, seen = list_parts(url) if parts is None else parts, set[str]()
+
+    def fetched(part: str) -> bytes | str | None:
+        with suppress(UnitError), present(part):
+            return storage.read_bytes(part) if sizes[part] < SMALL_PART_BYTES else part
+        return None
+
+    while unread := [part for part in reversed([*sizes]) if part not in seen]:
+        seen.update(unread)
+        has_lost = False
+        for content in in_order(fetched, unread, READERS):
+            has_lost |= content is None
+            with suppress(pa.ArrowException, OSError, UnitError, KeyError), present(url):
+                yield from () if content is None else _batches(content)
+        if has_lost:  # another job has just put the parts together
+            sizes = list_parts(url)
+
+
+def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
+    """The rows of a part, which is given by its content or its URL."""
+    with pa.BufferReader(part) if isinstance(part, bytes) else storage.open_read(part) as source:
+        file = pq.ParquetFile(source, buffer_size=2**20, pre_buffer=False)
+        for batch in file.iter_batches(ROWS_AT_ONCE, use_threads=False):
+            columns = {
+                "versions": pa.repeat(b"", len(batch)),
+                **dict(zip(batch.schema.names, batch.columns, strict=True)),
+            }
+            yield pa.record_batch([columns[name] for name in SCHEMA.names], schema=SCHEMA)
 
 
 def read_part(part_url: str) -> list[ShardEntry] | None:
     """The rows of one part; None where it is damaged."""
     try:
-        table = pq.read_table(pa.BufferReader(storage.read_bytes(part_url)), schema=SCHEMA)
-    except (pa.ArrowException, OSError):
+        return [entry for batch in _batches(storage.read_bytes(part_url)) for entry in entries_of(batch)]
+    except (pa.ArrowException, OSError, KeyError):
         return None
-    return [ShardEntry(**row) for row in table.to_pylist()]
+
+
+def entries_of(batch: pa.RecordBatch) -> list[ShardEntry]:
+    """Rows of the ledger as objects."""
+    return [ShardEntry(**row) for row in batch.to_pylist()]
+
+
+def batches_of(entries: Iterable[ShardEntry]) -> Iterator[pa.RecordBatch]:
+    """Entries as rows of the ledger, a few at a time."""
+    entries = iter(entries)
+    while some := [*islice(entries, ROWS_AT_ONCE)]:
+        yield pa.record_batch(
+            [[getattr(entry, name) for entry in some] for name in SCHEMA.names], schema=SCHEMA
+        )
 
 
 def parquet_bytes(table: pa.Table, **options: Any) -> bytes:
@@ -265,10 +344,20 @@ def parquet_bytes(table: pa.Table, **options: Any) -> bytes:
 def write_part(url: str, entries: Collection[ShardEntry]) -> None:
     """Adds a part with these rows, if there are any."""
     if entries:
-        rows = [asdict(entry) for entry in sorted(entries, key=lambda entry: entry.unit)]
-        table = pa.Table.from_pylist(rows, schema=SCHEMA)
-        name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}.parquet"
-        storage.write_bytes(storage.join(url, FOLDER, name), parquet_bytes(table, compression="zstd"))
+        with new_part(url) as add:
+            for batch in batches_of(sorted(entries, key=lambda entry: entry.unit)):
+                add(batch)
+
+
+@contextmanager
+def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
+    """Yields a function that adds rows to a new part, which appears at the end."""
+    name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}.parquet"
+    with (
+        storage.open_write(storage.join(url, FOLDER, name)) as file,
+        pq.ParquetWriter(file, SCHEMA, compression="zstd") as writer,
+    ):
+        yield writer.write_batch
 
 
 def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry]) -> None:
@@ -306,175 +395,3 @@ class PartWriter:
         entries, self._entries = self._entries, []
         write_part(self._url, entries)
         self._written = time.monotonic()
-
-
-class Held(NamedTuple):
-    """One unit that holds an input."""
-
-    entry: ShardEntry
-    is_current: bool
-    """Whether it holds the file as it is now, by its size."""
-    has_error: bool
-    """Whether the input, a photograph, has no mask."""
-    place: int
-    """In the ledger, for `not_found`."""
-
-
-class Ledger:
-    """Finds inputs by name and size, among millions."""
-
-    def __init__(self, entries: Sequence[ShardEntry]) -> None:
-        self._entries = entries
-        keys = np.frombuffer(b"".join(entry.keys for entry in entries), KEY)
-        holders = np.repeat(np.arange(len(entries)), [len(entry.keys) // KEY.itemsize for entry in entries])
-        order = np.argsort(keys["name"], kind="stable")
-        self._names, self._sizes, self._holders = keys["name"][order], keys["size"][order], holders[order]
-
-    def __len__(self) -> int:
-        """How many times units hold an input."""
-        return len(self._names)
-
-    def find(self, name: str, size_bytes: int | None) -> list[Held]:
-        """The units that hold an input."""
-        found = []
-        for place in self._places(name):
-            size = int(self._sizes[place])
-            known = size % HAS_ERROR
-            is_current = size_bytes is None or known in (ANY_SIZE, size_bytes % ANY_SIZE)
-            found.append(Held(self._entries[self._holders[place]], is_current, size >= HAS_ERROR, place))
-        return found
-
-    def plain_places(self, names: Sequence[str], sizes: Sequence[int | None]) -> npt.NDArray[np.int64]:
-        """Where one unit alone holds each of these photographs, as it is now and with a mask; -1 for all others.
-
-        For many at once it takes a tenth of the time of `find`.
-        """
-        hashes = np.frombuffer(b"".join(map(name_digest, names)), "<u8")
-        known = np.array([ANY_SIZE if size is None else size % ANY_SIZE for size in sizes], np.uint32)
-        first = np.searchsorted(self._names, hashes)
-        is_alone = np.searchsorted(self._names, hashes, side="right") == first + 1
-        first[~is_alone] = -1
-        first[is_alone] = np.where(self._sizes[first[is_alone]] == known[is_alone], first[is_alone], -1)
-        return first
-
-    def units_at(self, places: npt.NDArray[np.int64]) -> list[ShardEntry]:
-        """The units that hold what lies at these places, each once."""
-        return [self._entries[holder] for holder in np.unique(self._holders[places])]
-
-    def knows(self, name: str) -> bool:
-        """Whether any unit holds an input of this name."""
-        return len(self._places(name)) > 0
-
-    def not_found(self, was_found: npt.NDArray[np.bool_]) -> Iterator[tuple[ShardEntry, set[int]]]:
-        """The units that hold inputs at other places than those marked, with the hashes of these inputs' names."""
-        missing = np.flatnonzero(~was_found)
-        missing = missing[np.argsort(self._holders[missing], kind="stable")]
-        holders, starts = np.unique(self._holders[missing], return_index=True)
-        for holder, places in zip(holders, np.split(missing, starts[1:]), strict=False):
-            yield self._entries[holder], set(self._names[places].tolist())
-
-    def doubles(self) -> Iterator[tuple[ShardEntry, int]]:
-        """Units that hold what an earlier one in the list holds too, and how many inputs; a video at another size."""
-        is_repeated = np.zeros(len(self), np.bool_)
-        is_repeated[1:] = self._names[1:] == self._names[:-1]
-        found: Counter[int] = Counter()
-        for place in np.flatnonzero(is_repeated):
-            is_video = self._entries[self._holders[place]].video_units > 0
-            if not is_video or self._sizes[place] != self._sizes[place - 1]:
-                found[int(self._holders[place])] += 1
-        for holder, number in sorted(found.items()):
-            yield self._entries[holder], number
-
-    def _places(self, name: str) -> range:
-        hashed = np.uint64(name_hash(name))
-        return range(self._names.searchsorted(hashed), self._names.searchsorted(hashed, side="right"))
-
-
-class ShardIndex(Sequence[ShardEntry]):
-    """Shards as training needs them, in 32 bytes each: entries have only their unit, source, rows and bytes."""
-
-    def __init__(
-        self, units: npt.NDArray[np.bytes_], values: npt.NDArray[np.void], sources: Sequence[str]
-    ) -> None:
-        """`values` has the fields of INDEXED for each unit."""
-        text = units.tobytes()
-        digits = text.replace(b"-", b"")
-        is_packed = units.itemsize == UUID_LENGTH and len(digits) == 32 * len(units) and _are_uuids(text)
-        self._units = np.frombuffer(bytes.fromhex(digits.decode()), "V16") if is_packed else units
-        self._values, self._sources = values, pa.array(sources, pa.string())
-
-    @property
-    def num_rows(self) -> npt.NDArray[np.int32]:
-        """The frames of each shard."""
-        return self._values["num_rows"]
-
-    @property
-    def videos(self) -> npt.NDArray[np.int32]:
-        """The number of each shard's source."""
-        return self._values["video"]
-
-    @staticmethod
-    def of(entries: Iterable[ShardEntry]) -> "ShardIndex":
-        """The index of these shards, in their order."""
-        entries, sources = [*entries], dict[str, int]()
-        values = [
-            (each.num_bytes, each.num_rows, sources.setdefault(each.source, len(sources))) for each in entries
-        ]
-        units = np.array([each.unit.encode() for each in entries], np.bytes_)
-        return ShardIndex(units, np.array(values, INDEXED), [*sources])
-
-    def __len__(self) -> int:
-        return len(self._units)
-
-    @overload
-    def __getitem__(self, number: int) -> ShardEntry: ...
-    @overload
-    def __getitem__(self, number: slice) -> Sequence[ShardEntry]: ...
-    def __getitem__(self, number: int | slice) -> ShardEntry | Sequence[ShardEntry]:
-        if isinstance(number, slice):
-            return [self[each] for each in range(len(self))[number]]
-        num_bytes, num_rows, video = self._values[number].item()
-        unit, source = self._unit(self._units[number].item()), self._sources[video].as_py()
-        return ShardEntry(unit=unit, source=source, num_rows=num_rows, num_bytes=num_bytes)
-
-    def units(self) -> Iterator[str]:
-        """The names of all units."""
-        for start in range(0, len(self), ROWS_AT_ONCE):
-            yield from map(self._unit, self._units[start : start + ROWS_AT_ONCE].tolist())
-
-    def _unit(self, stored: bytes) -> str:
-        if self._units.dtype.kind == "S":
-            return stored.decode()
-        digits = stored.hex()
-        return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
-
-    def where(self, is_taken: npt.NDArray[np.bool_]) -> "ShardIndex":
-        """The index of the shards at these places."""
-        return ShardIndex(
-            as_names(unit.encode() for unit in self.units())[is_taken], self._values[is_taken], self._sources
-        )
-
-    def only(self, units: npt.NDArray[np.bytes_]) -> "ShardIndex":
-        """The index of those shards that are named."""
-        return self.where(np.isin(as_names(unit.encode() for unit in self.units()), units))
-
-    @cached_property
-    def digest(self) -> str:
-        """The `content_digest` of an index that is sorted by unit, without a copy of it as text."""
-        hashed, sizes = hashlib.sha256(b"{"), zip(self.units(), self._values["num_bytes"], strict=True)
-        for number, (unit, num_bytes) in enumerate(sizes):
-            hashed.update(f"{', ' if number else ''}{json.dumps(unit)}: {num_bytes}".encode())
-        hashed.update(b"}")
-        return hashed.hexdigest()[:32]
-
-
-def as_names(names: Iterable[bytes]) -> npt.NDArray[np.bytes_]:
-    """Millions of names as one array, without a list of them all."""
-    names = iter(names)
-    batches = iter(lambda: [*islice(names, ROWS_AT_ONCE)], [])
-    return np.concatenate([np.empty(0, "S1"), *(np.array(batch, np.bytes_) for batch in batches)])
-
-
-def _are_uuids(text: bytes) -> bool:
-    has_dashes = all(not text[place::UUID_LENGTH].strip(b"-") for place in (8, 13, 18, 23))
-    return has_dashes and not text.translate(None, b"0123456789abcdef-")

@@ -371,8 +371,7 @@ def _listed(
     is_named = suffix_of(spec) in LIST_SUFFIXES
     if sources is None:
         may_be = is_named or storage.is_folder(spec)
-        trust = limits.trust_lists
-        sources = find_images(spec, root, frames=False, archives=True, trust_lists=trust) if may_be else ()
+        sources = find_images(spec, root, frames=False, archives=True, limits=limits) if may_be else ()
     prefix, others = None, {}
     with nullcontext() if is_named else suppress(GwmError):  # a folder may be empty by now
         for source in sources:
@@ -382,6 +381,8 @@ def _listed(
                 prefix = source.url.removesuffix(source.name) if source.url.endswith(source.name) else ""
             if source.url != f"{prefix}{source.name}":
                 others[source.name] = source.url
+            if source.span_s is not None:  # an earlier version has read the whole video
+                others[source.name.rpartition("/")[0]] = source.url
     return prefix, others
 
 

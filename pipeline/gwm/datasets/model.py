@@ -90,7 +90,14 @@ class Model:
 
     def _loaded(self) -> "Segmenter":
         """The segmenter, on whichever device it is: a stage may be using it there."""
-        self._opened = self._opened or _load(self.url)[0]
+        if self._opened is None:
+            segmenter, sha256 = _load(self.url)
+            if self.sha256 and sha256 != self.sha256:
+                raise GwmError(
+                    f"The model in {self.url} was replaced while this job ran, and no output mixes two models: run "
+                    "the job again into another output."
+                )
+            self._opened = segmenter
         return self._opened
 
     def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool]]:

@@ -2,15 +2,17 @@
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypeVar
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar, digest
+from gwm.config import DecodeLimits
 
 FILE = "dataset.json"
 
+Limits = TypeVar("Limits", bound=DecodeLimits)
 Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem", "released"]
 """Of files that people open: `full` as `names.file_url` says, `stem` without a photograph's suffix, and `released` in
@@ -66,6 +68,10 @@ class DatasetRecord:
     """False for a training that was begun before the default head had a probe and whole videos were held out."""
     has_samples: bool = True
     """False if it was begun by a version that read every field of a tar's samples, and ignored X-Robots-Tag."""
+    knows_layouts: bool = True
+    """False if it was begun by a version that ignored the clips of a list, and read annotations as inputs."""
+    listing: str = ""
+    """Of a model that was trained from images or videos: a digest of the first ones' names and sizes."""
     has_old_frames: bool = False
     """Whether it was begun by a version that numbered the frames of some videos otherwise."""
     has_old_times: bool = False
@@ -90,6 +96,16 @@ class DatasetRecord:
         return {
             key.partition(".")[2]: each for key, each in self.values.items() if key.startswith(f"{name}.")
         }
+
+    def list_options(self, limits: Limits) -> Limits:
+        """The limits with the options by which this output's inputs were listed, where they state none."""
+        columns = {
+            name: getattr(limits, name) or self.text(f"decode.{name}")
+            for name in ("url_column", "clip_column")
+        }
+        if self.knows_layouts:
+            return replace(limits, **columns)  # type: ignore[arg-type]
+        return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
 
     def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
         """GwmError unless a job that would write the `new` record can go on with this output."""
@@ -124,6 +140,7 @@ def encode_record(
         "root": root,
         "names": "stem" if "names" in values else "full",
         "samples": True,
+        "layouts": True,
     }
     content |= {"probe": True} if kind == "model" else {"frames_as_shown": True, "times_as_shown": True}
     if kind == "masks":
@@ -157,6 +174,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         has_object_scores=bool(found.get("object_scores", is_other)),
         has_probe="probe" in found,
         has_samples="samples" in found,
+        knows_layouts="layouts" in found,
+        listing=str(found.get("listing", "")),
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),
         has_roi="regions" in values,
@@ -173,6 +192,14 @@ def read_record(output: str) -> DatasetRecord | None:
         return parse_record(storage.read_bytes(url)) if storage.exists(url) else None
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise GwmError(f"{url} is damaged.") from error
+
+
+def update_record(output: str, values: Mapping[str, Scalar], **fields: str) -> None:
+    """Rewrites the record of an output whose inputs have moved, or whose training was extended."""
+    url = storage.join(storage.absolute(output), FILE)
+    content = json.loads(storage.read_bytes(url)) | {"config": {**values}, **fields}
+    content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
+    storage.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
 
 
 def _without(values: Mapping[str, Scalar], ignored: Collection[str]) -> dict[str, Scalar]:

@@ -1,14 +1,13 @@
 """What is left to do: the inputs of a job, listed once, less those that earlier runs have settled."""
 
 import sys
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
-from itertools import chain, islice
+from itertools import accumulate, chain, islice, takewhile
 from typing import get_args
 
 import numpy as np
@@ -18,21 +17,17 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.budget import MAX_COUNT, FramesOfClips, levelled
 from gwm.datasets.dataset import Dataset
+from gwm.datasets.input_index import Held, Ledger
 from gwm.datasets.ledger import (
-    HAS_ERROR,
-    KEY,
     READERS,
-    Held,
-    Ledger,
     ShardEntry,
     checked_url,
     checked_urls,
     input_key,
     name_hash,
-    part_urls,
-    replace_parts,
 )
-from gwm.datasets.names import delete_files, file_url
+from gwm.datasets.moves import follow_move
+from gwm.datasets.names import delete_files
 from gwm.datasets.side_files import SideFiles
 from gwm.datasets.units import Input, InputVideo, Outcome, Settled, Status
 from gwm.inputs.columns import type_of
@@ -45,25 +40,18 @@ from gwm.media.sources import find_images, find_videos, frame_urls, input_root, 
 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
-MOST_KEPT = 1_000_000
+MOST_KEPT = 200_000
 """Sources that are kept in memory; whoever asks again for more has them listed again."""
 MOST_KEPT_ROWS = 50_000
 """The same of lists, which are soon read again."""
 FETCHED_AHEAD = 512
 """Web addresses that one worker takes at a time: it waits for their slow ones together."""
 ROWS_TYPED = 1000
+USUAL_PHOTOGRAPH_BYTES = 50_000
+"""In an archive that is not yet opened."""
 ARCHIVES_COUNTED = 2
 NEAR_ENOUGH = 0.02
 """So small a rest of the frame budget is not worth another round."""
-
-
-@dataclass(frozen=True, slots=True)
-class LostFiles:
-    """Photographs whose masks a shard holds, and some of whose files are not there."""
-
-    unit: str
-    names: frozenset[int]
-    """Hashes of the photographs' names."""
 
 
 class JobInputs:
@@ -75,14 +63,16 @@ class JobInputs:
     def __init__(self, config: Config, urls: Sequence[str] | None = None) -> None:
         """`urls` stand for the list that the configuration names. GwmError where a new output would have no inputs."""
         found = Dataset.found(config.output)
-        self.config, self._found = config, found
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
+        self._ledger: Ledger | None = None
+        self.config, self._found = config, found
+        if found is not None:
+            self._found = found = follow_move(found, self.spec, config.decode, self.ledger)
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
         """The kinds that inputs may have; after a whole listing, those that they have."""
         self._kinds_seen = set[Kind]()
         self._urls, self._takes_archives = urls, found is None or found.record.has_keys
-        self._ledger: Ledger | None = None
         self._kept: list[Source] = []
         self._is_full = False
         self._others: Iterator[Source] | None = None
@@ -112,20 +102,19 @@ class JobInputs:
     def _listed(self) -> Iterator[Source]:
         """The inputs of all parts."""
         config = self.config
+        limits = self._found.record.list_options(config.decode) if self._found else config.decode
         frames = self._was_video if config.frames is None else config.frames
         if self._urls is not None:
             return ListedSources(usual="video").of(((url, {}) for url in self._urls), self.root, self.root)
         if isinstance(config, PrepareConfig):
-            return find_videos(
-                self.spec, self.root, frames=frames, archives=True, trust_lists=config.decode.trust_lists
-            )
+            return find_videos(self.spec, self.root, frames=frames, archives=True, limits=limits)
         return find_images(
             self.spec,
             self.root,
             frames=frames,
             archives=self._takes_archives,
             keep_columns=config.keep_columns,
-            trust_lists=config.decode.trust_lists,
+            limits=limits,
         )
 
     def kept_types(self) -> list[tuple[str, str]]:
@@ -146,11 +135,12 @@ class JobInputs:
 
         Those that have had the fewest come first. What a short or motionless video leaves, the next call gives away.
         """
-        config, self._ledger = self.config, ledger
+        config = self.config
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
         budget = min(config.max_frames, MAX_COUNT) // int((config.part or "1/1").partition("/")[2])
         num_frames, unfinished = 0, []
+        ledger.verify([*self])
         for source in self:
             held = [unit.entry for unit in ledger.find(source.name, source.size_bytes) if unit.is_current]
             num_frames += sum(entry.num_rows for entry in held)
@@ -169,6 +159,24 @@ class JobInputs:
         more = levelled(np.array(have), np.array(most), left, frames, videos)
         return {name: count for name, count in zip(names, more.tolist(), strict=True) if count}
 
+    @property
+    def output(self) -> Dataset | None:
+        """The job's output, if it was begun."""
+        return self._found
+
+    def has_only_images(self, count: int) -> bool:
+        """Whether the inputs of all parts begin with this many images, loose or in archives, and with no video."""
+        sources = iter(self) if self.config.part is None else self._listed()
+        first = next(sources, None)
+        if first is not None and first.kind == "archive":
+            sizes = (each.size_bytes or 0 for each in islice(chain([first], sources), count))
+            if not any(total >= count * USUAL_PHOTOGRAPH_BYTES for total in accumulate(sizes)):
+                return False
+            members = [*unpacked([first], self.config.decode, ROWS_TYPED, frames=bool(self.config.frames))]
+            return bool(members) and all(member.kind == "image" for member in members)
+        images = takewhile(lambda each: each and each.kind == "image", islice(chain([first], sources), count))
+        return sum(1 for _ in images) == count
+
     def num_videos(self) -> int:
         """About how many videos all parts of the job have together."""
         sources = iter(self) if self.config.part is None else self._listed()
@@ -179,16 +187,31 @@ class JobInputs:
     def _videos_of_an_archive(self) -> int:
         """The mean number of videos in the first archives, which are the same for all parts."""
         archives = [*islice((each for each in self._listed() if each.kind == "archive"), ARCHIVES_COUNTED)]
-        members = unpacked(archives, self.config.decode, sys.maxsize)
-        return max(1, round(sum(member.kind == "video" for member in members) / len(archives)))
+        members = unpacked(archives, self.config.decode, sys.maxsize, frames=self.config.frames)
+        return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
         """Whether a folder of pictures was taken for a video before; None where it is new."""
-        if self._ledger is None:
-            self._ledger = self._found.take_up() if self._found else Ledger([])
-        if self._ledger.knows(self._name_of(folder)):
+        ledger = self.ledger()
+        if ledger.knows(self._name_of(folder)):
             return True
-        return False if any(self._ledger.knows(self._name_of(picture)) for picture in pictures) else None
+        return False if len(ledger) and any(ledger.knows(self._name_of(each)) for each in pictures) else None
+
+    def ledger(self) -> Ledger:
+        """What the output held when this was first asked."""
+        if self._ledger is None:
+            self._ledger = self._found.take_up() if self._found else Ledger()
+        return self._ledger
+
+    def take_up(self, output: Dataset, *, retry: bool = False) -> Ledger:
+        """What the output holds now. The former `ledger` goes first, because it may take gigabytes."""
+        self.forget_ledger(output)
+        self._ledger = output.take_up(retry=retry)
+        return self._ledger
+
+    def forget_ledger(self, output: Dataset) -> None:
+        """Frees the `ledger` of an output that has changed."""
+        self._found, self._ledger = output, None
 
     def _name_of(self, url: str) -> str:
         """The name of a source; a folder of frames that is itself the root is called like it."""
@@ -205,15 +228,16 @@ class JobInputs:
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
         """The videos of which the dataset holds nothing yet."""
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
-        ledger = dataset.take_up() if videos and dataset else Ledger([])
+        ledger = self.ledger() if videos and dataset else Ledger()
+        ledger.verify(videos)
         new = (v for v in videos if not any(unit.is_current for unit in ledger.find(v.name, v.size_bytes)))
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
     def sweep(self, dataset: Dataset) -> None:
         """After pruning: removes side files without a video, and the ledger's lines about what has gone."""
-        matches, parts, entries = matched_by(self.spec), part_urls(dataset.url), dataset.entries()
-        SideFiles(dataset).sweep(entries, lambda name: matches(storage.follow(self.root, name)))
-        replace_parts(dataset.url, parts, entries)
+        matches = matched_by(self.spec)
+        SideFiles(dataset).sweep(dataset.table(), lambda name: matches(storage.follow(self.root, name)))
+        dataset.rewrite_ledger()
 
     def to_do(
         self, dataset: Dataset, ledger: Ledger, *, retry: bool = False, tidy: bool = False
@@ -223,6 +247,7 @@ class JobInputs:
         With `retry`, photographs that have no mask are tried again. `tidy` removes what the dataset holds of inputs
         whose files were replaced, before they are done again, and with `prune` what it holds of inputs that are gone.
         """
+        self._ledger = ledger
         allowed = self.clips_allowed(ledger)
         known, photographs = _Known(dataset, ledger, retry=retry), list[Source]()
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
@@ -244,67 +269,12 @@ class JobInputs:
                 yield from known.flush(tidy=tidy)
                 yield found
         yield from known.flush(tidy=tidy)
+        dataset.record_stamps(ledger)
         if dataset.root:
             known.look_for_gone(self, prune=self.config.prune and tidy)
         yield from known.flush(tidy=tidy)
         if photographs:
             yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
-
-
-def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:
-    """The photographs that lack a file in one of the folders: somebody has deleted it, or did not want it before.
-
-    They are found by one listing of the output, and in the ledger. Of photographs with one stem, some may be named that
-    lack none.
-    """
-    there = {url for url in storage.list_files(output.url) if url.endswith(".png")}
-    by_stem: dict[str, str] = {}
-    lost = set[int]()
-    for source in inputs if "image" in inputs.kinds else ():
-        if source.kind != "image":
-            continue
-        urls = [file_url(source.name, folder, ".png", output.naming) for folder in folders]
-        if not there.issuperset(urls):
-            lost.add(name_hash(source.name))
-        elif output.naming == "stem":
-            stem = urls[0]
-            lost |= {name_hash(name) for name in (source.name, by_stem.get(stem)) if name and stem in by_stem}
-            by_stem[stem] = source.name
-    entries = output.entries() if lost or "archive" in inputs.kinds else []
-    for entry in entries if lost else ():
-        keys = np.frombuffer(entry.keys, KEY)
-        names = lost.intersection(keys["name"][keys["size"] < HAS_ERROR].tolist())
-        if names and not entry.video_units:
-            yield LostFiles(entry.unit, frozenset(names))
-    archives = (
-        {source.name for source in inputs if source.kind == "archive"} if "archive" in inputs.kinds else ()
-    )
-    yield from _lost_of_archives(
-        [entry for entry in entries if entry.source in archives], output, folders, there
-    )
-
-
-def _lost_of_archives(
-    entries: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], there: set[str]
-) -> Iterator[LostFiles]:
-    """Only shards know the names of an archive's photographs; they are read where its folder has too few files."""
-    num_masks = Counter[str]()
-    for entry in entries:
-        num_masks[entry.source] += entry.num_rows - entry.num_errors
-    urls = sorted(there) if entries else []
-
-    def num_files(folder: str) -> int:
-        return bisect_right(urls, f"{folder}0") - bisect_right(urls, f"{folder}/")  # "0" follows "/"
-
-    for entry in entries:
-        if any(num_files(storage.join(folder, entry.source)) < num_masks[entry.source] for folder in folders):
-            names = frozenset(
-                name_hash(name)
-                for name in output.photographs_in(entry)
-                if not there.issuperset(file_url(name, folder, ".png", output.naming) for folder in folders)
-            )
-            if names:
-                yield LostFiles(entry.unit, names)
 
 
 class _Known:
@@ -316,14 +286,15 @@ class _Known:
         self._outdated: dict[str, set[int] | None] = {}
         """As in `Dataset.remove`."""
         self._side_files, self._outdated_videos = SideFiles(dataset), list[ShardEntry]()
-        self._counted: set[str] = set()
-        """Units of photographs that have been counted."""
+        self._counted: set[int] = set()
+        """Hashes of the units of photographs that have been counted."""
         self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
         """Numbers for the next outcomes that count units of earlier runs."""
 
     def without_plain(self, sources: Iterator[Source]) -> Iterator[Source | None]:
         """The sources less the photographs that are done and unchanged, and None after each batch of look-ups."""
         while some := list(islice(sources, LOOKED_UP_AT_ONCE)):
+            self._ledger.verify(some)
             places = self._ledger.plain_places(
                 [source.name for source in some], [source.size_bytes for source in some]
             )
@@ -348,7 +319,7 @@ class _Known:
     @cached_property
     def _former_names(self) -> dict[str, str]:
         """The names that versions gave which kept a URL's query, by today's names."""
-        entries = self._ledger.units_at(np.arange(len(self._ledger)))
+        entries = self._ledger.entries
         names = [entry.input_name for entry in entries if entry.video_units]
         if not self._dataset.record.has_keys:
             with ThreadPoolExecutor(READERS) as threads:
@@ -361,13 +332,10 @@ class _Known:
 
         A signed URL that has failed is tried again, for it may have been signed anew.
         """
-        held = self._find(source)
+        if not (held := self._find(source)):
+            return False
         held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done))
-        has_it = (
-            bool(held)
-            and held[0].is_current
-            and not (held[0].has_error and (self._retry or is_signed(source.url)))
-        )
+        has_it = held[0].is_current and not (held[0].has_error and (self._retry or is_signed(source.url)))
         for unit in held[has_it:]:
             self._take_out(source, unit.entry)
         if has_it:
@@ -376,8 +344,8 @@ class _Known:
 
     def _count_units(self, entries: Sequence[ShardEntry], num_errors: int = 0) -> None:
         """Counts units of photographs, each once, however many of its photographs are still there."""
-        new = [entry for entry in entries if entry.unit not in self._counted]
-        self._counted.update(entry.unit for entry in new)
+        new = [entry for entry in entries if hash(entry.unit) not in self._counted]
+        self._counted.update(hash(entry.unit) for entry in new)
         self._count(new, num_inputs=len(new), num_errors=num_errors)
 
     def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
@@ -426,7 +394,8 @@ class _Known:
 
     def _find(self, source: Source) -> list[Held]:
         held = self._ledger.find(source.name, source.size_bytes)
-        self._was_found[[unit.place for unit in held]] = True
+        for unit in held:
+            self._was_found[unit.place] = True
         return held
 
     def look_for_gone(self, inputs: JobInputs, *, prune: bool) -> None:
@@ -467,7 +436,7 @@ class _Known:
         if tidy and self._outdated_videos:
             self._side_files.remove(self._outdated_videos)
         if tidy and self._outdated:
-            self._dataset.remove(self._outdated)
+            self._dataset.remove(self._outdated, self._ledger)
         self._outdated, self._outdated_videos = {}, []
         for status, counts in self._counts.items():
             if any(counts.values()):

@@ -5,7 +5,7 @@ it, and write its shard. What comes back is its `Outcome`.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -21,6 +21,8 @@ Status = Literal["done", "skipped", "quarantined"]
 """Done in this run; done by an earlier one; given up, in this run or an earlier one."""
 Settled = Mapping[str, tuple[Status, int]]
 """Units that earlier runs have settled: their status, and how many of their images have no mask."""
+WAITING = "waiting"
+"""Among a unit's seconds: how long the worker with the network had been idle before it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +79,8 @@ class Unit(Timed):
     keys: bytes = b""
     """Hashes of its photographs or its video, by which the ledger finds it again."""
     video_units: int = 0
-    """As in `ShardEntry`."""
+    versions: bytes = b""
+    """These two as in `ShardEntry`."""
     input_units: int = 0
     """The number of units of its input, in the first of these; 0 in the others."""
     notes: Sequence[str] = ()
@@ -87,7 +90,13 @@ class Unit(Timed):
 
     def entry(self) -> ShardEntry:
         """Its line in the ledger while it has no shard."""
-        return ShardEntry(unit=self.unit, source=self.source, keys=self.keys, video_units=self.video_units)
+        return ShardEntry(
+            unit=self.unit,
+            source=self.source,
+            keys=self.keys,
+            video_units=self.video_units,
+            versions=self.versions,
+        )
 
 
 @dataclass(slots=True, kw_only=True)
@@ -241,7 +250,9 @@ class Outcome(Timed):
             **counts,
             **values,
         }
-        return Outcome(status=status, source=unit.source, entry=entry, **values)
+        return Outcome(
+            status=status, source=unit.source, entry=replace(entry, versions=unit.versions), **values
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -266,5 +277,5 @@ Ended = Failure | Outcome | Postponed
 
 def bare(unit: Unit) -> Unit:
     """The unit without its frames and what else its stages have added."""
-    names = ("unit", "source", "keys", "video_units", "input_units", "seconds")
+    names = ("unit", "source", "keys", "video_units", "versions", "input_units", "seconds")
     return Unit(**{name: getattr(unit, name) for name in names})

@@ -34,7 +34,7 @@ def _content(url: str) -> dict[str, Any]:
     path = storage.join(url, VALIDATION)
     try:
         found = dict(json.loads(storage.read_bytes(path))) if storage.exists(path) else {}
-        for key, kind in (("video_agreements", float), ("unscored_videos", bool)):
+        for key, kind in (("video_agreements", float), ("unscored_videos", bool), ("doubtful_scenes", str)):
             if key in found:
                 found[key] = {name: kind(value) for name, value in {**found[key]}.items()}
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
@@ -49,12 +49,18 @@ class Checks:
     agreements: dict[str, float] = field(default_factory=dict)
     unscored: dict[str, bool] = field(default_factory=dict)
     """Those in which nothing moves, or whose model need not follow motion: whether something unmarked moves."""
+    doubts: dict[str, str] = field(default_factory=dict)
+    """Those whose scenery has not stayed as their masks assume, and what was seen."""
 
     @staticmethod
     def read(url: str) -> "Checks":
         """Those of an output."""
         found = _content(url)
-        return Checks(found.get("video_agreements", {}), found.get("unscored_videos", {}))
+        return Checks(
+            found.get("video_agreements", {}),
+            found.get("unscored_videos", {}),
+            found.get("doubtful_scenes", {}),
+        )
 
     def __contains__(self, name: str) -> bool:
         return name in self.agreements or name in self.unscored
@@ -63,6 +69,11 @@ class Checks:
         """Replaces those of an output; `advice` is as in `judged`."""
         content = judged(self.agreements, advice) if self.agreements else {}
         content |= {"unscored_videos": dict(sorted(self.unscored.items()))} if self.unscored else {}
+        if self.doubts:
+            name, reason = min(self.doubts.items())
+            others = f" ({len(self.doubts) - 1:,} more videos are doubtful)" * (len(self.doubts) > 1)
+            warning = f"{content.get('warning', '')} {name} is doubtful: {reason}{others}."
+            content |= {"doubtful_scenes": dict(sorted(self.doubts.items())), "warning": warning.strip()}
         if content:
             write_validation(url, content)
         else:
@@ -91,6 +102,7 @@ def keep_videos(url: str, stays: Callable[[str], bool]) -> None:
     kept = Checks(
         {name: each for name, each in checks.agreements.items() if stays(name)},
         {name: each for name, each in checks.unscored.items() if stays(name)},
+        {name: each for name, each in checks.doubts.items() if stays(name)},
     )
     if kept != checks:
         kept.write(url, "look at them, and correct a few with gwm review")

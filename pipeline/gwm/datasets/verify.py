@@ -16,7 +16,8 @@ from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
 from gwm.datasets import ledger
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import READERS, Ledger, ShardEntry, is_unit, shard_entry, unit_of
+from gwm.datasets.input_index import Ledger
+from gwm.datasets.ledger import READERS, ShardEntry, is_unit, shard_entry, unit_of
 from gwm.datasets.side_files import PATHS, SideFiles
 from gwm_model.errors import first_line
 
@@ -62,7 +63,8 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
             if problem is not None:
                 problems.append(problem)
             if isinstance(found, ShardEntry) and (problem is None or problem.remedy == "rewrite the ledger"):
-                entries.append(found)
+                stamped = (each.versions for each in reversed(listed) if each.sha256 in ("", found.sha256))
+                entries.append(replace(found, versions=next(stamped, found.versions)))
             progress.advance()
     problems += [_missing(dataset.shard_url(unit)) for unit in expected]
     problems += [

@@ -13,6 +13,7 @@ from typing import Any
 from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
+from gwm.datasets.record import read_record
 from gwm.export.coco import write_coco, write_youtube_vis
 from gwm.export.cutouts import write_cutouts
 from gwm.export.flow import write_flo, write_kitti
@@ -76,6 +77,8 @@ def export(config: ExportConfig) -> dict[str, Any]:
     """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
     began = time.monotonic()
     write = _writer(config)
+    if config.masks is not None and (record := read_record(config.masks)):
+        config = replace(config, decode=record.list_options(config.decode))
     if config.format in WITH_IMAGES:
         made = mask_dataset(config).record
         decode = replace(config.decode, value_range=config.decode.value_range or made.value_range)

@@ -51,9 +51,10 @@ def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[
 
 
 def _lines(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[bytes]:
-    """Frames and pixels count from 1. CVAT needs a class and a visibility, where results have a place in the world."""
+    """Frames count from 1, and so do pixels, except for CVAT. It also needs a class and a visibility."""
+    origin = int(config.format != "cvat_mot")
     for row in track_rows(video, config, counts, hidden=True):
-        left, top, right, bottom = (row[side] + 1 for side in BOX)
+        left, top, right, bottom = (row[side] + origin for side in BOX)
         box = f"{left},{top},{right - left + 1},{bottom - top + 1}"
         rest = f"1,{int(not row['hidden'])}" if config.format == "cvat_mot" else "-1,-1,-1"
         yield f"{row['frame_index'] + 1},{row['object_id']},{box},1,{rest}\n".encode()

@@ -5,16 +5,18 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import groupby, islice
 from pathlib import PurePosixPath
 
+from gwm.common import storage
 from gwm.common.console import Progress, printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import checked_url, checked_urls
 from gwm.datasets.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
+from gwm.datasets.moves import with_inputs_nearby
 from gwm.datasets.names import safe_key
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.media.images import Mask
@@ -31,7 +33,17 @@ COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
 
 def mask_dataset(config: ExportConfig) -> Dataset:
     """The masks to export; GwmError where there are none."""
-    return Dataset.read(str(config.masks), kind="masks")
+    return _located(Dataset.read(str(config.masks), kind="masks"))
+
+
+def _located(masks: Dataset) -> Dataset:
+    """An export asks often, and a search for inputs that have moved reads the ledger."""
+    if not masks.root or not storage.is_local(masks.root) or storage.exists(masks.root):
+        return masks
+    return _searched(masks)
+
+
+_searched = lru_cache(maxsize=1)(with_inputs_nearby)
 
 
 def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counter[str]:

@@ -154,7 +154,7 @@ def objects_table(recordings: Recordings) -> Table:
     def rows() -> Iterator[Row]:
         for video in recordings:
             zones = recordings.zones_of(video)
-            for number, sums in track_sums(track_rows(video, config, counts, hidden=True), zones).items():
+            for number, sums in track_sums(track_rows(video, config, counts), zones).items():
                 first_s, last_s = sums.first["time_s"], sums.last["time_s"]
                 counts["objects"] += 1
                 yield {

@@ -2,13 +2,13 @@
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import cv2
 
-from gwm.common.console import say_once
+from gwm.common.console import printable, say_once
 from gwm.config import ExportConfig
 from gwm.datasets.masks import box_of, decode_mask, readable_mask
 from gwm.export.objects import object_columns
@@ -20,6 +20,7 @@ from gwm.media.sandbox import sandboxed
 from gwm.recordings.events import recorded_rows
 
 BOX = ("left", "top", "right", "bottom")
+STEADY_SHARE = 0.9
 LEAST_STEP = 0.1
 """Of the root of an object's area. Masks tremble by less, which would add up to a path of something that rests."""
 
@@ -27,23 +28,34 @@ LEAST_STEP = 0.1
 def track_rows(
     video: VideoMasks, config: ExportConfig, counts: Counter[str], *, hidden: bool = False
 ) -> Iterator[Row]:
-    """A row for each object in each frame, by frame and number; with `hidden`, also between two sightings."""
+    """A row for each object in each frame, by frame and number; with `hidden`, also where it may be hidden."""
     if not (columns := object_columns(mask_dataset(config))):
         say_once(
             "gwm: all that a mask shows is object 1; gwm segment with write_objects=true tells objects apart."
         )
     returns = _returns(video, columns, config) if hidden and columns else {}
-    last_seen: dict[int, Row] = {}
+    last_seen, numbers, frames_with = dict[int, Row](), set[int](), Counter[int]()
     for rows in _frames(video, columns, config, counts):
         for row, seen in zip(rows, _measure(video, rows, config), strict=True):
             for number in seen.keys() & returns.keys():
                 if returns[number] and returns[number][0]["time_s"] <= row["time_s"]:
                     returns[number].popleft()
             last_seen = {number: each for number, each in (last_seen | seen).items() if returns.get(number)}
-            for number in sorted({*seen, *last_seen}):
+            numbers |= seen.keys()
+            frames_with[len(seen)] += 1
+            places = {
+                number: _between(last_seen[number], returns[number][0], row["time_s"])
+                for number in last_seen.keys() - seen.keys()
+            }
+            places = {
+                number: place
+                for number, place in places.items()
+                if _may_be_hidden(last_seen[number], returns[number][0], place, seen.values())
+            } | seen
+            for number in sorted(places):
                 counts["rows"] += 1
                 yield {
-                    **(seen.get(number) or _between(last_seen[number], returns[number][0], row["time_s"])),
+                    **places[number],
                     "video": video.name,
                     "frame_index": row["frame_index"],
                     "time_s": round(row["time_s"], 3),
@@ -51,6 +63,36 @@ def track_rows(
                     "object_id": number,
                     "hidden": number not in seen,
                 }
+    for count, num_frames in frames_with.most_common(1):
+        if 1 < count < len(numbers) and num_frames >= STEADY_SHARE * frames_with.total():
+            say_once(
+                f"gwm: nearly every frame of {printable(video.name)} shows {count} objects, but it has "
+                f"{len(numbers)} tracks. If none enters or leaves, run gwm segment with tracks.num_objects={count}."
+            )
+
+
+def _may_be_hidden(before: Row, after: Row, place: Row, seen: Collection[Row]) -> bool:
+    """Whether an object may be at a place between two sightings: one is missing, and something there can hide it.
+
+    That is another object, or scenery if it comes back close to where it went. Otherwise its track has passed to
+    another object, or its way is unknown.
+    """
+    if len(seen) >= max(before["num_seen"], after["num_seen"]):
+        return False
+    size = max(
+        before["right"] - before["left"],
+        before["bottom"] - before["top"],
+        after["right"] - after["left"],
+        after["bottom"] - after["top"],
+    )
+    return _gap(before, after) <= size or any(_gap(place, other) <= 0 for other in seen)
+
+
+def _gap(one: Row, other: Row) -> float:
+    """The distance between two boxes; not above 0 where they touch."""
+    return float(
+        max(max(one[low], other[low]) - min(one[high], other[high]) for low, high in (BOX[::2], BOX[1::2]))
+    )
 
 
 def _frames(
@@ -72,6 +114,7 @@ def _frames(
                 counts["low_object_score"] += 1
             with readable_mask(video.name):
                 row["objects"] = dict(zip(numbers, masks, strict=True)) if is_kept else {}
+            row["num_seen"] = len(row["objects"])
         yield rows
 
 
@@ -117,12 +160,15 @@ def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
                     "y": round(top + moments["m01"] / moments["m00"], 2),
                     "area_px": int(moments["m00"]),
                     "time_s": row["time_s"],
+                    "num_seen": row["num_seen"],
                 }
     return found
 
 
 def zones_at(row: Row, zones: Mapping[str, Mask]) -> list[str]:
-    """The zones that hold an object's centre of mass."""
+    """The zones that hold an object's centre of mass; none while it is hidden, for then its place is a guess."""
+    if row.get("hidden"):
+        return []
     return sorted(name for name, mask in zones.items() if mask[int(row["y"] + 0.5), int(row["x"] + 0.5)])
 
 
@@ -145,11 +191,11 @@ class TrackSums:
 
     def add(self, row: Row, zones: Sequence[str]) -> None:
         """Takes its next row."""
-        self.entries.update(zone for zone in zones if zone not in self.zones)
-        self.last, self.zones = row, zones
-        for zone in zones:
-            self.seconds[zone] += row["duration_s"]
         if not row["hidden"]:
+            self.entries.update(zone for zone in zones if zone not in self.zones)
+            self.last, self.zones = row, zones
+            for zone in zones:
+                self.seconds[zone] += row["duration_s"]
             self.seen_s += row["duration_s"]
             self.num_seen += 1
             self.area_px += row["area_px"]

@@ -1,6 +1,8 @@
 """Optical flow of a clip's frames to their neighbours: the stage that holds the network."""
 
 from collections.abc import Iterator
+from dataclasses import replace
+from typing import cast, get_args
 
 import cv2
 import numpy as np
@@ -50,6 +52,19 @@ def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | Flow
     if config.estimate_flow.files is not None:
         return FlowFiles(config.estimate_flow, config.decode)
     return load_estimator(config.estimate_flow, device)
+
+
+def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
+    """Copies downloaded RAFT weights into the job's output, so that a cluster's machines need not fetch them."""
+    from gwm_model.flow.raft_weights import RaftName, downloaded_checkpoint
+
+    config = job.config.estimate_flow
+    is_raft = config.has_network and config.estimator in get_args(RaftName)
+    if not is_raft or not (file := downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)):
+        return job
+    if not storage.exists(copy := storage.join(job.output.url, "models", file.name)):
+        storage.write_bytes(copy, file.read_bytes())
+    return replace(job, config=replace(job.config, estimate_flow=replace(config, weights=copy)))
 
 
 class EstimateFlow(Stage[Clip, Clip]):

@@ -4,11 +4,12 @@ from dataclasses import replace
 from typing import Any
 
 from gwm.common.console import say
+from gwm.common.local_ray import is_one_machine
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.to_do import JobInputs
 from gwm.flow.decode_clip import DecodeClip
-from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.job import Job
@@ -45,10 +46,11 @@ def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
     """Writes the shards that a begun job lacks; returns its summary."""
+    shared = job if is_one_machine(job.config.placement) else with_shared_weights(job)
     stages = (
         PlanClips(job),  # a video -> its clips; reads packets
         DecodeClip(job),  # bound by the codec
-        EstimateFlow(job),  # bound by the network, which every worker of its pool holds
+        EstimateFlow(shared),  # bound by the network, which every worker of its pool holds
         WriteFlowShard(job),  # bound by storage
     )
     with run.start(job, workload, unit="clips") as running:
@@ -74,4 +76,4 @@ def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
 
 
 def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:
-    return job.config.max_frames is not None and bool(videos.clips_allowed(job.output.take_up()))
+    return job.config.max_frames is not None and bool(videos.clips_allowed(videos.ledger()))

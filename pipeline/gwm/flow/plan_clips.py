@@ -9,8 +9,9 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.datasets.budget import passes
 from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import input_key
+from gwm.datasets.ledger import input_key, input_versions
 from gwm.datasets.units import Clip, Input, SampledClip, Unit
+from gwm.inputs.checksums import checksum
 from gwm.job import Job
 from gwm.media.frames import all_frames
 from gwm.media.runs import keyframes_before
@@ -22,6 +23,7 @@ from gwm.planning import (
     attempted,
     check_size,
     clip_spans,
+    frames_as_begun,
     in_runs,
     index_as_begun,
     missing_end,
@@ -58,13 +60,15 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             unit=self._unit(source, "video"),
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
+            versions=input_versions([checksum(source)], [source]),
         )
         if source.kind != "archive":
             plans = [attempted(self.name(), whole, partial(self._plan, source))]
         else:
-            contents, plans = opened(self.name(), whole, source, self._config.decode)
+            frames = frames_as_begun(unit.begun, self._config.frames)
+            contents, plans = opened(self.name(), whole, source, self._config.decode, frames=frames)
             for member in contents.members:
-                if member.kind == "video":
+                if member.kind != "image":
                     video = Unit(unit=self._unit(member, "video"), source=member.name)
                     plans.append(attempted(self.name(), video, partial(self._plan, member)))
         num_removed = remove_outdated(self._output, unit, plans)

@@ -43,7 +43,9 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
         raise ValueError("a clip must have its flow first")
     made_by = {"source": clip.source, **_made_by(flow, config)}
     schema = flow_schema(config.gaps, flow.height_px, flow.width_px, made_by)
-    schema = schema.with_metadata({**schema.metadata, **shard_metadata(clip.keys, clip.video_units)})
+    schema = schema.with_metadata(
+        {**schema.metadata, **shard_metadata(clip.keys, clip.video_units, clip.versions)}
+    )
     pictures = (frame.transpose(1, 2, 0) for frame in frames)
     images = [encode_image(resize_image(picture, flow.height_px, flow.width_px)) for picture in pictures]
     sizes = (flow.height_px, flow.width_px, clip.source_height_px, clip.source_width_px)

@@ -8,7 +8,7 @@ import re
 import tarfile
 import zipfile
 import zlib
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -33,6 +33,8 @@ ANNOTATION = re.compile(
 )
 """In names of fields that are made of a photograph, and are none."""
 PHOTOGRAPH = re.compile(r"rgb|image|img|photo|colou?r|input|orig|video")
+NUMBERED = re.compile(r"[\d\s].*\.")
+"""In a field that is rather part of a name: `1.jpg` of `cat.1.jpg`."""
 FIELDS_NAMED = 4
 SAMPLES_COMPARED = 32
 """So many more than are wanted show which fields a tar's samples have."""
@@ -62,6 +64,8 @@ class Index:
     """Sentences that say which fields of its samples were taken."""
     paths_elsewhere: Sequence[str] = ()
     """The paths that rows may name instead of holding their bytes."""
+    images: Sequence[Entry] = ()
+    """All images of a tar or a zip, of whatever field: they may be the frames of videos."""
 
 
 def clean_name(name: str) -> str:
@@ -77,8 +81,13 @@ def split_field(name: str) -> tuple[str, str]:
     return posixpath.join(folder, stem), ending
 
 
-def one_of_each_sample(entries: Sequence[Entry], tar_field: str | None) -> tuple[list[Entry], list[str]]:
-    """The images and videos that stand for a tar's samples by decode.tar_field, and what to say of the choice."""
+def one_of_each_sample(
+    entries: Sequence[Entry], tar_field: str | None, described: Collection[str] = ()
+) -> tuple[list[Entry], list[str]]:
+    """The images and videos that stand for a tar's samples by decode.tar_field, and what to say of the choice.
+
+    Images that each have a JSON file of their own stem, which is among those `described`, are samples by themselves.
+    """
     if tar_field == ALL_FIELDS:
         return [*entries], []
     named, samples = [(entry, *split_field(entry.name)) for entry in entries], defaultdict[str, set[str]](set)
@@ -92,7 +101,11 @@ def one_of_each_sample(entries: Sequence[Entry], tar_field: str | None) -> tuple
             f"gwm: samples without the field {tar_field} are left out (decode.tar_field); they have {others}."
         )
         return chosen, [note] if lacking else []
-    apart = _only_alike(samples)
+    stems = {
+        (sample, posixpath.splitext(entry.name)[0]) for entry, sample, ending in named if _is_wanted(ending)
+    }
+    num_described = Counter(sample for sample, stem in stems if stem in described)
+    apart = _only_alike(samples) | {sample for sample, count in num_described.items() if count > 1}
     best = {sample: min(own, key=_rank) for sample, own in samples.items() if sample not in apart}
     passed = {ending for sample in best for ending in samples[sample] - {best[sample]}}
     taken = {best[sample] for sample in best if len(samples[sample]) > 1}
@@ -123,7 +136,7 @@ def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
     Numbered views of samples look the same, but many samples share a few numbers.
     """
     numbered = {
-        sample: {each for each in own if re.search(r"[\d\s].*\.", each) and _is_wanted(each)}
+        sample: {each for each in own if NUMBERED.search(each) and _is_wanted(each)}
         for sample, own in samples.items()
     }
     several = {sample: own for sample, own in numbered.items() if len(own) > 1}
@@ -149,6 +162,9 @@ class _Samples:
         self._keep, self._keys_are_stems = keep, keys_are_stems
         self._fields = defaultdict[str, dict[str, object]](dict)
         self.found: list[tuple[Entry, str]] = []
+        self.described = set[str]()
+        """The stems of the JSON files."""
+        self.notes: list[str] = []
 
     def add(
         self, position: int, given: str, size_bytes: int, opened: Callable[[], IO[bytes]]
@@ -162,20 +178,49 @@ class _Samples:
             key = given[: len(given) - len(ending) - 1] if self._keys_are_stems else given
             self.found.append((Entry(position, name, kind, printable(key)), sample))
             return self.found[-1][0]
-        if self._keep and size_bytes <= SIDECAR_BYTES and (ending == "json" or ending in self._keep):
-            with suppress(UnitError, ValueError, RecursionError, *BROKEN):
-                text = opened().read(size_bytes).decode(errors="replace")
-                fields = json.loads(text) if ending == "json" else {}
-                fields = {**(fields if isinstance(fields, dict) else {}), ending: text}
-                self._fields[sample] |= {each: fields[each] for each in self._keep if each in fields}
+        stem, suffix = posixpath.splitext(name)
+        if suffix == ".json":
+            self.described.add(stem)
+        field_name = ending if ending in self._keep else suffix[1:]
+        if self._keep and (suffix == ".json" or field_name in self._keep):
+            owner = sample if field_name == ending else stem
+            try:
+                self._fields[owner] |= self._read(opened, size_bytes, field_name, is_json=suffix == ".json")
+            except (UnitError, ValueError, RecursionError, *BROKEN):
+                self.notes = [
+                    f"gwm: some {suffix} files in archives are damaged or over 1 MiB, so their keep_columns are empty."
+                ]
         return None
 
+    def _read(
+        self, opened: Callable[[], IO[bytes]], size_bytes: int, name: str, *, is_json: bool
+    ) -> dict[str, object]:
+        if size_bytes > SIDECAR_BYTES:
+            raise ValueError(size_bytes)
+        text = opened().read(size_bytes).decode("utf-8-sig", errors="replace")
+        fields = json.loads(text) if is_json else {}
+        fields = {**(fields if isinstance(fields, dict) else {}), name: text}
+        return {each: fields[each] for each in self._keep if each in fields}
+
     def entries(self) -> list[Entry]:
-        """The images and videos, each with the columns of its sample."""
-        return [
-            entry._replace(columns=kept(self._fields.get(sample, {}), self._keep))
-            for entry, sample in self.found
-        ]
+        """The images and videos, each with the columns of the files that have its name, or else of its sample.
+
+        `ball.json` describes `ball.jpg` and `ball.depth.png`, but beside these not `ball.1.jpg`.
+        """
+        plain = {sample for entry, sample in self.found if posixpath.splitext(entry.name)[0] == sample}
+
+        def columns(entry: Entry, sample: str) -> Columns:
+            stem = posixpath.splitext(entry.name)[0]
+            is_other = sample in plain and (
+                stem in self.described or NUMBERED.search(split_field(entry.name)[1])
+            )
+            owners = (stem, entry.name) if is_other else (sample, stem, entry.name)
+            return kept(
+                {name: value for each in owners for name, value in self._fields.get(each, {}).items()},
+                self._keep,
+            )
+
+        return [entry._replace(columns=columns(entry, sample)) for entry, sample in self.found]
 
 
 class TarReader:
@@ -203,7 +248,11 @@ class TarReader:
                         break
         except (*BROKEN, ValueError, RecursionError):
             found.damage = "is cut off or damaged"
-        entries, found.notes = one_of_each_sample(samples.entries(), tar_field)
+        entries, notes = one_of_each_sample(every := samples.entries(), tar_field, samples.described)
+        found.notes, found.images = (
+            [*notes, *samples.notes],
+            [entry for entry in every if entry.kind == "image"],
+        )
         if samples.found and not entries:
             found.damage = found.damage or f"has no sample with the field {tar_field} (decode.tar_field)"
         found.entries = entries[:at_most]
@@ -284,7 +333,10 @@ class ZipReader:
         for number, member in enumerate(self._zip.infolist()):
             if not member.filename.endswith("/"):
                 samples.add(number, member.filename, member.file_size, partial(self._open, member))
-        return Index(entries=samples.entries())
+        entries = samples.entries()
+        return Index(
+            entries=entries, notes=samples.notes, images=[each for each in entries if each.kind == "image"]
+        )
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
         """A member and its size, beyond which nothing is unpacked; UnitError if another one is there."""

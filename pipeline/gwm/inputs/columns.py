@@ -52,6 +52,22 @@ def column_of(values: Iterable[Value], type_name: str) -> pa.Array:
     )
 
 
+def misfit_notes(rows: Sequence[Columns], types: Sequence[tuple[str, str]]) -> list[str]:
+    """A message for each column in which `column_of` loses a value of these rows."""
+    by_name = dict(types)
+    lost = {
+        name
+        for row in rows
+        for name, value in row
+        if value is not None and by_name.get(name, "string") != "string" and not _fits(value, by_name[name])
+    }
+    return [
+        f"gwm: keep_columns: the first rows made {name} a column of {by_name[name]}, so later values of "
+        "another type are left empty."
+        for name in sorted(lost)
+    ]
+
+
 def _fits(value: Value, type_name: str) -> bool:
     if isinstance(value, bool):
         return type_name == "bool"

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import lru_cache
 from io import BytesIO
 from itertools import islice
 from typing import BinaryIO, NamedTuple, TypeVar, cast
@@ -19,7 +20,7 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.common.storage_errors import is_about_one_file, was_replaced
 from gwm.config import DecodeLimits
-from gwm.inputs.archives import BROKEN, Entry, Index, TarReader, ZipReader
+from gwm.inputs.archives import ALL_FIELDS, BROKEN, Entry, Index, TarReader, ZipReader
 from gwm.inputs.kinds import (
     A_SUFFIX,
     ARCHIVE_SUFFIXES,
@@ -36,6 +37,7 @@ from gwm.inputs.kinds import (
     member_at,
     suffix_of,
 )
+from gwm.inputs.layouts import FRAMES_SUFFIX, annotation_members, frames_by_video, video_of_member
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
 from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
 from gwm.inputs.tiff import TIFF_MARK, is_stack
@@ -45,7 +47,8 @@ from gwm_model.errors import first_line
 Reader = TarReader | ZipReader | ParquetReader
 T = TypeVar("T")
 
-STORAGES = (*storage.S3, "gs", "gcs", "hf", "az", "abfs", "abfss")
+BUCKETS = (*storage.S3, *storage.GCS, *storage.AZURE)
+STORAGES = (*BUCKETS, "hf")
 """Where a fault that is not about one file ends the job."""
 READERS, READ_AT_ONCE = 32, 1000
 """Threads that look into files without a suffix, and files that are listed before they do."""
@@ -137,14 +140,13 @@ def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
 
 def with_size(source: Source) -> Source:
     """The source with its size, which entries of a list lack; a missing file and an archive's member have none."""
-    if source.size_bytes is not None:
+    if source.size_bytes is not None or member_at(source.url):
         return source
     with suppress(UnitError), present(source.url):
         if source.kind == "frames":
             sizes = [size for _, size in storage.list_file_sizes(source.url, is_deep=False)]
             return replace(source, size_bytes=sum(sizes))
-        if member_at(source.url) is None:
-            return replace(source, size_bytes=storage.size_bytes(source.url))
+        return replace(source, size_bytes=storage.size_bytes(source.url))
     return source
 
 
@@ -172,9 +174,9 @@ def read_input(url: str, *, max_bytes: int, timeout_s: float, skip_noai: bool = 
     return content
 
 
-def is_s3_object(url: str) -> bool:
-    """Whether an input is an object of its own on S3, and no member of an archive."""
-    return url.partition("://")[0] in storage.S3 and member_at(url) is None
+def is_bucket_object(url: str) -> bool:
+    """Whether an input is an object of its own in a bucket, and no member of an archive."""
+    return url.partition("://")[0] in BUCKETS and member_at(url) is None
 
 
 def read_if_small(url: str) -> bytes | None:
@@ -226,14 +228,25 @@ def read_contents(
     keep_columns: Sequence[str] = (),
     at_most: int | None = None,
     limits: DecodeLimits = DecodeLimits(),  # noqa: B008  it is frozen
+    frames: bool | None = False,
 ) -> Contents:
     """What an archive holds, or at least its first `at_most` members; UnitError if it cannot be opened.
 
     A member is named by its path below the archive's name. A second one of that path gets a folder, by its position.
+    With `frames`, numbered images are videos; with None, only if the archive has no video and they clearly are.
     """
     with _errors_of(archive.url), storage.open_read(archive.url) as file:
         reader = _reader(archive.url, file)
         index = reader.index(keep_columns, at_most, limits.tar_field)
+        if (
+            frames is not False
+            and index.images
+            and (frames or all(each.kind == "image" for each in index.entries))
+        ):
+            _join_frames(
+                index if at_most is None else (index := reader.index(keep_columns, None, limits.tar_field)),
+                frames,
+            )
         index.entries = [*_with_stacks(reader, index)]
     reach = Reach(_folder_of(archive.url), limits.trust_lists)
     for path in index.paths_elsewhere:
@@ -252,6 +265,54 @@ def read_contents(
     return Contents(
         [*members.values()], index.damage and f"{archive.name} {index.damage}", index.seek_cost, notes
     )
+
+
+def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[Entry]], set[str]]:
+    """The frames of each video in an archive, and the names of its annotations."""
+    by_name = {entry.name: entry for entry in index.images}
+    annotations = annotation_members(by_name)
+    videos = frames_by_video((name for name in by_name if name not in annotations), is_told=is_told)
+    return {video: [by_name[name] for name in names] for video, names in videos.items()}, annotations
+
+
+def _join_frames(index: Index, is_told: bool | None) -> None:
+    """Replaces the frames among an archive's entries by their videos."""
+    videos, annotations = _videos_among(index, is_told=bool(is_told))
+    if videos:
+        others = [
+            each
+            for each in index.entries
+            if each.kind != "image"
+            or (each.name not in annotations and video_of_member(each.name) not in videos)
+        ]
+        joined = (
+            own[0]._replace(name=name, kind="frames", key=name.removesuffix(FRAMES_SUFFIX))
+            for name, own in videos.items()
+        )
+        index.entries = [*others, *joined]
+        index.notes = (
+            []
+            if is_told
+            else ["gwm: numbered images in archives are taken for videos; frames=false changes that."]
+        )
+        index.notes += ["gwm: the annotations (masks) beside the frames in archives are left out."] * bool(
+            annotations
+        )
+
+
+def frames_in_archive(url: str) -> list[str]:
+    """The URLs of the frames of a video that `read_contents` has found; UnitError if they are there no more."""
+    member = cast("Member", member_at(url))
+    with _errors_of(url):
+        reader = held_reader(member.archive)
+        if not (frames := _frames_in(reader).get(member.name)):
+            raise UnitError("its archive has changed")
+    return [Member(member.archive, entry.position, entry.name).url for entry in frames]
+
+
+@lru_cache(maxsize=1)  # an archive may hold a thousand videos
+def _frames_in(reader: Reader) -> dict[str, list[Entry]]:
+    return _videos_among(reader.index((), None, ALL_FIELDS), is_told=True)[0]
 
 
 class _Held(NamedTuple):

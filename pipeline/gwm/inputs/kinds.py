@@ -2,7 +2,7 @@
 
 import posixpath
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from gwm_model.decoding import HEIF_MARK
@@ -85,6 +85,10 @@ class Source:
     key: str | None = None
     """What its list or archive calls it, without secrets."""
     columns: Columns = ()
+    version: str = field(default="", compare=False)
+    """As in `listing.File`; empty for the entries of a list."""
+    span_s: tuple[float, float] | None = None
+    """The start and end of the clip of a video that its list names; NaN where its row cannot be read."""
 
 
 class Member(NamedTuple):

@@ -11,6 +11,7 @@ from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, EstimateFlowConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.model import Model, check_precision, fresh_segmenter
+from gwm.datasets.moves import follow_inputs, listing_digest
 from gwm.flow.estimate_flow import load_estimator
 from gwm.job import Job
 from gwm.learning.example_images import ExampleSearch, Picture, read_example
@@ -45,6 +46,8 @@ class LearningPlan:
     examples: Mapping[Picture, Example] = field(default_factory=dict)
     is_finished: bool = False
     """By an earlier run; then no inputs were chosen."""
+    listing: str = ""
+    """As in `DatasetRecord`."""
 
     @property
     def only_fits_examples(self) -> bool:
@@ -62,13 +65,12 @@ def plan_learning(
 ) -> LearningPlan:
     """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
     if sources is None:
-        sources = find_images(
-            config.images, frames=config.frames, archives=True, trust_lists=config.decode.trust_lists
-        )
+        sources = find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
     given = iter(sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
     job, objective = open_job(config, masks, first)
+    follow_inputs(job.output.url, config.images, first)
     job.check_output()
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
         return LearningPlan(job=job, objective=objective, is_finished=True)
@@ -77,7 +79,12 @@ def plan_learning(
     found = search.pictures(config.images).items()
     examples = {picture: Example(*read_example(picture, mask, job.config.decode)) for picture, mask in found}
     plan = LearningPlan(
-        job=job, objective=objective, photographs=photographs, videos=videos, examples=examples
+        job=job,
+        objective=objective,
+        photographs=photographs,
+        videos=videos,
+        examples=examples,
+        listing=listing_digest(first),
     )
     if not plan.only_fits_examples:
         check(job, photographs, videos if needs_flow or photographs else ())
@@ -113,7 +120,7 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
     for source in sources:
         {"image": photographs, "archive": archives}.get(source.kind, videos).add(source)
     members_each = ARCHIVES_OPENED * config.max_photographs // max(1, len(archives.chosen()))
-    for source in unpacked(archives.chosen(), config.decode, members_each):
+    for source in unpacked(archives.chosen(), config.decode, members_each, frames=bool(config.frames)):
         (photographs if source.kind == "image" else videos).add(source)
     if not photographs.chosen() and not videos.chosen():
         raise GwmError(f"There is no image or video that can be read in {config.images}.")

@@ -17,6 +17,7 @@ from gwm.config import DecodeLimits
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import Inputs, MaskRow
 from gwm.datasets.model import Model, expectation
+from gwm.datasets.moves import nearby
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.learning.example_images import (
     ExampleSearch,
@@ -52,7 +53,7 @@ class ReviewSession:
     def __init__(self, masks: Dataset, images: str, folder: str, limits: DecodeLimits, device: str) -> None:
         """`see` must follow."""
         self._masks, self._images, self._limits, self._device = masks, images, limits, device
-        self._model = Model.open(str(masks.record.text("model")))
+        self._model = Model.open(nearby(str(masks.record.text("model")), masks.url))
         self.folder = folder
         self._finders = {0: ObjectFinder(segmenter=self._model.segmenter(device))}
         """The dataset's model, and the latest one, by the number of its fit."""

@@ -15,6 +15,7 @@ from typing import Any, cast
 from gwm.common import storage
 from gwm.common.console import inform
 from gwm.datasets.model import QUICK_MARK, Model, describe_backbone, write_segmenter
+from gwm.datasets.record import update_record
 from gwm.datasets.validation import read_validation
 from gwm.learning.examples import fit_to_examples, without_examples
 from gwm.learning.motion import input_scale, learn_from_motion
@@ -63,6 +64,8 @@ def learn(
         storage.delete(storage.join(plan.job.output.url, QUICK_MARK))  # of a run that was killed
         inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
+    if plan.listing and not job.output.record.listing:
+        update_record(job.output.url, job.output.record.values, listing=plan.listing)
     plan, learned = replace(plan, job=job), Learned(model=job.model)
     for step in steps or steps_of(plan):
         learned = step(run, plan, learned)

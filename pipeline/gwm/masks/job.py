@@ -9,9 +9,10 @@ from gwm.common.console import Progress
 from gwm.common.fingerprint import Scalar
 from gwm.config import SegmentConfig
 from gwm.datasets.flow_reader import open_flow_dataset
+from gwm.datasets.lost_files import lost_files
 from gwm.datasets.model import Model, refinement_for
 from gwm.datasets.names import CUTOUTS
-from gwm.datasets.to_do import JobInputs, lost_files
+from gwm.datasets.to_do import JobInputs
 from gwm.datasets.units import InputVideo
 from gwm.job import Job
 from gwm.masks.load_chunk import LoadChunk

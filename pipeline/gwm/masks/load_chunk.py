@@ -10,8 +10,10 @@ from gwm.common.console import Progress, printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.flow_reader import read_video_flow
-from gwm.inputs.files import is_s3_object, read_if_small
-from gwm.inputs.kinds import is_web, member_at
+from gwm.datasets.ledger import input_versions
+from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
+from gwm.inputs.files import is_bucket_object, read_if_small
+from gwm.inputs.kinds import Source, is_web, member_at
 from gwm.inputs.web import Downloads, Fetched
 from gwm.job import Job
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
@@ -70,31 +72,42 @@ class ChunkLoader:
     def load(self, chunk: Chunk) -> LoadedImages:
         """The images of a chunk. UnitError if none of a video's frames can be decoded."""
         if isinstance(chunk, ImageChunk):
-            if chunk.ahead:
-                self._ahead.close()
-                self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
-            return load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead)
+            return self._load_images(chunk)
         start = chunk.start - chunk.window_start
         spec = chunk.predictor.frame_spec(self._job, (chunk.height_px, chunk.width_px))
         if spec.needs_anchors:
             if self._held != (chunk.video, chunk.window_start):
                 self._held = chunk.video, chunk.window_start
                 self._chunks = self._load_window(chunk, spec)
-            loaded = self._chunks[start]
+            frames = self._chunks[start]
         else:
-            loaded = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
+            frames = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
         chunk.notes = [*chunk.notes, *chunk.files.notes(chunk.source, self._config.decode)]
         if not chunk.is_continued:
             self._held, self._chunks = ("", 0), {}
             if chunk.files.kind == "video":
                 sandboxed(self._config.decode, close_video)
-        if isinstance(loaded, UnitError):
-            raise loaded
+        if isinstance(frames, UnitError):
+            raise frames
+        loaded = frames
         if self._config.flow is not None:
             positions = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], positions)
         if spec.decoding_share:
             Progress.within_unit(spec.decoding_share, chunk.unit)
+        return loaded
+
+    def _load_images(self, chunk: ImageChunk) -> LoadedImages:
+        """Reads still images, and gives the chunk the `versions` of those that are files of their own."""
+        if chunk.ahead:
+            self._ahead.close()
+            self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
+        checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
+        loaded = load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead, checksums)
+        if checksums:
+            chunk.versions = input_versions(
+                (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
+            )
         return loaded
 
     def for_gpu(self, loaded: LoadedImages) -> LoadedImages:
@@ -136,18 +149,29 @@ class ChunkLoader:
 
 
 def load_stills(
-    files: FrameList, limits: DecodeLimits, num_threads: int = 1, ahead: Downloads | None = None
+    files: FrameList,
+    limits: DecodeLimits,
+    num_threads: int = 1,
+    ahead: Downloads | None = None,
+    checksums: dict[str, int] | None = None,
 ) -> LoadedImages:
     """Reads still images, downscaled; one that cannot be read has its error.
 
-    Those on the web are fetched all at once, unless they are the next ones `ahead`. Those on S3 are read ahead.
+    Those on the web are fetched all at once, unless they are the next ones `ahead`. Those in buckets are read ahead.
+    `checksums` receives that of each file, by its URL.
     """
     downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
     def fetch(url: str) -> tuple[str, Fetched | None]:
-        return url, read_if_small(url) if is_s3_object(url) else downloads.result(url)
+        content = read_if_small(url) if is_bucket_object(url) else downloads.result(url)
+        if checksums is not None and not is_web(url):
+            source = Source(url=url, name=url, kind="image")
+            checksums[url] = checksum_of_bytes(content) if isinstance(content, bytes) else checksum(source)
+        return url, content
 
-    num_ahead = OBJECTS_AHEAD if any(map(is_s3_object, files.urls)) else 0  # an archive is read in its order
+    num_ahead = (
+        OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0
+    )  # an archive is read in its order
     read = each_sandboxed(
         limits,
         downscale_fetched,

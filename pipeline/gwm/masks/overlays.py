@@ -6,12 +6,14 @@ from typing import Any
 
 from gwm.common import storage
 from gwm.common.console import Progress, say
+from gwm.common.listing import in_order
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.names import CUTOUTS, cutout_url, overlay_url
 from gwm.datasets.side_files import SideFiles
 from gwm.datasets.to_do import JobInputs
 from gwm.inputs.kinds import Member, Source
+from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.masks.write_overlay import DrawParts, Overlay, PlanParts, WriteOverlay, read_masks, small_mark
 from gwm.media.runs import RUN_FRAMES
 from gwm.runtime.job_run import JobRun
@@ -33,21 +35,24 @@ def write_overlays(
     videos: dict[str, Source] = {}  # by the URLs of their overlays
     reasons: list[str] = []
     outcomes: Counter[str] = Counter(written=0, skipped=0, failed=0)
-    for source in videos_of(inputs, job.output):
-        url = url_of(source, job.output)
+    for url, source in in_order(lambda each: (url_of(each, job.output), each), videos_of(inputs, job.output)):
         if url in videos:
             reasons.append(f"{source.name}: the overlay of another video has its name")
             outcomes["failed"] += 1
         else:
             videos[url] = source
     side_files = SideFiles(job.output)
-    for url, source in videos.items() if is_asked and not cut_out else ():
-        if (mark := small_mark(job.output, source)) in side_files.of(source.name):
-            storage.delete(url)
-            storage.delete(mark)
-    missing = [source for url, source in videos.items() if not storage.exists(url)]
+    if is_asked and not cut_out:
+        marks = {
+            url: (small_mark(job.output, each), side_files.of(each.name)) for url, each in videos.items()
+        }
+        small = {url: mark for url, (mark, own) in marks.items() if mark in own}
+        storage.delete_all(small.keys())
+        storage.delete_all(small.values())
+    there = storage.existing(videos)
+    missing = [source for url, source in videos.items() if url not in there]
     outcomes["skipped"] = len(videos) - len(missing)
-    total = _num_frames(missing, job.output.entries()) if missing else 0
+    total = _num_frames(missing, job.output.table()) if missing else 0
     if not is_asked and total > MAX_FRAMES:
         say(
             f"gwm: {len(missing):,} videos are not drawn with their objects marked: write_files=true does so."
@@ -83,13 +88,16 @@ def videos_of(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
             archives[source.name] = source.url
         elif source.kind != "image":
             yield source
-    shards = {entry.source: entry for entry in masks.entries() if entry.is_video} if archives else {}
-    for name, entry in shards.items():
-        if (archive := entry.input_name) in archives:
-            position = next(read_masks(masks.shard_url(entry.unit)))[0].position or 0
-            yield Source(
-                url=Member(archives[archive], position, name[len(archive) + 1 :]).url, name=name, kind="video"
-            )
+    shards = {entry.source: entry for entry in masks.table() if entry.is_video} if archives else {}
+
+    def member(entry: ShardEntry) -> Source:
+        archive, position = entry.input_name, next(read_masks(masks.shard_url(entry.unit)))[0].position or 0
+        url = Member(archives[archive], position, entry.source[len(archive) + 1 :]).url
+        return Source(
+            url=url, name=entry.source, kind="frames" if entry.source.endswith(FRAMES_SUFFIX) else "video"
+        )
+
+    yield from in_order(member, (entry for entry in shards.values() if entry.input_name in archives))
 
 
 def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
@@ -100,7 +108,7 @@ def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
 
 def _draw_parts(run: JobRun, videos: list[Source], side_files: SideFiles, *, is_small: bool) -> None:
     """Lets all workers, or all cores, draw the videos that lack more parts than one of them would take."""
-    shards = Counter(entry.source for entry in run.job.output.entries())
+    shards = Counter(entry.source for entry in run.job.output.table())
     few = RUN_FRAMES // run.job.config.chunk_images
     if long := [each for each in videos if shards[each.name] - len(side_files.parts_of(each.name)) > few]:
         with Progress("drawing", unit="chunks", total=sum(shards[each.name] for each in long)) as progress:

@@ -10,10 +10,12 @@ from gwm.common import storage
 from gwm.common.errors import NothingToDoError
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import ShardEntry, input_key
+from gwm.datasets.ledger import ShardEntry, input_key, input_versions
 from gwm.datasets.names import cutout_url, overlay_url
 from gwm.datasets.units import Input, InputVideo, Outcome, Unit
+from gwm.inputs.checksums import checksum
 from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
+from gwm.inputs.layouts import frames_by_video
 from gwm.job import Job
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
 from gwm.masks.routing import Router
@@ -27,6 +29,7 @@ from gwm.planning import (
     attempted,
     check_size,
     clip_spans,
+    frames_as_begun,
     in_runs,
     index_as_begun,
     missing_end,
@@ -65,6 +68,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             unit=input_unit([source], self._fingerprint),
             source=source.name,
             keys=input_key(source.name, source.size_bytes),
+            versions=input_versions([checksum(source)], [source]),
         )
         plans = self._plans_as_begun(source, whole, unit.begun)
         remove_outdated(self._output, unit, plans)
@@ -88,7 +92,9 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         """A video or an archive that was begun keeps the size of its chunks: those of another size would overlap."""
         tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
         for size in chunk_sizes(self._job):
-            config = replace(self._config, chunk_images=size)
+            config = replace(
+                self._config, chunk_images=size, frames=frames_as_begun(begun, self._config.frames)
+            )
             if source.kind == "archive":
                 plans = self._of_archive(source, whole, config)
             else:
@@ -123,20 +129,28 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
     def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
         """A run of photographs is long enough that little is read in vain to reach its first one."""
-        contents, plans = opened(self.name(), whole, archive, config.decode, config.keep_columns)
+        contents, plans = opened(
+            self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
+        )
         members = [replace(each, columns=(*archive.columns, *each.columns)) for each in contents.members]
         photographs = [member for member in members if member.kind == "image"]
         chunks: list[Chunk] = [
             self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)
             for start in range(0, len(photographs), config.chunk_images)
         ]
+        names = (member.name[len(archive.name) + 1 :] for member in photographs)
+        if config.frames is None and frames_by_video(names, is_told=False):
+            whole.notes = [
+                *whole.notes,
+                "gwm: numbered images in archives are segmented one by one; frames=true takes them for videos.",
+            ]
         has_stacks = any(each.kind == "video" and suffix_of(each.url) in TIFF_SUFFIXES for each in members)
         for chunk in chunks:  # earlier versions had their first pages among the photographs
             chunk.is_revised = has_stacks
         length = min(MOST_UNITS, 1 + max(RUN_FRAMES, 4 * contents.seek_cost) // config.chunk_images)
         plans += [(chunks[start : start + length], [], None) for start in range(0, len(chunks), length)]
         for member in members:
-            if member.kind == "video":
+            if member.kind != "image":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
                 plans.append(
                     attempted(

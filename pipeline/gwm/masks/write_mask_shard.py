@@ -9,6 +9,7 @@ from gwm.common.console import printable, say
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.datasets.ledger import name_hash, shard_metadata, with_errors
+from gwm.datasets.lost_files import LostFiles
 from gwm.datasets.masks import (
     Inputs,
     MaskRow,
@@ -18,8 +19,8 @@ from gwm.datasets.masks import (
     with_times_and_boxes,
 )
 from gwm.datasets.names import CUTOUTS, namesakes, write_mask, write_png
-from gwm.datasets.to_do import LostFiles
 from gwm.datasets.units import Outcome
+from gwm.inputs.columns import misfit_notes
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import SKIPPED_FOR_NOAI
 from gwm.job import Job
@@ -61,9 +62,13 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         table = with_input_columns(
             table, [*inputs] * (len(masks) if video else 1), chunk.archive, self.output
         )
+        chunk.notes = [
+            *chunk.notes,
+            *misfit_notes([each.columns for each in inputs], self.output.record.kept_types),
+        ]
         table = with_times_and_boxes(table, video.pts_s if video else (), self.output)
         keys = chunk.keys if video or chunk.archive else with_errors(chunk.keys, list(map(bool, errors)))
-        metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units)}
+        metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units, chunk.versions)}
         if video and video.clock and self.output.record.has_times:
             metadata |= video.clock.as_metadata()
         if video and unit.overlay:

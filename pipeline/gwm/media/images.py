@@ -219,7 +219,7 @@ def look_at_image(url: str) -> tuple[tuple[int, int], bool]:
     The first bytes of a JPEG or PNG usually tell; otherwise the image is decoded.
     """
     with suppress(Exception):
-        return _stated(storage.read_bytes(url, 0, HEADER_BYTES))
+        return _stated(_bytes_of(url) if member_at(url) else storage.read_bytes(url, 0, HEADER_BYTES))
     height_px, width_px = _decoded(url, _bytes_of(url), cv2.IMREAD_GRAYSCALE).shape
     return (height_px, width_px), False
 

@@ -1,5 +1,6 @@
 """The inputs that lists name. Rows pass through in batches, so a list may be of any length."""
 
+import os
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -14,12 +15,27 @@ from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, Kind, Source, is_web, kind_by_content, suffix_of
+from gwm.inputs.kinds import (
+    ARCHIVE_SUFFIXES,
+    KINDS,
+    Kind,
+    Source,
+    is_web,
+    kind_by_content,
+    member_at,
+    suffix_of,
+)
+from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
 from gwm.inputs.web import fetch_all, public_url
+from gwm.media.clip_lists import clips_of
 
 ADDRESSES_TRIED = 8
 """Web addresses without a suffix that are looked into. If none is a surprise, no others are."""
+REPEATED = (
+    "gwm: the list names some files more than once, and only the first row of each is used; if the rows are clips of a "
+    "video, decode.clip_column names their column."
+)
 Row = tuple[str, Mapping[str, object]]
 
 
@@ -36,9 +52,17 @@ def name_today(name: str) -> str:
 class ListedSources:
     """Makes sources of the rows of one list or of several; an input that is named again is left out."""
 
-    def __init__(self, *, usual: Kind, keep_columns: Sequence[str] = (), archives: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        usual: Kind,
+        keep_columns: Sequence[str] = (),
+        archives: bool = False,
+        clip_column: str | None = None,
+    ) -> None:
         """`usual` is the kind of an entry that does not say what it is."""
         self._usual, self._keep, self._archives = usual, keep_columns, archives
+        self._clip_column = clip_column
         self._is_mixed: bool | None = None
         self._seen: list[npt.NDArray[np.int64]] = []
         """Hashes of the names so far, in sorted runs that get shorter: eight bytes for each."""
@@ -52,13 +76,21 @@ class ListedSources:
         while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
             if reach and reach.leads_outside:
                 say_once(LEADS_OUTSIDE)
-            some = [some[place] for place in self._new([name for _, name, _ in some])]
-            kinds = self._kinds([url for url, _, _ in some])
+            kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
             for url, name, (entry, row) in some:
                 key = public_url(entry) if row.get(KEY) is None else row[KEY]
-                yield Source(
+                source = Source(
                     url=url, name=name, kind=kinds[url], key=str(plain(key)), columns=kept(row, self._keep)
                 )
+                sources += (
+                    clips_of(source, row, self._clip_column)
+                    if source.kind in ("video", "frames")
+                    else [source]
+                )
+            places = self._new([source.name for source in sources])
+            if len(places) < len(sources) and reach:
+                say_once(REPEATED)
+            yield from map(sources.__getitem__, places)
 
     def _new(self, names: Sequence[str]) -> list[int]:
         """The places of the names that come for the first time."""
@@ -77,6 +109,10 @@ class ListedSources:
         for url in urls:
             suffix = suffix_of(url)
             kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
+            if suffix == FRAMES_SUFFIX and member_at(
+                url
+            ):  # of gwm's own list, when it trains on an archive's videos
+                kind = "frames"
             kinds[url] = kind or self._usual
             if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
                 unknown.append(url)
@@ -99,6 +135,15 @@ def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[st
     )  # `photo.jpg 3`, as in data sets
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
+    if (
+        "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder)
+    ):  # as Windows writes paths
+        is_literal = os.path.lexists(storage.join(folder, entry))
+        entry = (
+            entry
+            if is_literal or not os.path.lexists(storage.join(folder, own := entry.replace("\\", "/")))
+            else own
+        )
     url, is_relative = located(entry, folder)
     name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
     return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])

@@ -13,6 +13,7 @@ from typing import Any, BinaryIO, cast
 import pyarrow.parquet as pq
 
 from gwm.common import storage
+from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.files import held_reader, parser_errors
@@ -58,16 +59,24 @@ def read_rows(
     That column is one of LIST_COLUMNS, or the first with names of files, or the first. GwmError says why a file is no
     list.
     """
-    rows = _parquet_rows(url, limits, columns) if suffix_of(url) == PARQUET else _text_rows(url)
+    rows = (
+        _parquet_rows(url, limits, columns)
+        if suffix_of(url) == PARQUET
+        else _text_rows(url, limits.url_column)
+    )
     for entry, row in rows:
         line = "" if entry is None else str(entry).strip()
         if len(line) > 2 and line[0] == line[-1] in "\"'":
             line = line[1:-1]
         if line and not line.startswith(("#", "```")):  # comments, and the fences of a block from a page
             yield line, row
+        elif not line and any(value not in (None, "") for value in row.values()):
+            say_once(
+                f"gwm: rows of {printable(url)} that name no file are left out; decode.url_column chooses the column."
+            )
 
 
-def _text_rows(url: str) -> Iterator[Row]:
+def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
     with storage.open_read(url) as file:
         lines = _lines(url, file)
         first = [*islice(lines, ROWS_COMPARED)]
@@ -77,7 +86,9 @@ def _text_rows(url: str) -> Iterator[Row]:
             )
         try:
             yield from (
-                _json_rows(first, lines) if suffix_of(url) == ".jsonl" else _table_rows(url, first, lines)
+                _json_rows(first, lines, wanted)
+                if suffix_of(url) == ".jsonl"
+                else _table_rows(url, first, lines, wanted)
             )
         except csv.Error as error:
             raise BadListError(f"{url} is not a list that can be read: {error}.") from error
@@ -102,7 +113,7 @@ def _lines(url: str, file: BinaryIO) -> Iterator[str]:
         yield last
 
 
-def _json_rows(first: Sequence[str], others: Iterable[str]) -> Iterator[Row]:
+def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
     """A line that is no object is an entry itself, which then fails alone."""
 
     def parsed(line: str) -> Any:
@@ -113,12 +124,12 @@ def _json_rows(first: Sequence[str], others: Iterable[str]) -> Iterator[Row]:
     objects = [each for each in map(parsed, first) if isinstance(each, dict)]
     names = [*dict.fromkeys(chain.from_iterable(objects))]
     rows = [[each.get(name) for name in names] for each in objects]
-    name = names[_file_column(names, rows)] if names else ""
+    name = names[_said_column(names, rows, wanted)] if names else ""
     for each in map(parsed, chain(first, others)):
         yield (each.get(name), each) if isinstance(each, dict) else (each, {})
 
 
-def _table_rows(url: str, first: list[str], others: Iterable[str]) -> Iterator[Row]:
+def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
     """The rows of a table; the lines themselves, where nothing says that they are one."""
     suffix = suffix_of(url)
     declared = re.fullmatch(r'"?sep=(.)"?\n', first[0], re.IGNORECASE) if first else None  # Excel's own line
@@ -136,6 +147,10 @@ def _table_rows(url: str, first: list[str], others: Iterable[str]) -> Iterator[R
     column = _file_column(names, sample[num_above:])
     if header is None and _is_header(sample, column):
         names, num_above = sample[0], 1
+    if wanted and not names and sample:
+        names, num_above = sample[0], 1
+    if names:
+        column = _said_column(names, sample[num_above:], wanted)
     rows = csv.reader(chain(first, others), delimiter=mark, quoting=quoting)
     for number in count():
         try:
@@ -175,6 +190,26 @@ def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
     return has_files and (column > 0 or LIKE_A_HEADER.fullmatch(rows[0][column]) is not None)
 
 
+def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted: str | None) -> int:
+    """The column that decode.url_column names, or else `_file_column`; says so if another one names files too."""
+    if wanted is not None:
+        if _plain(wanted) not in (plain := [*map(_plain, names)]):
+            raise BadListError(
+                f"decode.url_column={wanted}, but the list's columns are {printable(', '.join(names))}."
+            )
+        return plain.index(_plain(wanted))
+    column = _file_column(names, rows)
+    for other, name in enumerate(names):
+        files = (row[other] for row in rows if len(row) > other and isinstance(row[other], str))
+        if other != column and 2 * sum(suffix_of(str(each).strip()) in KINDS for each in files) > len(rows):
+            say_once(
+                f"gwm: the list's column {printable(names[column])} names the inputs, and not {printable(name)}; "
+                "decode.url_column chooses another."
+            )
+            break
+    return column
+
+
 def _file_column(names: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
     """The number of the column that names files."""
     plain = [*map(_plain, names)]
@@ -210,7 +245,8 @@ def has_bytes(url: str, limits: DecodeLimits) -> bool:
 
 def _parquet_rows(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Iterator[Row]:
     with _errors_of(url):
-        name, number = sandboxed(limits, _file_column_of_parquet, url), 0
+        names, first = sandboxed(limits, _head_of_parquet, url, limits.url_column)
+        name, number = names[_said_column(names, first, limits.url_column)], 0
         while rows := sandboxed(limits, _rows_of_parquet, url, number, [*dict.fromkeys((name, *columns))]):
             if any(isinstance(row[name], dict | bytes) for row in rows):
                 raise UnitError(f"its column {name} has pictures, and no names of files")
@@ -225,17 +261,23 @@ def _bytes_column(url: str) -> str | None:
         return cast("ParquetReader", held_reader(url)).bytes_column
 
 
-def _file_column_of_parquet(url: str) -> str:
+def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list[object]]]:
+    """The names of the columns that may name files, and their first rows."""
     with parser_errors():
         reader = cast("ParquetReader", held_reader(url))
         if not reader.names:
             raise UnitError("it has no columns")
-        is_named = _first_named([*map(_plain, reader.names)])
-        first = None if is_named else reader.rows_from(0, reader.names, ROWS_ABOVE)
+        is_named = wanted or _first_named([*map(_plain, reader.names)])
+        names = [
+            name
+            for name in reader.names
+            if wanted or not is_named or LIKE_A_HEADER.fullmatch(name) or _plain(name) in LIST_COLUMNS
+        ]
+        first = None if wanted or (is_named and not names[1:]) else reader.rows_from(0, names, ROWS_ABOVE)
         rows = [] if first is None else [[*row.values()] for row in first.to_pylist()]
         if not is_named and not any(map(_names_a_file, chain(*rows))) and (why := reader.why_no_files()):
             raise UnitError(why)
-        return reader.names[_file_column(reader.names, rows)]
+        return names, [[each if isinstance(each, str) else None for each in row] for row in rows]
 
 
 def _rows_of_parquet(url: str, first: int, columns: Sequence[str]) -> list[dict[str, Any]]:

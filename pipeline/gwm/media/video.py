@@ -16,8 +16,9 @@ from av.video.stream import VideoStream
 
 from gwm.common import storage
 from gwm.common.errors import UnitError
-from gwm.inputs.files import open_input, present
+from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
+from gwm.inputs.kinds import member_at
 from gwm.inputs.tiff import Tiff, is_tiff
 from gwm.media.ffmpeg.clock import Clock as Clock
 from gwm.media.ffmpeg.index import FPS as FPS
@@ -54,6 +55,18 @@ class MissingFramesError(UnitError):
 
 def probe(source: Source) -> VideoIndex:
     """The index of a video, a stack or a folder of frames; UnitError says why there is none."""
+    if source.span_s is not None:
+        if not source.span_s[0] < source.span_s[1]:
+            raise UnitError(
+                f"the row of {source.name} has no start before an end, in seconds or as HH:MM:SS.mmm; "
+                "decode.clip_column=none reads whole videos"
+            )
+        index = replace(probe(replace(source, span_s=None)), span_s=source.span_s)
+        if len(index.pts) and source.span_s[0] > (last_s := index.times_s[-1]):
+            raise UnitError(
+                f"{source.name} begins after its video's last frame, at {last_s:.3f} s: clips are in seconds"
+            )
+        return index
     if source.kind == "frames":
         return _probe_folder(source)
     with errors_of(source.url), open_input(source.url) as file:
@@ -94,6 +107,9 @@ def _probe_stack(source: Source, file: BinaryIO) -> VideoIndex:
 
 
 def _probe_folder(source: Source) -> VideoIndex:
+    if member_at(source.url):
+        members = frames_in_archive(source.url)
+        return numbered(len(members), *look_at_image(members[0])[0])
     with present(source.url):
         files = [*storage.list_folder(source.url)]
     if not (urls := frames_among(files)):

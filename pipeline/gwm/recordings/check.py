@@ -5,7 +5,7 @@ with nothing to check needs none of it.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from statistics import mean
@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 import cv2
 import numpy as np
+import pyarrow.compute as pc
 
 from gwm.common import storage
 from gwm.common.console import Progress, printable, say
 from gwm.common.errors import GwmError, UnitError
+from gwm.common.listing import in_order
 from gwm.config import EventsConfig, SegmentConfig
 from gwm.datasets.ledger import ShardEntry
 from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
@@ -34,6 +36,7 @@ from gwm.media.lists import listed_name
 from gwm.media.sandbox import sandboxed
 from gwm.media.sources import Source
 from gwm.media.video import probe
+from gwm.recordings import scenery
 from gwm.recordings.changes import BLOCK_FRAMES, SIZE_PX, ChangeScan
 from gwm.recordings.events import activity_of
 from gwm.recordings.status import incomplete_videos
@@ -67,6 +70,8 @@ class ToCheck(NamedTuple):
     entries: Sequence[ShardEntry]
     known: float | None = None
     """Its student's agreement, which stands if it has events."""
+    has_background: bool = False
+    """Whether its masks come from a student, which compares frames with a background."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -79,19 +84,29 @@ class Checked(Timed):
     """Empty while it goes on."""
     agreement: float | None = None
     """None if nothing moves."""
+    doubt: str = ""
+    """As in `doubt_about_scenery`."""
     error: str = ""
 
 
-def check_videos(running: JobRun, images: JobInputs, known: Mapping[str, float | None] | None = None) -> None:
+def check_videos(
+    running: JobRun,
+    images: JobInputs,
+    known: Mapping[str, float | None] | None = None,
+    with_background: Container[str] = (),
+) -> None:
     """Adds each whole video to the output's validation; `known` agreements are those of students."""
     job, shards = running.job, shards_by_video(running.entries)
     before = Checks.read(job.output.url)
     if not (names := {name for name in shards if name not in before}):
         return
     names -= incomplete_videos(job.output, running.entries).keys()
-    found, known = dict[str, float | None](), known or {}
+    found, known = dict[str, Checked](), known or {}
     sources = (each for each in videos_of(images, job.output) if each.name in names)
-    units = [ToCheck(each, shards[each.name], known.get(each.name)) for each in sources]
+    units = [
+        ToCheck(each, shards[each.name], known.get(each.name), each.name in with_background)
+        for each in sources
+    ]
     if not units:
         return
     total, written_s = sum(entry.num_rows for unit in units for entry in unit.entries), time.monotonic()
@@ -104,7 +119,7 @@ def check_videos(running: JobRun, images: JobInputs, known: Mapping[str, float |
                 if checked.error:
                     say(f"gwm: {printable(checked.video)} is not checked: {printable(checked.error)}.")
                 elif checked.video:
-                    found[checked.video] = checked.agreement
+                    found[checked.video] = checked
                 if time.monotonic() - written_s >= SECONDS_BETWEEN_WRITES:
                     _record(job, found)
                     written_s = time.monotonic()
@@ -112,14 +127,15 @@ def check_videos(running: JobRun, images: JobInputs, known: Mapping[str, float |
         _record(job, found)
 
 
-def _record(job: Job[SegmentConfig], found: Mapping[str, float | None]) -> None:
+def _record(job: Job[SegmentConfig], found: Mapping[str, Checked]) -> None:
     """Adds to what other jobs have written meanwhile. A model that was fitted to examples need not follow motion."""
     if not found:
         return
     checks, has_examples = Checks.read(job.output.url), "examples" in read_validation(str(job.config.model))
     in_training, advice = training_scores(job, [*checks.agreements, *found]), ADVICE_FOR_OTHER_VIDEOS
-    for name, score in found.items():
-        if score is None or has_examples:
+    for name, checked in found.items():
+        checks.doubts.update({name: checked.doubt} if checked.doubt else {})
+        if (score := checked.agreement) is None or has_examples:
             checks.unscored[name] = score is not None and score < LEAST_AGREEMENT
         else:
             checks.agreements[name] = round(min(score, in_training.get(name, 1.0)), 3)
@@ -156,15 +172,16 @@ class CheckVideo(Stage[ToCheck, Checked]):
         job = self._job
         video = VideoMasks(job.output, unit.entries, self._limits)
         has_event = activity_of(video, EVENTS, self._limits).has_event(EVENTS)
-        if has_event and unit.known is not None:
-            yield Checked(num_frames=video.num_frames, video=video.name, agreement=unit.known)
-            return
         frames = all_frames(unit.source, sandboxed(self._limits, probe, unit.source))
         rows = (row for some in video.rows(["area_fraction"]) for row in some)
         table = np.fromiter(((r["frame_index"], r["time_s"], r["area_fraction"]) for r in rows), (float, 3))
         numbers, left = table[:, 0].astype(int), video.num_frames
         if numbers[-1] >= len(frames):
             raise UnitError("it has fewer frames than masks")
+        doubt = self._doubt(video, frames, table) if has_event and unit.has_background else ""
+        if has_event and unit.known is not None:
+            yield Checked(num_frames=left, video=video.name, agreement=unit.known, doubt=doubt)
+            return
         if has_event:
             marked, every = (
                 own[anchor_positions(len(own), FRAMES_CHECKED)].tolist()
@@ -187,12 +204,40 @@ class CheckVideo(Stage[ToCheck, Checked]):
         masks = [self._row(video, number) for number in dict.fromkeys(min(each, last) for each in wanted)]
         found = agreements(job, masks, frames, has_event)
         yield Checked(
-            num_frames=left, video=video.name, agreement=_mean(found) if has_event else _worst(found)
+            num_frames=left,
+            video=video.name,
+            agreement=_mean(found) if has_event else _worst(found),
+            doubt=doubt,
         )
+
+    def _doubt(self, video: VideoMasks, frames: FrameList, table: np.ndarray) -> str:
+        """`table` has the number, the time and the marked area of each frame."""
+        numbers = table[:, 0].astype(int)
+
+        def mask(place: int) -> Mask:
+            pixels = decode_mask(self._row(video, int(numbers[place])).mask_rle or b"", *video.size_px)
+            return np.asarray(
+                cv2.resize(pixels.astype(np.float32), scenery.SIZE_PX[::-1], interpolation=cv2.INTER_AREA)
+                > 0.5
+            )
+
+        def pictures(places: Sequence[int]) -> scenery.Pictures:
+            return (
+                frames.pick(numbers[[*places]].tolist())
+                .read(*scenery.SIZE_PX, self._limits)
+                .transpose(0, 2, 3, 1)
+            )
+
+        def masks(places: Sequence[int]) -> list[Mask]:
+            return [*in_order(mask, places, 4)]
+
+        return scenery.doubt_about_scenery(scenery.Samples(table[:, 1], table[:, 2] > 0, masks, pictures))
 
     def _row(self, video: VideoMasks, number: int) -> MaskRow:
         shards = (read_shard(self._job.output, entry) for entry in video.shards_around(number))
-        return next(row for shard in shards for row in mask_rows(shard) if row.frame_index == number)
+        return next(
+            row for shard in shards for row in mask_rows(shard.filter(pc.equal(shard["frame_index"], number)))
+        )
 
 
 def _mean(scores: Iterable[float]) -> float | None:

@@ -58,6 +58,9 @@ AFTER_TIME = re.compile(
     re.IGNORECASE,
 )
 """What differs between one camera's files: flags, the end, sizes in hex, counters, and a dashcam's mode."""
+AXIS_FILE = re.compile(r"(?<![^/])(\d{8}_\d{6})_[0-9A-F]{4}(?=\.mkv$)")
+AXIS_FOLDER = re.compile(r"(?:\d{8}/\d\d/)?\d{8}_\d{6}_[0-9A-F]{4}_([0-9A-F]{12})/")
+"""Axis gives each file four random digits, and each recording a folder that ends in the camera's serial number."""
 GOPRO = re.compile(
     r"(?<![^/])(?:GOPR|G(?P<codec>[PHXLS])(?P<chapter>\d\d))(?P<recording>\d{4})$", re.IGNORECASE
 )
@@ -83,6 +86,9 @@ def read_name(name: str, path: str = "", pattern: str | None = None) -> FileName
     """Reads a video's name by a `pattern`, or as recorders spell it. Its whole `path` may have more dated folders."""
     name, path = name.partition("?")[0], path.partition("?")[0]
     path = path if path.endswith(name) else name
+    if pattern is None and AXIS_FILE.search(path):
+        name, path = (AXIS_FILE.sub(r"\1", AXIS_FOLDER.sub(r"\1/", each)) for each in (name, path))
+        path = path if path.endswith(name) else name
     start, stem = len(path) - len(name), re.sub(r"\.(?:[a-zA-Z]\w{1,4}|26[45]|3gp)$", "", path)
     for layout in LAYOUTS if pattern is None else [_layout_of(pattern)]:
         if found := _compiled(layout, in_file=pattern is None).search(stem if pattern is None else path):
@@ -129,8 +135,14 @@ def _layout_of(pattern: str) -> str:
 @cache
 def _compiled(layout: str, *, in_file: bool) -> re.Pattern[str]:
     def group(code: re.Match[str]) -> str:
-        is_last = code[0] not in layout[code.end() :]
-        return f"(?{f'P<{code[1]}>' if is_last else ':'}{CODES[code[1]]})"
+        # Of a code that comes twice, the one nearest to the file counts; and within a name, the first: the end follows.
+        after, before = layout[code.end() :], layout[: code.start()]
+        if in_file:
+            counts = code[0] not in after
+        else:
+            before, after = (each.replace("[^/]", "") for each in (before, after))
+            counts = code[0] not in after.partition("/")[2] and code[0] not in before.rpartition("/")[2]
+        return f"(?{f'P<{code[1]}>' if counts else ':'}{CODES[code[1]]})"
 
     text = re.sub(r"%(.)", group, layout)
     edge = r"(?!(?<=\d)\d)"  # not amid a number

@@ -11,7 +11,8 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.datasets.dataset import Dataset, quarantine_entry
-from gwm.datasets.ledger import READERS, Ledger, ShardEntry
+from gwm.datasets.input_index import Ledger
+from gwm.datasets.ledger import READERS, ShardEntry
 from gwm.datasets.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source
 from gwm.media.lists import name_today
@@ -44,6 +45,8 @@ class Statuses:
         if name in self.incomplete or activity is None:
             return self.incomplete.get(name, Status("unfinished", f"it has no masks yet: {AGAIN}"))
         disagrees = self._checks.agreements.get(name, 1.0) < LEAST_AGREEMENT
+        if name in self._checks.doubts:
+            return Status("doubtful", self._checks.doubts[name])
         if has_events:
             return Status("doubtful", "its masks disagree with what moves") if disagrees else Status("events")
         if disagrees or self._checks.unscored.get(name):
@@ -83,7 +86,8 @@ def incomplete_videos(
         found[entry.source] = Status("failed", f"{num_errors[entry.source]:,} of its frames cannot be read")
     found |= {entry.source: Status("failed", reason) for entry, reason in failed.items() if entry.video_units}
     known = {name_today(each.source) for each in units}
-    for source in (each for each in sources if each.kind != "image"):
+    ledger.verify(videos := [each for each in sources if each.kind != "image"])
+    for source in videos:
         held = ledger.find(source.name, source.size_bytes)
         if not held and source.name not in known:
             found[source.name] = Status("unfinished", f"it has no masks yet: {AGAIN}")
@@ -125,7 +129,7 @@ def current_inputs(
             output.root_for(spec),
             frames=was_video,
             archives=output.record.has_keys,
-            trust_lists=limits.trust_lists,
+            limits=output.record.list_options(limits),
         )
     except (GwmError, UnitError):
         say_once(

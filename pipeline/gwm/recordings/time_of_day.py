@@ -32,6 +32,9 @@ MOST_NAMED = 3
 AMBIGUOUS = (
     "day and month could be swapped in the name of {}: clock.pattern tells them apart, as %d-%m-%Y_%H%M%S"
 )
+TWO_TIMES = (
+    "clock.pattern finds two times in the name of {}, and the first is taken for the start; a * skips one"
+)
 UNMATCHED = "clock.pattern finds no time in the path of {}"
 DISAGREEING = (
     "name and container state different times for {}: the name's is taken, unless clock.from_names=false"
@@ -170,6 +173,7 @@ def _choose_time(file: _File, named: datetime | None, config: ClockConfig) -> No
     doubts = {
         AMBIGUOUS: config.from_names and file.name.is_ambiguous,
         UNMATCHED: config.pattern and not named,
+        TWO_TIMES: named and (config.pattern or "").rpartition("/")[2].count("%M") > 1,
         MAY_BE_UTC: is_unknown and file.name.chapter is None and file.zone and config.time_zone != "UTC",
         NO_STAMPS: clock.stamps == "none",
     }

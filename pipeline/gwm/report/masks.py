@@ -151,4 +151,5 @@ def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -
     sources = nsmallest(MAX_LINKS, {entry.source for entry in entries or masks.entries() if entry.is_video})
     names = (name for source in sources for name in (source, f"{source}.video"))
     overlays = dict.fromkeys(file_url(name, masks.url, ".mp4", masks.naming) for name in names)
-    return [storage.relative(url, masks.url) for url in overlays if storage.exists(url)]
+    there = storage.existing(overlays)
+    return [storage.relative(url, masks.url) for url in overlays if url in there]

@@ -3,7 +3,8 @@
 import json
 import posixpath
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -74,8 +75,42 @@ def keys_of(name: str) -> Iterator[str]:
 
 
 def key_for(name: str, keys: Container[str]) -> str:
-    """The one of these that is for an input."""
-    return next((key for key in keys_of(name) if key in keys), EVERY_INPUT)
+    """The one of these that is for an input: the nearest to its file, unless that is a number below another number.
+
+    In CAMERA/YEAR/MONTH/DAY, a day or an hour may have the number of another camera.
+    """
+    fitting = [key for key in keys_of(name) if key in keys]
+    if fitting and fitting[0].isdecimal():
+        return [key for key in fitting if key.isdecimal()][-1]
+    return next(iter(fitting), EVERY_INPUT)
+
+
+def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:
+    """Warns once of an input that two files fit, and of a number that fits paths at different depths."""
+    by_depth = defaultdict[str, dict[int, str]](dict)
+    for name in names:
+        key = key_for(name, keys)
+        # A file for `yard/night` is meant to replace that for `yard`.
+        if rivals := [
+            each
+            for each in keys_of(name)
+            if each in keys and f"/{each}/" not in f"/{key}/" and each != stem_of(key)
+        ]:
+            say_once(
+                f"gwm: {option} has two files that fit {printable(name)}: that for {printable(key)} is used, and "
+                f"not that for {printable(rivals[0])}. A file with the input's whole path decides."
+            )
+            return
+        if key.isdecimal():
+            depth = next(at for at, part in enumerate(name.split("/")) if key in (part, stem_of(part)))
+            by_depth[key].setdefault(depth, name)
+    for key, own in by_depth.items():
+        if len(own) > 1:
+            first, second, *_ = map(printable, own.values())
+            say_once(
+                f"gwm: the file of {option} for {key} is used for both {first} and {second}: check that both are meant."
+            )
+            return
 
 
 def say_other_camera(option: str, url: str, names: Sequence[str]) -> None:

@@ -68,7 +68,7 @@ class RegionsOfInterest:
                     "earlier version began it: use a new output."
                 )
                 return
-            done = sorted({EVERY_INPUT, *(entry.source for entry in output.entries())})
+            done = sorted({EVERY_INPUT, *(entry.source for entry in output.table())})
             if changed := [name for name in done if before._of_input(name) != self._of_input(name)]:
                 raise GwmError(
                     f"{output.url} was made with another decode.roi or decode.ignore"
@@ -96,6 +96,8 @@ class RegionsOfInterest:
         for option, regions in self._by_option.items():
             if EVERY_INPUT in regions:
                 files.say_other_camera(f"decode.{option}", getattr(decode, option), names)
+            else:
+                files.say_rivals(f"decode.{option}", names, regions)
         if len(listed) < MOST_LISTED and all(source.kind != "archive" for source in listed):
             self.say_unused(names)
 
@@ -128,6 +130,7 @@ class RegionsOfInterest:
         """Tells of files that are named like none of these videos or like several, and of videos without a file."""
         names = sorted(names)
         for option, regions in self._by_option.items():
+            files.say_rivals(f"decode.{option}", names if regions else (), regions)
             users = defaultdict[str, list[str]](list)
             for name in names if regions and EVERY_INPUT not in regions else ():
                 users[key_for(name, regions)].append(name)

@@ -38,6 +38,7 @@ class Zones:
             if EVERY_INPUT in urls:
                 files.say_other_camera("zones", urls[EVERY_INPUT], names)
             zones = Zones(_by_key(urls, limits, {key for name in names for key in files.keys_of(name)}))
+            files.say_rivals("zones", names, zones._by_key)
             if without := [name for name in names if not zones._keys(name)]:
                 if len(without) == len(names):
                     raise UnitError(f"none of its files is named like a video or its folder, as {names[0]}")

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
@@ -15,18 +16,21 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import PartWriter, ShardEntry
 from gwm.datasets.ledger import totals as sums_of
 from gwm.datasets.model import Model, check_precision, with_shared_weights
+from gwm.datasets.moves import with_moved_files
 from gwm.datasets.record import DatasetRecord, read_record
 from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Outcome
+from gwm.datasets.units import WAITING, Outcome
 from gwm.inputs.archives import ALL_FIELDS
 from gwm.job import Job
 from gwm.media.sources import Source, value_range
+from gwm.runtime.bottleneck import Clocks, of_stages
 from gwm.runtime.executor import Executor, Stages
 from gwm.runtime.mlflow_logger import MlflowLogger
 from gwm.runtime.progress import JobProgress, UnitTotals, write_summary
 from gwm.runtime.resources import network_stage, torch_device, with_devices
 from gwm_model.config import RefineConfig
 
+T = TypeVar("T")
 Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
 Inference = TypeVar("Inference", SegmentConfig, EvaluateConfig)
 
@@ -58,6 +62,8 @@ def resolve(
         del values["precision"]
     if isinstance(config, PrepareConfig):
         values.pop("max_frames", None)  # a larger one adds to the same output
+    if begun is not None:
+        values = with_moved_files(values, begun)
     if isinstance(config, SegmentConfig):
         config, values = with_values_as_begun(config, values, begun)
     placed = with_devices(config) if has_network else config
@@ -117,13 +123,13 @@ def with_architecture(config: Config, begun: DatasetRecord | None) -> Config:
 
 
 def read_as_begun(config: Config, sources: Iterable[Source], begun: DatasetRecord | None) -> Config:
-    """The configuration with its output's tar_field, skip_noai and value_range of `decode`, where it states none."""
+    """The configuration with the options of `decode` that its output was begun with, where it states none."""
     if begun and not isinstance(config, TrainConfig):
         tar_field, skip_noai = begun.text("decode.tar_field"), config.decode.skip_noai
         if not begun.has_samples:
             tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
         decode = replace(config.decode, tar_field=config.decode.tar_field or tar_field, skip_noai=skip_noai)
-        config = replace(config, decode=decode)
+        config = replace(config, decode=begun.list_options(decode) if begun.knows_layouts else decode)
     return with_value_range(config, sources, begun)
 
 
@@ -154,9 +160,12 @@ class JobRun:
     entries: Sequence[ShardEntry] = ()
     """The output's shards, once `sum_up` has listed them."""
     began: float = field(default_factory=time.monotonic)
+    clocks: Clocks = field(default_factory=Clocks)
     has_planned: bool = False
     is_main: bool = True
     """Whether it makes the command's output. MLflow gets the sums and datasets of no other job."""
+    _stage_seconds: Counter[str] = field(default_factory=Counter)
+    """Those of `units` alone: later steps add theirs to the totals."""
 
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
         """Runs the stages on the inputs that are still to do, and records each outcome in the ledger and the totals."""
@@ -167,12 +176,12 @@ class JobRun:
             """Lists the inputs that are missing now. What has failed in this run is not tried again."""
             ledger.write()
             retry, self.has_planned = config.retry_quarantined and not self.has_planned, True
-            known = self.job.output.take_up(retry=retry)
+            known = inputs.take_up(self.job.output, retry=retry)
             self.totals.plan_anew()
-            return self.progress.counted(
-                self.totals, inputs.to_do(self.job.output, known, retry=retry, tidy=True)
-            )
+            left = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
+            return self.progress.counted(self.totals, self._timed(left))
 
+        began_s, cpu_s = time.monotonic(), time.process_time()
         try:
             for outcome in self.executor.run(stages, pending):
                 if outcome.entry is not None:
@@ -183,6 +192,7 @@ class JobRun:
                 for note in outcome.notes:
                     say_once(note)
                 self.totals.add(outcome)
+                self._stage_seconds.update(outcome.seconds)
                 reached = max(reached, self.totals.units.total())  # a retry begins to count anew
                 self.progress.reach(reached, **self.totals.metrics())
                 if time.monotonic() - sent_s >= SECONDS_BETWEEN_SUMS:
@@ -191,7 +201,17 @@ class JobRun:
                 yield outcome
         finally:
             ledger.write()
+            inputs.forget_ledger(self.job.output)
             self._send_sums()
+            self.clocks.wall_s += time.monotonic() - began_s
+            self.clocks.cpu_s += time.process_time() - cpu_s
+
+    def _timed(self, listed: Iterable[T]) -> Iterator[T]:
+        began_s = time.monotonic()
+        for each in listed:
+            self.clocks.listing_s += time.monotonic() - began_s
+            yield each
+            began_s = time.monotonic()
 
     def _send_sums(self) -> None:
         if self.is_main:
@@ -199,7 +219,7 @@ class JobRun:
 
     def sum_up(self) -> dict[str, Any]:
         """What the summary says of the output, with what this run and others have added."""
-        self.entries = entries = self.job.output.entries()
+        self.entries = entries = self.job.output.table()
         if self.is_main:
             self.logger.log_dataset(self.job.output.url, entries, context="output")
         counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
@@ -209,4 +229,12 @@ class JobRun:
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
         """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
-        return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values)
+        seconds.pop(WAITING, None)
+        busy = self._bottleneck()
+        if self.is_main:
+            self.logger.log_bottleneck(busy)
+        return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values, **busy)
+
+    def _bottleneck(self) -> dict[str, Any]:
+        network, place = network_stage(self.job.config)
+        return of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))

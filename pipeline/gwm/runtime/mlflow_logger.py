@@ -19,8 +19,9 @@ from gwm.common.errors import GwmError, missing_package
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry, ShardIndex, content_digest
+from gwm.datasets.ledger import ShardEntry, content_digest
 from gwm.datasets.model import Model
+from gwm.datasets.shard_index import ShardIndex
 from gwm.job import Job
 from gwm.runtime.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
 from gwm.runtime.mlflow_run import (
@@ -31,6 +32,7 @@ from gwm.runtime.mlflow_run import (
     RunDescription,
     import_mlflow,
     is_refusal,
+    tracking_at,
 )
 from gwm.runtime.registered_model import copy_segmenter, tracking_uri
 from gwm_model.errors import first_line
@@ -140,6 +142,15 @@ class MlflowLogger:
                 )
             )
 
+    def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
+        """Records how busy the stages were, and says the advice, if the summary has these."""
+        if "bottleneck" in summary:
+            busy = {f"busy_workers/{stage}": value for stage, value in summary["busy_workers"].items()}
+            self.log_metrics({**busy, "network_busy": summary["network_busy"]})
+            self.set_tags({"gwm.bottleneck": summary["bottleneck"]})
+        if "advice" in summary:
+            say(f"gwm: {summary['advice']}")
+
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
         """Stores a picture of what the run makes at a step."""
         self._put(lambda run: run.log_picture(name, encoded, step))
@@ -178,7 +189,7 @@ class MlflowLogger:
         is_stored = threading.Event()
 
         def log(run: MlflowRun) -> None:
-            with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+            with tempfile.TemporaryDirectory(prefix="gwm-") as temporary, tracking_at(run.uri):
                 files = SegmenterFiles(
                     folder=Path(copy_segmenter(url, f"{temporary}/{FOLDER}")),
                     sha256=sha256,
@@ -217,8 +228,13 @@ class MlflowLogger:
         if not is_delivered:
             self._dropped += self._queue.qsize()
         if self._dropped:
-            server = without_secrets(self._description.uri)
-            say(f"gwm: {self._dropped} entries did not reach MLflow at {server}; the job was not affected.")
+            server, cause = (
+                without_secrets(self._description.uri),
+                f" ({self._last_error})" * bool(self._last_error),
+            )
+            say(
+                f"gwm: {self._dropped} entries did not reach MLflow at {server}{cause}; the job was not affected."
+            )
         self._description = None
         with suppress(queue.Full):
             self._queue.put_nowait(_Flush(threading.Event()))  # the thread looks whether the run has ended
@@ -245,7 +261,9 @@ class MlflowLogger:
     def _deliver(self, description: RunDescription) -> None:
         """The thread: opens the run, then sends batches until the run ends."""
         if not self._attempt(lambda: self._open(description)):
-            say(f"gwm: not tracked: {without_secrets(description.uri)} does not answer as an MLflow server.")
+            say(
+                f"gwm: not tracked: MLflow at {without_secrets(description.uri)} cannot be used ({self._last_error})."
+            )
         while self._description is not None:
             self._send(self._collect())
 
@@ -328,5 +346,5 @@ def link_scored(logger: MlflowLogger, job: Job[EvaluateConfig]) -> None:
     if job.model is not None:
         logger.use_model(job.model.sha256)
     elif masks_url is not None and (masks := Dataset.found(masks_url)):
-        logger.log_dataset(masks.url, masks.entries(), context="evaluation")
+        logger.log_dataset(masks.url, masks.table(), context="evaluation")
         logger.use_model(str(masks.record.text("model_sha256")))

@@ -5,10 +5,13 @@ import json
 import logging
 import os
 import re
-from collections.abc import Mapping, Sequence
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 import PIL.Image
 
@@ -19,6 +22,12 @@ LONGEST_PARAM = 6000
 LONGEST_TAG = 5000
 METRICS_IN_BATCH = 1000
 PARAMS_IN_BATCH = 100
+ARTIFACT_COLUMNS = (
+    ("experiments", "artifact_location"),
+    ("runs", "artifact_uri"),
+    ("logged_models", "artifact_location"),
+    ("model_versions", "storage_location"),
+)
 
 # A request is short and hardly repeated: the sender thread repeats, and counts what is lost. Nothing but the
 # run's own data leaves the machine.
@@ -88,6 +97,34 @@ def import_mlflow() -> Any:
     return mlflow
 
 
+@contextmanager
+def tracking_at(uri: str) -> Iterator[None]:
+    """Makes an address MLflow's own for a while. Its registry asks for that, whatever address its client has."""
+    mlflow, variable = import_mlflow(), os.environ.get("MLFLOW_TRACKING_URI")
+    current = mlflow.get_tracking_uri() if mlflow.is_tracking_uri_set() else None
+    mlflow.set_tracking_uri(uri)
+    try:
+        yield
+    finally:
+        mlflow.set_tracking_uri(None if current == variable else current)
+        os.environ.pop("MLFLOW_TRACKING_URI", None)
+        os.environ.update({} if variable is None else {"MLFLOW_TRACKING_URI": variable})
+
+
+def follow_store(database: Path, artifacts: str) -> None:
+    """Corrects the absolute paths in an SQLite store that has moved with its artifacts, which are now at this URI."""
+    if not database.is_file():
+        return
+    with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as store, store:
+        pattern = f"file:%/{artifacts.rpartition('/')[2]}"
+        query = "SELECT artifact_location FROM experiments WHERE artifact_location LIKE ? AND artifact_location != ?"
+        for (former,) in store.execute(query, (pattern, artifacts)).fetchall():
+            before, now = (unquote(urlsplit(each).path).rpartition("/")[0] for each in (former, artifacts))
+            store.execute("UPDATE tags SET value = ? WHERE key = 'gwm.output' AND value = ?", (now, before))
+            for table, column in ARTIFACT_COLUMNS:
+                store.execute(f"UPDATE {table} SET {column} = replace({column}, ?, ?)", (former, artifacts))  # noqa: S608
+
+
 class MlflowRun:
     """An open run, found again by its tags or created.
 
@@ -97,9 +134,11 @@ class MlflowRun:
 
     def __init__(self, description: RunDescription) -> None:
         self._logged_step = -1
-        self._uri = description.uri
+        self.uri = description.uri
         self._model_id: str | None = None
         self._monitor: Any = None
+        if description.artifacts and description.uri.startswith("sqlite:///"):
+            follow_store(Path(description.uri.removeprefix("sqlite:///")), description.artifacts)
         self.client = import_mlflow().MlflowClient(tracking_uri=description.uri)
         self.run_id = self._attach(description)
 
@@ -157,7 +196,7 @@ class MlflowRun:
         """Logs every ten seconds, until the run ends, how busy this machine is, as metrics `system/…`."""
         from mlflow.system_metrics.system_metrics_monitor import SystemMetricsMonitor
 
-        self._monitor = SystemMetricsMonitor(self.run_id, resume_logging=True, tracking_uri=self._uri)
+        self._monitor = SystemMetricsMonitor(self.run_id, resume_logging=True, tracking_uri=self.uri)
         self._monitor.start()
 
     def end(self, status: str) -> None:

@@ -34,8 +34,11 @@ class ProgressRelay:
     began_s: float = field(default_factory=time.time)
 
     @contextmanager
-    def sending(self) -> Iterator[None]:
-        """In a worker, around its work on a unit. One without a name is reported under the worker's, until it ends."""
+    def sending(self) -> Iterator[Callable[[], bool]]:
+        """In a worker, around its work on a unit; yields a function that tells whether anything was reported.
+
+        A unit without a name is reported under the worker's, until it ends.
+        """
         context = ray.get_runtime_context()
         worker, has_sent = context.get_actor_id() or context.get_task_id(), False
         quiet_since_s = -math.inf if time.time() - self.began_s < STARTING_S else time.monotonic()
@@ -53,11 +56,20 @@ class ProgressRelay:
 
         Progress.relay = send
         try:
-            yield
+            yield lambda: has_sent
         finally:
             Progress.relay = None
             if has_sent:
                 put(0.0, "")
+
+    def announce_worker(self) -> None:
+        """In a worker with a network: notes that Ray has placed it."""
+        with suppress(Exception):
+            shared_state().add_worker.remote(self.name)
+
+    def has_worker(self) -> bool:
+        """Whether any worker was announced."""
+        return bool(ray.get(shared_state().has_worker.remote(self.name), timeout=TIMEOUT_S))
 
     @contextmanager
     def receiving(self) -> Iterator[Callable[[], None]]:

@@ -14,12 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard
 
 from gwm.common import storage
-from gwm.common.console import without_secrets
+from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import (
     ExportConfig,
     TrackingConfig,
 )
+from gwm.datasets.dataset import Dataset
+from gwm.datasets.record import read_record
 from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
 from gwm_model.errors import first_line
 
@@ -53,12 +55,43 @@ def is_named(model: str | None) -> TypeGuard[str]:
     return is_registered(model) or is_builtin(model)
 
 
+def is_unfinished(model: str) -> bool:
+    """Whether a folder holds a training that has not written its model yet."""
+    if storage.exists(storage.join(model, CONFIG_FILE)):
+        return False
+    return (record := read_record(model)) is not None and record.kind == "model" and "flow" in record.values
+
+
+def _checkpoint_copy(training: str, output: str) -> str:
+    """The newest checkpoint of a training as a model. An output that was begun with an older one goes on with that."""
+    from gwm.datasets.checkpoints import CHECKPOINTS, Checkpoints, segmenter_of, step_of  # it imports torch
+    from gwm.datasets.model import write_segmenter
+
+    checkpoint, _ = Checkpoints(storage.join(training, CHECKPOINTS)).newest()
+    if checkpoint is None:
+        raise GwmError(
+            f"The training in {training} is unfinished, and has no checkpoint yet: run the same gwm train command to "
+            "continue it."
+        )
+    start = f"checkpoint-{Dataset.read(training, kind='model').record.fingerprint[:8]}-step-"
+    begun = read_record(output)
+    used = ((begun and begun.text("model")) or "").rpartition("/")[2]
+    name = used if used.startswith(start) else f"{start}{step_of(checkpoint.name)}"
+    copy = storage.join(storage.absolute(output), COPIES, name)
+    if not storage.exists(storage.join(copy, CONFIG_FILE)):
+        write_segmenter(segmenter_of(training, checkpoint), copy)
+    say_once(
+        f"gwm: the training in {training} is unfinished, so its checkpoint of step {name.removeprefix(start)} is used."
+    )
+    return copy
+
+
 def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
-    """The folder of a model: of one that is given by its name, a copy in `output`, which is made once."""
+    """The folder of a model. One that is given by its name, or is still in training, is copied into `output` once."""
     if is_builtin(model):
         return _builtin_copy(storage.join(storage.absolute(output), COPIES, BUILTIN))
     if not is_registered(model):
-        return model
+        return _checkpoint_copy(model, output) if is_unfinished(model) else model
     from gwm.runtime.mlflow_models import download_segmenter
 
     found, server = _find(model, tracking)
@@ -79,7 +112,7 @@ def lasting_name(model: str, tracking: TrackingConfig) -> str:
 @contextmanager
 def with_model_at_hand(config: ExportConfig) -> Iterator[ExportConfig]:
     """The configuration with a temporary copy of a model that was given by its name."""
-    if not is_named(config.model):
+    if config.model is None or not (is_named(config.model) or is_unfinished(config.model)):
         yield config
         return
     with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
@@ -119,8 +152,11 @@ def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
 @contextmanager
 def _explained(model: str, server: str) -> Iterator[None]:
     """What MLflow raises, as the user's sentence."""
+    from gwm.runtime.mlflow_run import tracking_at
+
     try:
-        yield
+        with tracking_at(server):
+            yield
     except GwmError:
         raise
     except Exception as error:

@@ -2,12 +2,14 @@
 
 import logging
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import joblib
 
+from gwm.common import local_ray
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.local_ray import is_one_machine
@@ -19,6 +21,7 @@ from gwm_model.config import RAFT_VARIABLE
 if TYPE_CHECKING:
     from gwm_model.flow.raft_weights import RaftName
 
+T = TypeVar("T")
 Machines = Sequence[Mapping[str, float]]
 """CPU and GPU of each, as Ray names and counts them."""
 Config = TypeVar("Config")
@@ -39,12 +42,15 @@ CPUS_OF_A_WORKER = 2
 def with_devices(config: Config) -> Config:
     """The configuration with CPUs and GPUs for the workers that have the network, where `placement` names none.
 
-    GwmError where a GPU is asked for and there is none, or where the stated workers leave this machine no CPU.
+    On a cluster that lacks the machines by which to decide, it waits for the first one. GwmError if this machine is the
+    only one, and can never hold the workers.
     """
     command: Any = config
     name, place = network_stage(command)
     at = ClusterPlacement(address=command.placement.address)
     machines, is_alone = machines_at(at), is_one_machine(at)
+    if not is_alone and place.num_gpus is None:
+        machines = _with_first_machine(machines, command.device, command.placement)
     num_gpus = _gpus_for_each(place.num_gpus, command.device, machines, is_alone=is_alone)
     if num_gpus and isinstance(place, StagePlacement) and place.num_gpus is place.num_actors is None:
         num_gpus /= _workers_of_a_gpu(WORKERS_OF_A_GPU[name], place.num_cpus, machines)
@@ -57,6 +63,8 @@ def with_devices(config: Config) -> Config:
     place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
     if is_alone and isinstance(place, StagePlacement):
         _refuse_to_fill(place, machines)
+    if is_alone and isinstance(config, TrainConfig):
+        _refuse_too_many(config.num_workers, place, machines)
     changed: dict[str, Any] = {name: place}
     result: Config = replace(command, placement=replace(command.placement, **changed))
     return result
@@ -73,6 +81,9 @@ def say_device(config: Any) -> None:
     hint = " (device=cpu takes the CPUs)" if place.num_gpus else ""
     if not has_gpus:
         hint = "; no GPU was found (device=cuda insists on one)"
+    if not number:
+        say_once(f"gwm: computing on {resource}s, once the Ray cluster has any.", logging.INFO)
+        return
     say_once(f"gwm: computing on {number:g} {resource}{'' if number == 1 else 's'}{hint}.", logging.INFO)
 
 
@@ -111,21 +122,29 @@ def machines_at(at: ClusterPlacement) -> Machines:
     return ray_start.machines()
 
 
+def _with_first_machine(machines: Machines, device: Device, placement: object) -> Machines:
+    """A cluster's machines, once there is one of the kind that `device` asks for."""
+    if _sum(machines, "GPU") or (device != "cuda" and _sum(machines, "CPU")) or device == "cpu":
+        return machines
+    from gwm.runtime import ray_start, waiting
+
+    default_s = ClusterPlacement().no_progress_timeout_s
+    waiting.wait_for_first_machine(device, getattr(placement, "no_progress_timeout_s", default_s))
+    return ray_start.machines()
+
+
 def _gpus_for_each(stated: float | None, device: Device, machines: Machines, *, is_alone: bool) -> float:
     """GPUs of each worker that shares none: as stated, else one where there are any and `device` allows it.
 
-    GwmError where there is none; but a cluster may get the stated ones later.
+    GwmError where this machine is the only one, and has none.
     """
     are_there = _sum(machines, "GPU") > 0
     wanted = float(device == "cuda" or (device == "auto" and are_there)) if stated is None else stated
-    if wanted and not are_there and (is_alone or stated is None):
+    if wanted and not are_there and is_alone:
         import torch  # takes seconds, and a command with nothing to do needs none
 
         asked = "device=cuda" if stated is None else f"num_gpus={stated:g}"
-        where = f"torch {torch.__version__} finds no GPU on this machine"
-        if not is_alone:
-            where = "the Ray cluster has no GPU now (if machines come with the work, give num_gpus and num_actors)"
-        raise GwmError(f"{asked}, but {where}.")
+        raise GwmError(f"{asked}, but torch {torch.__version__} finds no GPU on this machine.")
     return wanted
 
 
@@ -171,6 +190,44 @@ def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
             f"The actors of one stage reserve {taken:g} of this machine's {total:g} CPUs, and 1 must stay free for the "
             "stages around it: lower that stage's num_actors or num_cpus in placement."
         )
+
+
+def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machines) -> None:
+    """GwmError for training workers that Ray could never start together. A single one needs no Ray."""
+    for name, each in (("GPU", place.num_gpus or 0), ("CPU", cpus_of(place))) if num_workers > 1 else ():
+        if num_workers * each > (total := _sum(machines, name)):
+            raise GwmError(
+                f"num_workers={num_workers} needs {num_workers * each:g} {name}s, and this machine has {total:g}: give "
+                f"num_workers={max(1, int(total / each))}, or train on a cluster."
+            )
+
+
+def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]]:
+    """Stages with their placements, lowered to what a Ray of this machine alone can run at once."""
+    if not local_ray.is_own:
+        return stages
+    (machine,), fitted = machines_at(ClusterPlacement()), [place for _, place in stages]
+    free = machine["CPU"]
+    for number, place in enumerate(fitted):
+        if isinstance(place, StagePlacement) and place.num_gpus and machine["GPU"]:
+            num_gpus = min(place.num_gpus, machine["GPU"])
+            count = min(place.num_actors or sys.maxsize, int(machine["GPU"] / num_gpus))
+            num_cpus = min(cpus_of(place), max(0.0, free - 1) / count)
+            fitted[number] = replace(
+                place, num_gpus=num_gpus, num_cpus=num_cpus, num_actors=place.num_actors and count
+            )
+            free -= count * num_cpus
+        elif isinstance(place, StagePlacement):
+            free = free - place.num_actors * cpus_of(place) if place.num_actors else max(1.0, free // 8)
+    fitted = [
+        replace(each, num_cpus=min(each.num_cpus, max(1.0, free)))
+        if isinstance(each, TaskPlacement)
+        else each
+        for each in fitted
+    ]
+    if fitted != [place for _, place in stages]:
+        say_once("gwm: placement asks for more CPUs or GPUs than this machine has, so the workers get fewer.")
+    return [(stage, place) for (stage, _), place in zip(stages, fitted, strict=True)]
 
 
 def torch_device(place: WorkerPlacement) -> Literal["cuda", "cpu"]:

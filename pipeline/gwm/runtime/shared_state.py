@@ -14,6 +14,15 @@ class SharedState:
     def __init__(self) -> None:
         self._fractions = defaultdict[str, dict[str, float]](dict)
         self._restarts = Counter[str]()
+        self._with_workers = set[str]()
+
+    def add_worker(self, relay: str) -> None:
+        """Notes that a pass through the stages has a worker with a network."""
+        self._with_workers.add(relay)
+
+    def has_worker(self, relay: str) -> bool:
+        """Whether it has one."""
+        return relay in self._with_workers
 
     def report(self, relay: str, unit: str, fraction: float) -> None:
         """Stores how far a unit is."""

@@ -10,31 +10,27 @@ import pickle
 import socket
 import time
 import traceback
-import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import wraps
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from threading import Event, Thread
+from threading import Event
 from typing import Any, ClassVar
 
-import pyarrow as pa
 import ray
 import ray.data
-from ray.data import ActorPoolStrategy, Datasource
-from ray.data.block import Block, BlockMetadata
-from ray.data.datasource import ReadTask
+from ray.data import ActorPoolStrategy
 
-from gwm.common.errors import GwmError
+from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
-from gwm.datasets.units import Ended, Failure, Input, Postponed
+from gwm.datasets.units import WAITING, Ended, Failure, Postponed, Timed, unit_of
 from gwm.runtime.device_faults import after_device_fault, is_fault_of_device
 from gwm.runtime.failures import actor_options, task_options
+from gwm.runtime.feed import Feed
 from gwm.runtime.progress_relay import ProgressRelay
-from gwm.runtime.resources import cpus_of, torch_device, torch_threads
+from gwm.runtime.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
 from gwm.runtime.shared_state import num_restarts
+from gwm.runtime.waiting import Need, saying_what_is_missing
 from gwm.stage import Stage
 
 Place = TaskPlacement | StagePlacement
@@ -43,10 +39,6 @@ Row = dict[str, Any]
 
 MAX_BLOCKS = 1024
 """Of more units than this, some go to the same worker."""
-MAX_PAGE_INPUTS = 64
-PAGE_BYTES = 2**28
-"""Size of the videos that one task plans one after another: some seconds of work."""
-SECONDS_BETWEEN_LOOKS = 0.1
 SHARE_OF_OTHER_STAGES = 1 / 8
 """Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
 WORKER_BYTES = 2 * 2**30
@@ -58,8 +50,6 @@ NEW_PROCESS_AFTER_S = 3 * 3600.0
 """How old a process must be for another one beyond these: so the restarts that are left last for eleven days."""
 LONGEST_WAIT_S = 60.0
 HEAD_START_S = 30.0
-PAGE_S = 2.0
-"""Units of a slow listing wait no longer for others: the watchdog sees only what has reached Ray."""
 SECONDS_TO_END = 60.0
 """For Ray to end a process; it takes a moment."""
 
@@ -68,23 +58,44 @@ def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
     """What the last stage makes of the units, each stage at its place; `faulty_devices` failed in earlier rounds."""
-    has_result, relay = Event(), ProgressRelay()
-    units = units if isinstance(units, Sequence) else _paused(units, has_result)
-    with _as_dataset(units) as dataset, relay.receiving() as receive:
-        for stage, place in stages:
-            dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
-        for row in dataset.iter_rows():
-            has_result.set()
-            receive()
-            yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+    stages, relay = fitted_to_machine([*stages]), ProgressRelay()
+    datasets: Iterator[ray.data.Dataset]
+    with ExitStack() as stack:
+        if isinstance(units, Sequence):
+            feed, rows = None, [*map(_row, units)]
+            datasets = iter([ray.data.from_items(rows, override_num_blocks=min(len(rows), MAX_BLOCKS))])
+        else:
+            feed = stack.enter_context(Feed.of(units))
+            datasets = feed.datasets()
+        receive = stack.enter_context(relay.receiving())
+        has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
+        for first in datasets:
+            dataset = first
+            for stage, place in stages:
+                dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
+            for row in dataset.iter_rows():
+                has_begun.set()
+                if feed is not None:
+                    feed.note_result(int(row["position"]))
+                if row["has_reported"]:
+                    receive()
+                yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
 
 
-def _paused(units: Iterable[Any], has_result: Event) -> Iterator[Any]:
-    """The units; a long listing rests until the first is done, for it would slow down the start of the workers."""
-    for number, unit in enumerate(units):
-        if number == MAX_PAGE_INPUTS:
-            has_result.wait(LONGEST_WAIT_S)
-        yield unit
+def _saying_what_is_missing(
+    stages: Sequence[tuple[Stage[Any, Any], Place]], relay: ProgressRelay
+) -> AbstractContextManager[Event]:
+    """Until the first result, says which stage the cluster has no room for."""
+
+    def needs() -> list[Need]:
+        has_worker = relay.has_worker()
+        return [
+            Need(stage.name(), 1, cpus_of(place), getattr(place, "num_gpus", 0) or 0, stage.has_network)
+            for stage, place in stages
+            if not (stage.has_network and has_worker)
+        ]
+
+    return saying_what_is_missing(needs)
 
 
 def _on_ray(
@@ -104,12 +115,12 @@ def _on_ray(
                 "device": torch_device(place),
                 "num_threads": torch_threads(place),
                 "pool": {
-                    "num_workers": pool["compute"].max_size,
+                    "num_workers": pool["compute"].min_size,
                     "shares_gpu": 0 < pool.get("num_gpus", 0) < 1,
                 },
                 "faulty": dict(faulty_devices),
+                "relay": relay,
             },
-            fn_kwargs={"relay": relay},
             **pool,
         )
 
@@ -117,8 +128,8 @@ def _on_ray(
     def operator(row: Row) -> Iterator[Row]:
         stage.load("cpu", max(1, int(cpus_of(place))))
         for unit in pickle.loads(row["units"]):  # noqa: S301
-            with relay.sending():
-                yield from map(_row, stage(unit))
+            with relay.sending() as has_sent:
+                yield from (_row(made, row, has_reported=has_sent()) for made in stage(unit))
 
     operator.__name__ = operator.__qualname__ = stage.name()
     return dataset.flat_map(operator, **tasks(place))
@@ -134,9 +145,10 @@ def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
 
 
 def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
-    """Keyword arguments of Dataset.map for a stage that holds a model: a pool of fixed size.
+    """Keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
 
-    A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster. On CPUs the
+    A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster, and grows
+    with the cluster. On CPUs the
     workers reserve a little less than they use: an eighth of the CPUs, and at least one, stays for the other stages,
     which mostly wait. Unless it `is_shared`, a GPU has one worker: what a device has failed at may have lacked memory.
     """
@@ -145,7 +157,9 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
     if num_actors is None:
         num_actors, num_cpus = _filled(place)
     resources = {"num_cpus": num_cpus} | ({"num_gpus": place.num_gpus} if place.num_gpus else {})
-    return {"compute": ActorPoolStrategy(size=num_actors), **resources, **actor_options()}
+    may_grow = place.num_actors is None and not local_ray.is_own
+    compute = ActorPoolStrategy(min_size=num_actors, max_size=None if may_grow else num_actors)
+    return {"compute": compute, **resources, **actor_options()}
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
@@ -265,113 +279,30 @@ def device_name() -> str:
 
 
 class _NetworkWorker(DeviceWorker):
-    """A worker of a pool: one unit after another."""
+    """A worker of a pool: one unit after another. Each unit carries back how long the worker had waited for it."""
 
-    def __call__(self, row: Row, relay: ProgressRelay) -> Row:
+    def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
+        relay.announce_worker()
+        super().__init__(**arguments)
+        self._relay = relay
+        self._idle_since_s: float | None = None
+
+    def __call__(self, row: Row) -> Row:
+        waited_s = 0.0 if self._idle_since_s is None else time.monotonic() - self._idle_since_s
         (unit,) = pickle.loads(row["units"])  # noqa: S301
-        with relay.sending():
-            return _row(self.do(unit))
+        with self._relay.sending() as has_sent:
+            made = self.do(unit)
+        if isinstance(timed := unit_of(made) or made, Timed):
+            timed.seconds[WAITING] = timed.seconds.get(WAITING, 0.0) + waited_s
+        self._idle_since_s = time.monotonic()
+        return _row(made, row, has_reported=has_sent())
 
 
-def _row(made: object) -> Row:
-    return {"units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5)}
-
-
-@contextmanager
-def _as_dataset(units: Iterable[Any]) -> Iterator[ray.data.Dataset]:
-    """Units for stages, each of which may go to another worker."""
-    if isinstance(units, Sequence):
-        yield ray.data.from_items([*map(_row, units)], override_num_blocks=min(len(units), MAX_BLOCKS))
-        return
-    with TemporaryDirectory(prefix="gwm-") as folder:
-        file = Path(folder, "units")
-        file.touch()
-        is_over = Event()
-        writer = Thread(target=_write_pages, args=(file, units, is_over), name="gwm-inputs", daemon=True)
-        writer.start()
-        # a reader that waits for the stages would hold a CPU for as long as the job runs
-        no_cpu = {"num_cpus": 0}
-        try:
-            yield ray.data.read_datasource(_Pages(file), override_num_blocks=1, ray_remote_args=no_cpu)
-        except GeneratorExit:  # the next round lists the same inputs, which one thread at a time can do
-            is_over.set()
-            writer.join()
-            raise
-
-
-def _write_pages(file: Path, units: Iterable[Any], is_over: Event) -> None:
-    """Writes pages of 1, 1, 2, 4, ... units, which end early by their videos' PAGE_BYTES, or after PAGE_S.
-
-    None comes last, or what went wrong. Nothing more is written once it `is_over`.
-    """
-    page: list[Any] = []
-    number, num_bytes, written_s = 0, 0, time.monotonic()
-    with file.open("ab") as pages:
-
-        def write(content: object) -> None:
-            pages.write(pickle.dumps(zlib.compress(pickle.dumps(content), 1)))  # the disk holds all inputs
-            pages.flush()
-
-        try:
-            for unit in units:
-                if is_over.is_set():
-                    return
-                page.append(unit)
-                number, num_bytes = number + 1, num_bytes + _video_bytes(unit)
-                is_full = len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES
-                if is_full or time.monotonic() - written_s >= PAGE_S:
-                    write(page)
-                    page, num_bytes, written_s = [], 0, time.monotonic()
-            write(page or None)
-            write(None)
-        except Exception as error:
-            said = f"{type(error).__name__}: {error}\n{traceback.format_exc()}"
-            write(error if isinstance(error, GwmError) else RuntimeError(said))
-
-
-def _video_bytes(unit: object) -> int:
-    """The size of the video in an input; one of unknown size fills a page."""
-    if not isinstance(unit, Input) or not unit.is_video:
-        return 0
-    size = unit.sources[0].size_bytes
-    return PAGE_BYTES if size is None else size
-
-
-class _Pages(Datasource):
-    """One read task that gives the pages of a file while this process still writes it."""
-
-    def __init__(self, file: Path) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._file = file
-
-    def get_name(self) -> str:
-        return "list_inputs"
-
-    @property
-    def supports_distributed_reads(self) -> bool:
-        """The file lies on the machine on which the command was given."""
-        return False
-
-    def estimate_inmemory_data_size(self) -> int | None:
-        return None
-
-    def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:  # noqa: ARG002
-        unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
-        return [ReadTask(lambda: _read_pages(self._file), unknown)]
-
-
-def _read_pages(file: Path) -> Iterator[Block]:
-    with file.open("rb") as pages:
-        while True:
-            start = pages.tell()
-            try:
-                page = pickle.loads(zlib.decompress(pickle.load(pages)))  # noqa: S301
-            except (EOFError, pickle.UnpicklingError):  # the rest of it is still to come
-                pages.seek(start)
-                time.sleep(SECONDS_BETWEEN_LOOKS)
-                continue
-            if isinstance(page, Exception):
-                raise page
-            if page is None:
-                return
-            yield pa.table({"units": [pickle.dumps(page, protocol=5)]})
+def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
+    """The row of what a stage has made of the row `before`."""
+    before = before or {}
+    return {
+        "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),
+        "position": int(before.get("position", 0)),
+        "has_reported": bool(has_reported or before.get("has_reported")),
+    }

@@ -11,7 +11,7 @@ from gwm.common import storage
 from gwm.common.torch_setup import has_driver
 from gwm.config import PrepareConfig, SegmentConfig
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.to_do import MOST_KEPT, JobInputs
+from gwm.datasets.to_do import MOST_KEPT, USUAL_PHOTOGRAPH_BYTES, JobInputs
 from gwm.datasets.units import Input
 from gwm.job import Job
 from gwm.media.sources import Source
@@ -24,8 +24,6 @@ as much: there one process keeps the cores nearly as busy as Ray does."""
 FEW_CORES = 8
 FEWEST_CORES_FOR_VIDEOS = 3
 """With fewer and no GPU, Ray's workers never catch up on videos: on two, they have 3/4 of the speed of one process."""
-USUAL_PHOTOGRAPH_BYTES = 50_000
-"""In an archive that is not yet opened."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +62,7 @@ class Workload:
             if job.config.retry_quarantined:
                 return False
             output = Dataset.found(job.output.url) or job.output
-            known = output.take_up()
+            known = inputs.ledger()
             if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
                 return False
             left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))

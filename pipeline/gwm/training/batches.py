@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 import cv2
+import joblib
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -16,12 +17,14 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
+from gwm.common.listing import in_order
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
 from gwm.roi import RegionsOfInterest
-from gwm.training.pseudo_labels import PseudoLabels, Scene
+from gwm.training.label_store import LabelStore
+from gwm.training.pseudo_labels import Cues, PseudoLabels
 from gwm.training.sample_cache import Sample, SampleCache
-from gwm_model.bars import WHOLE, find_content
+from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import InferencePrecision, ObjectiveConfig
 from gwm_model.cores import one_thread_each
 from gwm_model.images import Image, anchor_positions
@@ -50,6 +53,11 @@ class Share:
         return of_batch[self.rank :: self.world_size]
 
 
+def num_readers() -> int:
+    """READERS, or one for each core of a larger machine: beside a GPU, these threads also compute backgrounds."""
+    return max(READERS, int(joblib.cpu_count()))
+
+
 Frames = Mapping[int, Future[Frame]]
 """Frames by id that are being read, or have been."""
 NO_FRAMES: Frames = MappingProxyType({})
@@ -62,24 +70,33 @@ class BatchLoader:
     and libgomp lets threads sleep at every barrier, where they are more than the cores.
     """
 
-    def __init__(self, flow: FlowDataset, segmenter: Segmenter, cache: SampleCache, config: TrainConfig):
+    def __init__(
+        self,
+        flow: FlowDataset,
+        segmenter: Segmenter,
+        cache: SampleCache,
+        config: TrainConfig,
+        *,
+        stores_labels: bool = False,
+    ):
+        """With `stores_labels`, pseudo-labels are read from the training's output and added to it."""
         self.config = config
         self.flow = flow
         self.reader = FrameReader(flow)
         self.segmenter = segmenter
         self.cache = cache
         self.device = next(segmenter.parameters()).device
-        backbone = segmenter.backbone
-        self.keeps_features = backbone is not None and backbone.config.frozen
-        self.precision: InferencePrecision = config.precision
-        if config.int8_features:
-            self.precision = inference_precision(segmenter, self.device, config.precision)
         self.input_size = (
             segmenter.input_size() if segmenter.residual_head is None else self._usual_input_size()
         )
         self.mask_size = output_size(segmenter, self.input_size)
-        self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device)
-        self.roi = RegionsOfInterest.of(flow.dataset)
+        self.backbone_pass = BackbonePass(segmenter, config, self.input_size)
+        store = LabelStore(config.output if stores_labels else None, self.mask_size)
+        self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device, store)
+        self._cues: dict[int, Cues] = {}
+        """Of the frames that were read ahead for a GPU."""
+        self._reading: dict[int, Future[Frame]] = {}
+        self._roi = {each.url: RegionsOfInterest.of(each) for each in flow.datasets if each.record.has_roi}
         self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
         """Frames for validation; a batch has the frame before instead. Single frames have none, and are trained on."""
@@ -98,11 +115,11 @@ class BatchLoader:
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Iterator[TrainBatch]:
         """Endless batches from `first_step` on; rank r of w takes frames r, r + w, ... of each global batch."""
-        readers = ThreadPoolExecutor(READERS, thread_name_prefix="reader")
+        readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
         try:
             drawn = self.frame_ids(batch_size, first_step)
             begun = ((ids, self.begin_reading(share.part(ids), readers)) for ids in drawn)
-            batches_ahead = -(-READERS * share.world_size // batch_size)
+            batches_ahead = -(-num_readers() * share.world_size // batch_size)
             made = (
                 self.batch(ids, step, share, frames)
                 for step, (ids, frames) in enumerate(drawn_ahead(begun, batches_ahead), first_step)
@@ -111,6 +128,7 @@ class BatchLoader:
                 yield batch.to(self.device)
         finally:
             readers.shutdown(wait=False, cancel_futures=True)
+            self._reading.clear()
 
     def frame_ids(self, batch_size: int, first_step: int) -> Iterator[list[int]]:
         """The frames of the global batches from `first_step` on."""
@@ -126,7 +144,17 @@ class BatchLoader:
 
     def begin_reading(self, ids: Sequence[int], readers: ThreadPoolExecutor) -> Frames:
         """The frames that the cache lacks, while they are being read."""
-        return {id_: readers.submit(self.reader.read, id_) for id_ in ids if not self.cache.holds(id_)}
+        frames = {}
+        for id_ in (id_ for id_ in dict.fromkeys(ids) if not self.cache.holds(id_)):
+            frames[id_] = self._reading[id_] = self._reading.get(id_) or readers.submit(self._read, id_)
+        return frames
+
+    def _read(self, frame_id: int) -> Frame:
+        """Reads a frame. Beside a GPU, the reading thread also computes its background and the labeller's cues."""
+        frame, labels = self.reader.read(frame_id), self.pseudo_labels
+        if self.device.type != "cpu" and self._gets_label(frame, frame_id) and frame_id not in labels.store:
+            self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
+        return frame
 
     def batch(self, ids: list[int], step: int, share: Share, frames: Frames = NO_FRAMES) -> TrainBatch:
         """One rank's part of the batch of `step`, on the CPU; frames that are not among `frames` are read now."""
@@ -134,6 +162,9 @@ class BatchLoader:
         missing = [id_ for id_ in dict.fromkeys(own) if not self.cache.holds(id_)]
         ready = dict(zip(missing, self._made(missing, frames), strict=True)) if missing else {}
         samples = [self.cache.get(id_, ready.__getitem__) for id_ in own]
+        for id_ in own:
+            self._reading.pop(id_, None)
+            self._cues.pop(id_, None)
         flow = [
             self.shown_flow(each, step, place)
             for each, place in zip(samples, share.part(range(len(ids))), strict=True)
@@ -167,14 +198,14 @@ class BatchLoader:
         So the labeller uses all cores too, and no bit depends on a frame's company, which differs in a resumed run.
         """
 
-        def together(some: Sequence[int]) -> list[Sample]:
-            read = [frames[id_].result() if id_ in frames else self.reader.read(id_) for id_ in some]
-            return self.samples(read, some)
+        def read(id_: int) -> Frame:
+            begun = frames.get(id_) or self._reading.get(id_)
+            return begun.result() if begun else self._read(id_)
 
         if self.device.type != "cpu":
-            return together(ids)
+            return self.samples([*in_order(read, ids, num_readers())], ids)
         with one_thread_each(self.device) as on_cores:
-            return [*on_cores(lambda id_: together([id_])[0], ids)]
+            return [*on_cores(lambda id_: self.sample(read(id_), id_), ids)]
 
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
         """`samples` for one frame."""
@@ -183,20 +214,15 @@ class BatchLoader:
     @torch.no_grad()
     def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[Sample]:
         """Frames without bars, resized and passed through the frozen backbone; those with an id get a pseudo-label."""
-        contents = [
-            WHOLE if self.config.objective.is_published else find_content(each.image) for each in frames
-        ]
+        contents = [_content(each, self.config) for each in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
-        images = torch.cat([*map(self._resized, pictures)])
-        with autocast(self.device, self.precision):
-            maps = self.segmenter.features(images / 255.0) if self.keeps_features else []
+        images, maps = self.backbone_pass(pictures)
         # Contiguous as in the cache: from another layout a convolution computes other last bits.
         features, pixels = (
             [each.half().cpu().contiguous().numpy() for each in maps],
             images.byte().cpu().numpy(),
         )
         samples, is_residual = [], self.segmenter.residual_head is not None
-        scenes = self._scenes(frames, ids, pictures)
         for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
             stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
             flow = flow_for_loss(stored, self.mask_size, self.config.objective)
@@ -206,7 +232,7 @@ class BatchLoader:
                     self.general_probe, [each[place : place + 1] for each in maps], self.mask_size
                 )
                 label, is_overlay = self.pseudo_labels.label(
-                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior, scenes.get(frame_id)
+                    frame_id, pictures[place], stored.numpy()[frame.has_flow], prior, self._cues.get(frame_id)
                 )
                 if is_residual and flow.shape[2:] == is_overlay.shape:
                     flow = torch.from_numpy(
@@ -226,34 +252,57 @@ class BatchLoader:
             self.segmenter.residual_head is not None or frame_id in self.held_out
         )
 
-    def _scenes(
-        self, frames: Sequence[Frame], ids: Sequence[int | None], pictures: Sequence[Image]
-    ) -> dict[int, Scene]:
-        """The backgrounds of a GPU's batch of single frames, on several cores: each frame has its own."""
-        if len(frames) == 1 or not self.flow.is_sampled:
-            return {}
-        triples = zip(frames, ids, pictures, strict=True)
-        wanted = {
-            id_: picture
-            for frame, id_, picture in triples
-            if id_ is not None and self._gets_label(frame, id_)
-        }
-        with ThreadPoolExecutor(min(READERS, len(frames))) as threads:
-            return dict(
-                zip(wanted, threads.map(self.pseudo_labels.scene, wanted, wanted.values()), strict=True)
-            )
-
     def _watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
         """The region of interest in a frame, if its flow dataset has any: the rest is scenery, whatever moves there."""
-        if not self.flow.dataset.record.has_roi:
+        if not self._roi:
             return None
-        (video,), (height_px, width_px) = self.flow.sources([frame_id]), frame.image.shape[:2]
-        return self.roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
+        (dataset, video), (height_px, width_px) = (
+            self.flow.origin(self.reader.shard_of(frame_id)),
+            frame.image.shape[:2],
+        )
+        roi = self._roi.get(dataset.url)
+        return (
+            None
+            if roi is None
+            else roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
+        )
+
+
+class BackbonePass:
+    """Resizes frames to one input size, and passes them through the backbone if that is frozen."""
+
+    def __init__(self, segmenter: Segmenter, config: TrainConfig, input_size: tuple[int, int]) -> None:
+        self.segmenter, self.input_size, self.device = (
+            segmenter,
+            input_size,
+            next(segmenter.parameters()).device,
+        )
+        self.precision: InferencePrecision = config.precision
+        if config.int8_features:
+            self.precision = inference_precision(segmenter, self.device, config.precision)
+
+    @torch.no_grad()
+    def __call__(self, pictures: Sequence[Image]) -> tuple[Tensor, list[Tensor]]:
+        """The images [N, 3, h, w] in whole levels, and their feature maps."""
+        images, backbone = torch.cat([*map(self._resized, pictures)]), self.segmenter.backbone
+        with autocast(self.device, self.precision):
+            return images, self.segmenter.features(
+                images / 255.0
+            ) if backbone and backbone.config.frozen else []
 
     def _resized(self, picture: Image) -> Tensor:
-        """[1, 3, h, w] at the input size, in whole levels."""
         pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)
         return self.segmenter.resize(pixels, self.input_size).mul(255.0).round().clamp(0, 255)
+
+
+def without_bars(frame: Frame, config: TrainConfig) -> tuple[Image, np.ndarray]:
+    """The picture of a frame and the flows that it has, as the labeller takes them."""
+    content = _content(frame, config)
+    return content.crop(frame.image), content.crop_maps(frame.flow)[frame.has_flow]
+
+
+def _content(frame: Frame, config: TrainConfig) -> Content:
+    return WHOLE if config.objective.is_published else find_content(frame.image)
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:

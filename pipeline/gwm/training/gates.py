@@ -25,6 +25,12 @@ SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
 """The same for its scenery, whose pseudo-label is below the second number."""
 
 
+def gate_frames(loader: BatchLoader) -> list[int]:
+    """The frames to which the gates are fitted."""
+    config = loader.config
+    return anchor_positions(loader.flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
+
+
 def fit_gates(
     head: ResidualHead,
     loader: BatchLoader,
@@ -34,7 +40,7 @@ def fit_gates(
 ) -> None:
     """Fits the gates to frames from all over the dataset. Each rank prepares its share, and all get the same gates."""
     config, flow = loader.config, loader.flow
-    ids = anchor_positions(flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
+    ids = gate_frames(loader)
     scenes, objects, scenery, means = (
         torch.zeros(len(ids), *shape, device=loader.device)
         for shape in (

@@ -4,25 +4,30 @@ from dataclasses import dataclass, replace
 
 from gwm.common import storage
 from gwm.common.console import say
+from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
+from gwm.datasets.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
 from gwm.datasets.flow_reader import (
     FlowDataset,
     flow_of_training,
     fraction_read,
-    open_flow_dataset,
+    open_training_flow,
     steps_for,
 )
-from gwm.datasets.model import Model
+from gwm.datasets.model import Model, write_segmenter
+from gwm.datasets.record import DatasetRecord, read_record, update_record
 from gwm.job import Job
 from gwm.run import Run, SharedOptions, uses_ray
 from gwm.runtime.job_run import resolve
-from gwm.runtime.registered_model import is_builtin, model_folder
+from gwm.runtime.registered_model import copy_segmenter, is_builtin, model_folder
 from gwm.runtime.workload import Workload
-from gwm.training.checkpoints import TrainingState
+from gwm.training import label_store
+from gwm.training.initial import initial_segmenter
+from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
-from gwm.training.loop import Ranks, TrainJob, initial_segmenter, set_up_training, train_worker
+from gwm.training.loop import Ranks, TrainJob, published_state, set_up_training, train_worker
 from gwm.training.split import VideoSplit, split_videos
-from gwm_model.config import CONFIG_FILE
+from gwm_model.config import CONFIG_FILE, BackboneConfig
 from gwm_model.networks.segmenter import Segmenter
 
 
@@ -50,24 +55,71 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
 
     A default head needs its probe only for new scenes, so a job that segments the videos that it learns adds none.
     """
-    flow = open_flow_dataset(config.flow, compact=True)
-    is_finished = storage.exists(storage.join(config.output, CONFIG_FILE))
-    job, workload = (
-        open_job(config, has_network=not is_finished),
-        Workload(training_workers=config.num_workers),
-    )
+    flow = open_training_flow(config.flow)
+    workload, begun = Workload(training_workers=config.num_workers), read_record(config.output)
+    is_extended = begun is not None and _asks_for_more_steps(config, begun, flow)
+    is_finished = storage.exists(storage.join(config.output, CONFIG_FILE)) and not is_extended
+    job = open_job(config, has_network=not is_finished)
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
+    if begun is not None:  # the flow counts by its shards, wherever these lie
+        job.check_output(unknown=["flow", *["num_steps"] * is_extended])
+        flow = flow_of_training(job.output.url, flow)
+        if is_extended:
+            _reopen(job)
+        if is_extended or begun.text("flow") != job.values["flow"]:
+            update_record(job.output.url, job.values)
     job = job.begin()
-    flow = flow_of_training(job.output.url, flow)
+    flow = flow if begun else flow_of_training(job.output.url, flow)
     if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=segmenter.object_probe is not None)
-    job = replace(
-        job, config=replace(job.config, num_steps=num_steps), values={**job.values, "num_steps": num_steps}
-    )
+    config = replace(job.config, num_steps=num_steps)
+    if job.model is not None:
+        config = replace(config, segmenter=segmenter.config)
+        if not is_finished and adds_probe:
+            write_segmenter(segmenter, storage.join(job.output.url, INITIAL_MODEL))
+    job = replace(job, config=config, values={**job.values, "num_steps": num_steps})
     return Training(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
+
+
+def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
+    """The number of steps without `num_steps`, as far as that is known without building the segmenter."""
+    segmenter = config.segmenter
+    is_default = (
+        segmenter.uses_general_model
+        and segmenter.suits_residual_head
+        and config.objective.suits_residual_head
+    )
+    has_probe = (
+        is_default and segmenter.backbone.name == BackboneConfig().name and (begun is None or begun.has_probe)
+    )
+    return steps_for(flow.num_frames, has_probe=has_probe)
+
+
+def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDataset) -> bool:
+    if begun.kind != "model" or config.num_steps in (0, before := begun.number("num_steps")):
+        return False
+    history = published_state(config.output).history
+    return config.num_steps > (
+        before or (history[-1]["step"] if history else default_steps(config, flow, begun))
+    )
+
+
+def _reopen(job: Job[TrainConfig]) -> None:
+    """Makes a finished training an unfinished one. Its model is kept in a folder of its own."""
+    output = job.output.url
+    if not storage.exists(storage.join(output, CONFIG_FILE)):
+        return
+    checkpoint, _ = Checkpoints(storage.join(output, CHECKPOINTS)).newest()
+    if checkpoint is None:
+        raise GwmError(
+            f"{output} has no checkpoint to continue from: train into another output with initial_model={output}."
+        )
+    earlier = copy_segmenter(output, storage.join(output, f"step-{step_of(checkpoint.name)}"))
+    storage.delete(storage.join(output, CONFIG_FILE))
+    say(f"gwm: training continues to step {job.config.num_steps:,}; the model so far is kept in {earlier}.")
 
 
 def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
@@ -119,8 +171,12 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             if running.executor.on_ray:
                 from gwm.training.on_ray import train_on_ray
 
+                if training.segmenter.residual_head is not None:
+                    compute_labels(work, training.segmenter)
                 train_on_ray(work)
             else:
                 train_worker(work, Ranks())
         log.check_finished()
+    for folder in (label_store.FOLDER, INITIAL_MODEL):
+        storage.delete_folder(storage.join(job.output.url, folder))
     return log.state

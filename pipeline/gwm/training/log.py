@@ -1,16 +1,36 @@
-"""What the driver makes of the workers' news: progress, MLflow, pictures, sentences."""
+"""Logs the events of training workers on the driver: progress, MLflow metrics, pictures and warnings."""
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from statistics import median_low
 from typing import Any, Protocol
 
 from gwm.common import storage
 from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
+from gwm.datasets.checkpoints import TrainingState
 from gwm.runtime.mlflow_logger import MlflowLogger
-from gwm.training.checkpoints import TrainingState
 
 Event = dict[str, Any]
+LEAST_LOSS = 0.05
+LOGS_AVERAGED, DIVERGED = 3, 2.0
+"""A loss has diverged if the median of its last logged values is this many times its lowest, and above the first."""
+
+
+def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:
+    """A warning if the loss of these logged values has risen far and stayed there; else empty."""
+    losses = [values.get("loss", math.inf) for values in history]
+    if len(losses) < 2:
+        return ""
+    last = median_low(losses[1:][-LOGS_AVERAGED:])
+    lowest = min(median_low(losses[max(0, stop - LOGS_AVERAGED) : stop]) for stop in range(1, len(losses)))
+    if last <= losses[0] or last - lowest <= (DIVERGED - 1) * max(abs(lowest), LEAST_LOSS):
+        return ""
+    return (
+        f"The loss has diverged: it rose from {lowest:.3g} to {last:.3g} by step {history[-1]['step']:.0f}. Train into "
+        "another output with a lower optimizer.learning_rate."
+    )
 
 
 class Outbox(Protocol):
@@ -40,6 +60,7 @@ class TrainingLog:
         self.said: set[str] = set()
         self.nested = ExitStack()
         self._frames: Progress | None = None
+        self._history, self._has_warned = list[dict[str, float]](), False
 
     def take(self, event: Event) -> None:
         """Records one event."""
@@ -54,7 +75,9 @@ class TrainingLog:
                 self.progress.reach(event["reached"])
         elif "values" in event:
             self._log(event["values"])
-        else:
+        elif event.get("saved"):
+            inform(f"gwm: a checkpoint of step {event['saved']} is saved.")
+        elif "picture" in event:
             name = f"pictures/step_{event['step']:06d}.jpg"
             storage.write_bytes(storage.join(self.output, name), event["picture"])
             self.logger.log_picture("regions", event["picture"], step=event["step"])
@@ -92,3 +115,7 @@ class TrainingLog:
             self.logged_step = step
             self.logger.log_metrics(values, step=step)
             self.progress.reach(step, loss=values.get("loss"))
+            self._history.append(values)
+            if not self._has_warned and (warning := divergence_warning(self._history)):
+                say(f"gwm: warning: {warning}")
+                self._has_warned = True

@@ -1,14 +1,15 @@
 """The training loop of one rank: in a command's own process, or of several that Ray Train has started."""
 
-import copy
 import json
 import math
+import signal
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from io import FileIO
 from itertools import chain, islice
+from threading import current_thread, main_thread
 
 import numpy as np
 import torch
@@ -16,21 +17,22 @@ import torch.distributed
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.common.fingerprint import flatten
 from gwm.common.placement import WorkerPlacement
 from gwm.common.storage import write_json
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
+from gwm.datasets.checkpoints import CHECKPOINTS as CHECKPOINTS
+from gwm.datasets.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm.datasets.comparison import write_comparison
 from gwm.datasets.flow_reader import FlowDataset
-from gwm.datasets.model import Model, fresh_segmenter, write_segmenter
+from gwm.datasets.model import Model, write_segmenter
 from gwm.datasets.validation import write_validation
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
 from gwm.runtime.resources import torch_device, torch_threads
 from gwm.training.batches import BatchLoader, Share
-from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm.training.gates import fit_gates
 from gwm.training.held_out import HeldOutVideos
+from gwm.training.initial import initial_segmenter as initial_segmenter
 from gwm.training.log import Outbox
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
@@ -69,8 +71,6 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
     return encode_jpeg(np.concatenate(padded))
 
 
-CHECKPOINTS = "training"
-"""Folder of the checkpoints in the output."""
 APPEARANCE_FRAMES = 64
 """Frames that teach what patches look like."""
 VALIDATE_EVERY_LOGS = 5
@@ -119,22 +119,60 @@ class Ranks:
         """A notice that a machine of this run will be taken away."""
         return None
 
+    def is_asked_to_stop(self) -> bool:
+        """Whether the driver was interrupted; a rank in the driver's own process gets the signal itself."""
+        return False
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Holds Ctrl-C and SIGTERM back until the block has ended, so that no checkpoint has half a step."""
+    arrived: list[int] = []
+    numbers = (signal.SIGINT, signal.SIGTERM) if current_thread() is main_thread() else ()
+    before = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
+    for number in before:
+        signal.signal(number, lambda number, _: arrived.append(number))
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    if arrived:
+        signal.raise_signal(arrived[0])
+
 
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
     """Trains until `num_steps`, from the newest whole checkpoint on; rank 0 then writes the segmenter to `output`.
 
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
+    Ctrl-C and SIGTERM end it after the current step, with a checkpoint.
     """
     rank = Rank(job, ranks)
     state, config = rank.state, job.config
     rank.tell({"state": state, "begins": True})
-    rank.fit_gate()
+    try:
+        rank.fit_gate()
+    finally:
+        rank.loader.pseudo_labels.store.write()
     batches = rank.loader.batches(config.batch_size, state.step, rank.share)
-    for batch in rank.learning_appearance(batches):
-        if state.step >= config.num_steps or state.bad_batches > config.max_bad_batches:
-            break
-        rank.step(batch)
-        rank.after_step()
+    try:
+        for batch in rank.learning_appearance(batches):
+            if state.step >= config.num_steps or state.bad_batches > config.max_bad_batches:
+                break
+            with uninterrupted():
+                rank.is_whole = False
+                rank.step(batch)
+                rank.is_whole = True
+            if rank.must_stop:
+                rank.write_checkpoint()
+                rank.tell({"saved": state.step})
+                return
+            rank.after_step()
+    except KeyboardInterrupt:
+        if rank.is_whole:
+            rank.write_checkpoint()
+            rank.tell({"saved": state.step})
+        raise
     if state.bad_batches > config.max_bad_batches:
         state.stopped = rank.why_stopped()
     elif rank.share.rank == 0:
@@ -164,7 +202,11 @@ class Rank:
         self.backward = GraphedBackpropagation() if is_alone else backpropagate
         cache = SampleCache(ranks.cache_file(nameless_file(config.cache.directory)), config.cache.max_bytes)
         self.loader = BatchLoader(
-            split.training_flow(job.flow) if split else job.flow, self.segmenter, cache, config
+            split.training_flow(job.flow) if split else job.flow,
+            self.segmenter,
+            cache,
+            config,
+            stores_labels=True,
         )
         self.loader.probe_weights = split.probe_weights if split else None
         self.validation = Validation(self.loader)
@@ -172,7 +214,11 @@ class Rank:
             HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
         )
         self.notice: object = None
-        self.told_s = 0.0
+        self.told_s, self.must_stop = 0.0, False
+        self.is_whole = True
+        """False within a step, when the weights and the optimiser do not belong together."""
+        self.idle_since_s = time.monotonic()
+        """When this rank began to wait for its next batch."""
 
     def restored_state(self) -> TrainingState:
         """The state of the newest whole checkpoint, weights and optimiser restored; a fresh one if there is none.
@@ -206,6 +252,7 @@ class Rank:
                 self.job.split,
                 lambda done, total: self.tell({"prepared": done, "total": total}),
             )
+        self.idle_since_s = time.monotonic()
 
     def validate(self) -> dict[str, float]:
         """The metrics of both validations."""
@@ -256,7 +303,9 @@ class Rank:
         values |= {"learning_rate": learning_rate, "step_s": time.monotonic() - began}
         state.step += 1
         state.bad_batches += not math.isfinite(values["gradient_norm"])
+        values |= {"data_wait_s": began - self.idle_since_s, "stop": float(self.ranks.is_asked_to_stop())}
         state.recent.append(mean_over_ranks(values, self.share))
+        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < config.num_steps
 
     def after_step(self) -> None:
         """Once in a while: log, look at pictures, keep a checkpoint. Every rank comes here equally often."""
@@ -266,7 +315,6 @@ class Rank:
             self.tell({"reached": state.step})
         if state.step % config.log_every_steps == 0 or last:
             values = mean_of_good(state.recent)
-            state.recent.clear()
             if self.share.rank == 0 and (
                 state.step % (VALIDATE_EVERY_LOGS * config.log_every_steps) == 0 or last
             ):
@@ -274,12 +322,14 @@ class Rank:
             state.history.append(
                 {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
             )
+            state.recent.clear()
             self.tell({"values": state.history[-1]})
         if self.share.rank == 0 and (state.step % config.picture_every_steps == 0 or last):
             picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": state.step})
         if self.is_preempted() or state.step % config.checkpoint_every_steps == 0 or last:
             self.write_checkpoint()
+        self.idle_since_s = time.monotonic()
 
     def is_preempted(self) -> bool:
         """Whether a notice came since the last look that a machine of this run will be taken away."""
@@ -290,7 +340,8 @@ class Rank:
 
     def write_checkpoint(self) -> None:
         """Rank 0 writes the state, which is the same on all ranks."""
-        if self.share.rank == 0:
+        self.loader.pseudo_labels.store.write()
+        if self.share.rank == 0 and self.state.step:
             self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 
     def tell(self, event: dict[str, object]) -> None:
@@ -334,25 +385,6 @@ def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
     """The mean of each value over the steps that are finite in all of them; empty if there are none."""
     good = [values for values in recent if all(map(math.isfinite, values.values()))]
     return {name: float(np.mean([values[name] for values in good])) for name in recent[0]} if good else {}
-
-
-def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
-    """The segmenter before its first step: a copy of the model's, or a fresh one. GwmError if it differs."""
-    if model is None:
-        with torch.random.fork_rng([]):
-            torch.manual_seed(config.seed)
-            return fresh_segmenter(config.segmenter)
-    segmenter = copy.deepcopy(model.segmenter())
-    found, wanted = flatten(segmenter.config), flatten(config.segmenter)
-    differing = [
-        key for key in wanted if wanted[key] not in (found[key], "auto") and key != "backbone.weights"
-    ]
-    if differing:
-        values = "; ".join(f"{key}: there {found[key]}, here {wanted[key]}" for key in differing)
-        raise GwmError(
-            f"initial_model={model.url} is another segmenter ({values}): give its config under segmenter."
-        )
-    return segmenter
 
 
 def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> None:

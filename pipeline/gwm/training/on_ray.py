@@ -1,10 +1,13 @@
 """Training on several workers or on a cluster: DistributedDataParallel on Ray Train."""
 
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from io import FileIO
+from threading import Event as Flag
 from threading import Thread
 
 import ray
@@ -19,12 +22,15 @@ from torch.nn import Module
 
 from gwm.common import storage
 from gwm.runtime.failures import MAX_TRAIN_FAILURES
+from gwm.runtime.waiting import Need, saying_what_is_missing
 from gwm.training.batches import Share
 from gwm.training.log import Event
 from gwm.training.loop import CHECKPOINTS, Ranks, TrainJob, train_worker
 from gwm.training.sample_cache import shared_by_machine
 
 SECONDS_BETWEEN_LOOKS = 0.5
+SECONDS_TO_SAVE = 25.0
+"""An interrupted driver waits so long for a checkpoint; Kubernetes and spot machines allow 30 s or more."""
 
 
 class ClusterMailbox:
@@ -36,6 +42,18 @@ class ClusterMailbox:
     def __init__(self) -> None:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         self._queue = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
+        self._requests = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
+
+    def ask_to_stop(self) -> None:
+        """On the driver: lets the ranks write a checkpoint and end."""
+        self._requests.put(True)
+
+    def wait_for_request(self, is_asked: Flag) -> None:
+        """In a thread of the first rank: sets the flag once the driver asks the ranks to stop."""
+        with suppress(Exception):  # the queue ends with the job
+            while self._requests.empty():
+                time.sleep(SECONDS_BETWEEN_LOOKS)
+            is_asked.set()
 
     def put(self, event: Event) -> None:
         """Adds one event."""
@@ -49,9 +67,16 @@ class ClusterMailbox:
 class RayRanks(Ranks):
     """Those that Ray Train has started."""
 
-    def __init__(self) -> None:
+    def __init__(self, mailbox: object = None) -> None:
         context = ray.train.get_context()
         self.share = Share(rank=context.get_world_rank(), world_size=context.get_world_size())
+        self._is_asked = Flag()
+        if isinstance(mailbox, ClusterMailbox) and self.share.rank == 0:
+            Thread(target=mailbox.wait_for_request, args=[self._is_asked], daemon=True).start()
+
+    def is_asked_to_stop(self) -> bool:
+        """Whether the driver was interrupted; only the first rank hears of it."""
+        return self._is_asked.is_set()
 
     def wrap(self, module: Module) -> Module:
         """The module, which from now on learns from the gradients of all ranks."""
@@ -74,14 +99,32 @@ class RayRanks(Ranks):
 
 def train_rank(job: "TrainJob | ray.ObjectRef[TrainJob]") -> None:
     """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
-    train_worker(job if isinstance(job, TrainJob) else ray.get(job), RayRanks())
+    own = job if isinstance(job, TrainJob) else ray.get(job)
+    own.events.put({"placed": True})
+    train_worker(own, RayRanks(own.events))
 
 
 def train_on_ray(job: TrainJob) -> None:
-    """The workers' loops on Ray; their news come here."""
-    events = ClusterMailbox()
-    for event in news(events, in_background(trainer(replace(job, events=events)))):
-        job.events.put(event)
+    """Runs the workers' loops on Ray, and passes their events on. An interrupt first lets them write a checkpoint."""
+    events, config, place = ClusterMailbox(), job.config, job.config.placement.train_worker
+    need = Need("training", config.num_workers, place.num_cpus or 1.0, place.num_gpus or 0.0)
+    fit, is_stepping = in_background(trainer(replace(job, events=events))), False
+    try:
+        with saying_what_is_missing(lambda: [need]) as has_begun:
+            for event in news(events, fit):
+                has_begun.set()
+                is_stepping |= "reached" in event or "values" in event
+                job.events.put(event)
+    except KeyboardInterrupt:
+        with suppress(Exception):  # the same signal may have ended Ray
+            events.ask_to_stop()
+            end_s = time.monotonic() + SECONDS_TO_SAVE * is_stepping
+            while time.monotonic() < end_s and not fit.done():
+                if saved := [event for event in events.take() if "saved" in event]:
+                    job.events.put(saved[0])
+                    break
+                time.sleep(SECONDS_BETWEEN_LOOKS / 5)
+        raise
 
 
 def trainer(job: TrainJob) -> TorchTrainer:

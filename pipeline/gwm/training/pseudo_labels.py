@@ -1,16 +1,21 @@
 """Reads the other frames that the labeller needs to label one; the method is `gwm_model/learning/labeller.py`."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
+from threading import Lock
+from typing import Generic, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
 from gwm.datasets.flow_record import BACKGROUND, NEARBY, ContextFrame
+from gwm.training.label_store import LabelStore, encode_label
 from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, decode_image, resize_image
-from gwm_model.learning.labeller import SCALE, FrameLabel, label_frame
+from gwm_model.learning.labeller import SCALE, FrameLabel, label_of_cues, motion_cues
 from gwm_model.scene.background import Background, Map, NumberedFrame, alignment, temporal_variation
 
 VIDEO_FRAMES, CLIP_FRAMES = 16, 8
@@ -19,37 +24,67 @@ MOST_VIDEO_FRAMES = 24
 """A long video gives a frame of each clip, up to so many: the few that show an empty scene must be among them."""
 KNOWN_VIDEOS = 128
 
-Scene = tuple[Image, Background, Map]
-"""A frame at the labeller's size, its background, and its video's `temporal_variation`."""
+Cues = npt.NDArray[np.float32]
+T = TypeVar("T")
+
+
+class Once(Generic[T]):
+    """Remembers a function's latest results. Threads that ask for the same one wait for the first of them."""
+
+    def __init__(self, function: Callable[[int], T], maxsize: int) -> None:
+        self._function, self._lock = function, Lock()
+        self._cell = lru_cache(maxsize=maxsize)(lambda _: (Lock(), list[T]()))
+
+    def __call__(self, key: int) -> T:
+        """The function's result."""
+        with self._lock:
+            lock, result = self._cell(key)
+        with lock:
+            if not result:
+                result.append(self._function(key))
+        return result[0]
 
 
 class PseudoLabels:
     """Labels the frames of a flow dataset. Each clip, or each single frame, gets a background when it needs one."""
 
-    def __init__(self, reader: FrameReader, mask_size: tuple[int, int], device: torch.device):
-        self.reader, self.device = reader, device
+    def __init__(
+        self,
+        reader: FrameReader,
+        mask_size: tuple[int, int],
+        device: torch.device,
+        store: LabelStore | None = None,
+    ):
+        self.reader, self.device, self.store = reader, device, store or LabelStore(None, mask_size)
         self.size = SCALE * mask_size[0], SCALE * mask_size[1]
-        self.of_video = lru_cache(maxsize=KNOWN_VIDEOS)(self._of_video)
-        self.of_sampled_clip = lru_cache(maxsize=KNOWN_VIDEOS)(self._of_sampled_clip)
-        self.of_clip = lru_cache(maxsize=KNOWN_SHARDS)(self._of_clip)
+        self.of_video = Once(self._of_video, KNOWN_VIDEOS)
+        self.of_sampled_clip = Once(self._of_sampled_clip, KNOWN_VIDEOS)
+        self.of_clip = Once(self._of_clip, KNOWN_SHARDS)
 
     def label(
-        self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, scene: Scene | None = None
+        self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, cues: Cues | None = None
     ) -> FrameLabel:
         """What moves in a frame without its bars; `flows` [G, 2, H, W] are those that it has, as they are stored."""
-        frame, background, variation = scene or self.scene(frame_id, picture)
-        return label_frame(frame, background, variation, flows, prior, self.device)
+        if frame_id in self.store:
+            return self.store[frame_id]
+        label = label_of_cues(
+            self.cues(frame_id, picture, flows) if cues is None else cues, prior, self.device
+        )
+        self.store.add(frame_id, encode_label(label))
+        return label
 
-    def scene(self, frame_id: int, picture: Image) -> Scene:
-        """The part of labelling a frame that needs no network, so that threads can do it beside a GPU."""
+    def cues(self, frame_id: int, picture: Image, flows: np.ndarray) -> Cues:
+        """The part of labelling a frame that needs no network, so that threads or other machines can do it."""
         frame, shard = resize_image(picture, *self.size), self.reader.shard_of(frame_id)
-        if not self.reader.flow.is_sampled:
-            view, background, variation = self.of_clip(shard)
-            return frame, background.moved(alignment(view, frame)), variation
-        of_video, variation = self.of_sampled_clip(shard)
-        nearby = [*map(self._decoded, self.reader.read_context(frame_id, NEARBY))]
-        time = (nearby[0].time + nearby[-1].time) / 2
-        return frame, Background.around(NumberedFrame(frame, time), of_video, nearby), variation
+        if self.reader.flow.is_sampled_at(shard):
+            of_video, variation = self.of_sampled_clip(shard)
+            nearby = [*map(self._decoded, self.reader.read_context(frame_id, NEARBY))]
+            time = (nearby[0].time + nearby[-1].time) / 2
+            background = Background.around(NumberedFrame(frame, time), of_video, nearby)
+        else:
+            view, of_clip, variation = self.of_clip(shard)
+            background = of_clip.moved(alignment(view, frame))
+        return motion_cues(frame, background, variation, flows)
 
     def _of_sampled_clip(self, shard: int) -> tuple[list[NumberedFrame], Map]:
         """The frames from all over its video that a shard of single frames has, and their `temporal_variation`."""

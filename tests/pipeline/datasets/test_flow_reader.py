@@ -16,7 +16,8 @@ from gwm.common.s3 import PatientS3
 from gwm.datasets.dataset import Dataset, unit_id
 from gwm.datasets.flow_reader import FlowDataset, FrameReader, open_flow_dataset
 from gwm.datasets.flow_record import decode_flow, stored_integers
-from gwm.datasets.ledger import ShardEntry, ShardIndex
+from gwm.datasets.ledger import ShardEntry
+from gwm.datasets.shard_index import ShardIndex
 from gwm.datasets.verify import verify
 from gwm.media.images import decode_image
 from tests.fault_proxy import Faults, fault_proxy

@@ -24,9 +24,10 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Input
 from gwm.media.sources import Kind, Source
 from gwm.run import uses_ray
-from gwm.runtime import ray_start, workers
+from gwm.runtime import feed, ray_start, workers
 from gwm.runtime.executor import Executor
 from gwm.runtime.failures import unwrap
+from gwm.runtime.feed import Feed
 from gwm.runtime.progress_relay import SECONDS_BETWEEN_REPORTS
 from gwm.runtime.ray_start import start_ray
 from gwm.runtime.resources import with_devices
@@ -149,8 +150,11 @@ def some_inputs() -> list[Input]:
 
 
 def test_large_videos_are_planned_side_by_side() -> None:
-    with workers._as_dataset(iter(some_inputs())) as dataset:
-        pages = [pickle.loads(page["units"]) for page in dataset.iter_rows()]
+    pages = []
+    with Feed.of(iter(some_inputs())) as given:
+        for row in (row for dataset in given.datasets() for row in dataset.iter_rows()):
+            pages.append(pickle.loads(row["units"]))
+            given.note_result(row["position"])
     assert [each for page in pages for each in page] == some_inputs()
     assert [len(page) for page in pages] == [1, 1, 2, 4, 8, 16, 32, 64, 64, 9, 1, 1, 1, 64, 1, 1]
 
@@ -159,9 +163,10 @@ def test_a_page_that_is_only_half_written_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The file grows by a byte each time that its reader waits."""
-    whole, growing = tmp_path / "whole", tmp_path / "growing"
+    whole, growing, limit = tmp_path / "units", tmp_path / "growing", tmp_path / "limit"
     inputs = some_inputs()[:5]
-    workers._write_pages(whole, inputs, Event())
+    Feed(tmp_path).write_pages(inputs)
+    limit.write_text("100 0")
     growing.touch()
     left = iter(whole.read_bytes())
 
@@ -169,13 +174,47 @@ def test_a_page_that_is_only_half_written_is_waited_for(
         with growing.open("ab") as file:
             file.write(bytes([next(left)]))
 
-    monkeypatch.setattr(workers, "time", SimpleNamespace(sleep=write_a_byte))
+    monkeypatch.setattr(feed, "time", SimpleNamespace(sleep=write_a_byte))
     pages = [
-        pickle.loads(row["units"]) for table in workers._read_pages(growing) for row in table.to_pylist()
+        pickle.loads(row["units"])
+        for table in feed.read_pages(growing, limit, 0, 0)
+        for row in table.to_pylist()
     ]
     assert [len(page) for page in pages] == [1, 1, 2, 1]
     assert [each for page in pages for each in page] == inputs
     assert next(left, None) is None
+
+
+class Notes(Stage[int, int]):
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def work(self, unit: int) -> Iterator[int]:
+        (self._folder / str(unit)).touch()
+        yield unit
+
+
+def test_planning_stays_near_the_results_and_a_long_job_is_several_datasets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every unit is done once, however often the dataset changes, and however slowly the results are taken."""
+    for name, value in {
+        "MAX_PAGE_INPUTS": 4,
+        "MIN_INPUTS_AHEAD": 4,
+        "MIN_UNITS_AHEAD": 16,
+        "RESULTS_OF_A_DATASET": 30,
+    }.items():
+        monkeypatch.setattr(feed, name, value)
+    datasets, read = [], ray.data.read_datasource
+    monkeypatch.setattr(
+        ray.data, "read_datasource", lambda *given, **named: datasets.append(0) or read(*given, **named)
+    )
+    results = Executor(on_ray=True).run([Notes(tmp_path)], iter(range(120)))
+    done = [next(results)]
+    time.sleep(2)
+    assert len([*tmp_path.iterdir()]) <= 24
+    assert sorted([*done, *results]) == [*range(120)]
+    assert len(datasets) >= 3
 
 
 def listing_that_fails(error: Exception) -> Iterator[int]:

@@ -10,12 +10,14 @@ import pytest
 import ray
 from ray.data import ActorPoolStrategy
 
+from gwm.cli.dry_run import describe
 from gwm.commands.evaluate import evaluate
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.train import train
+from gwm.common import local_ray
 from gwm.common.errors import GwmError
-from gwm.common.placement import AdaptPlacement, SegmentPlacement, StagePlacement
+from gwm.common.placement import AdaptPlacement, SegmentPlacement, StagePlacement, TaskPlacement
 from gwm.config import (
     AdaptConfig,
     EstimateFlowConfig,
@@ -49,6 +51,7 @@ def machines(monkeypatch: pytest.MonkeyPatch) -> Claim:
 
     def claim(resources: Machines, *, is_alone: bool = False) -> None:
         monkeypatch.setattr(found_resources, "is_one_machine", lambda _: is_alone)
+        monkeypatch.setattr(local_ray, "is_own", is_alone)
         monkeypatch.setattr(found_resources, "machines_at", lambda _: resources)
         total = {name: sum(each.get(name, 0) for each in resources) for name in ("CPU", "GPU")}
         monkeypatch.setattr(ray, "cluster_resources", lambda: total | {"memory": 2.0**40})
@@ -98,7 +101,7 @@ def test_every_network_gets_gpus_where_there_are_any(page: Any, run_of: Any, mac
     if page is not train:
         words = actor_pool(place)
         assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (
-            ActorPoolStrategy(size=4),
+            ActorPoolStrategy(min_size=4),
             0.5,
             place.num_cpus,
         )
@@ -112,9 +115,6 @@ def test_a_gpu_that_is_not_there_is_one_sentence_before_anything_is_written(
 ) -> None:
     machines(CPUS, is_alone=True)
     with pytest.raises(GwmError, match=r"^device=cuda, but torch .* finds no GPU on this machine\.$"):
-        run_of(page, device="cuda")
-    machines(CPUS)
-    with pytest.raises(GwmError, match=r"^device=cuda, but the Ray cluster has no GPU now"):
         run_of(page, device="cuda")
     assert {path.name for path in tmp_path.iterdir()} == {"data"}
 
@@ -157,7 +157,40 @@ def test_a_worker_has_a_gpu_for_itself_once_one_has_failed(machines: Claim) -> N
     for stated, num_workers in ((None, 2), (4, 1), (1, 1)):
         place = StagePlacement(num_gpus=0.25, num_actors=stated)
         words: Any = _on_ray(HasNetwork(), dataset, place, {"GPU 1": 1}, ProgressRelay())
-        assert (words["compute"], words["num_gpus"]) == (ActorPoolStrategy(size=num_workers), 1)
+        assert (words["compute"], words["num_gpus"]) == (
+            ActorPoolStrategy(min_size=num_workers, max_size=stated and num_workers),
+            1,
+        )
+
+
+@pytest.mark.parametrize(
+    ("machine", "message"),
+    [
+        ({"CPU": 2}, "num_workers=3 needs 3 CPUs, and this machine has 2: give num_workers=2"),
+        ({"CPU": 32, "GPU": 2}, "num_workers=3 needs 3 GPUs, and this machine has 2: give num_workers=2"),
+    ],
+)
+def test_more_training_workers_than_the_machine_holds_are_refused_also_by_a_dry_run(
+    machine: dict[str, float], message: str, machines: Claim, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines([machine], is_alone=True)
+    monkeypatch.setattr("gwm.cli.dry_run.is_one_machine", lambda _: True)
+    for command in (with_devices, describe):
+        with pytest.raises(GwmError, match=message):
+            command(TrainConfig(flow="f", output="o", num_workers=3, batch_size=3))
+
+
+def test_stages_that_ask_for_more_than_the_machine_has_are_fitted(machines: Claim) -> None:
+    machines([{"CPU": 9, "GPU": 1}], is_alone=True)
+    asked = [
+        ("load", TaskPlacement(num_cpus=16)),
+        ("network", StagePlacement(num_cpus=16, num_gpus=0.5, num_actors=8)),
+    ]
+    assert found_resources.fitted_to_machine(asked) == [
+        ("load", TaskPlacement(num_cpus=1)),
+        ("network", StagePlacement(num_cpus=4, num_gpus=0.5, num_actors=2)),
+    ]
+    assert found_resources.fitted_to_machine(usual := [("load", TaskPlacement())]) == usual
 
 
 def test_what_is_stated_wins(run_of: Any, machines: Claim) -> None:

@@ -11,7 +11,7 @@ import torch
 
 from gwm.common import storage
 from gwm.config import TrainConfig
-from gwm.training.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
+from gwm.datasets.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 

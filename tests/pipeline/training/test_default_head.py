@@ -5,6 +5,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,10 +15,18 @@ from gwm.commands.train import train
 from gwm.common import torch_setup
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import CacheConfig, TrainConfig
+from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.media.scenes import render_scene, write_video
+from gwm.runtime.executor import Executor
+from gwm.training import label_job
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.log import Listener
+from gwm.training.loop import TrainJob
 from gwm.training.pseudo_labels import PseudoLabels
+from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
 from gwm_model.config import OptimizerConfig, SegmenterConfig
+from gwm_model.scene.background import Background
 from tests.pipeline.conftest import StagesOfPrepare
 from tests.pretended_gpu import pretended_gpu
 
@@ -107,3 +116,42 @@ def test_by_two_workers(on_cpu: TrainConfig, tmp_path: Path, ray_local: None) ->
     config = replace(on_cpu, output=str(tmp_path / "model"), num_workers=2)
     train(config)
     assert_learned_alike(config, on_cpu)
+
+
+@pytest.mark.parametrize("decode", [{}, {"spread_frames": 4}], ids=["clips", "single frames"])
+def test_the_label_stages_compute_each_background_once_and_give_the_ranks_their_own_labels(
+    on_cpu: TrainConfig, decode: dict[str, int], stages: StagesOfPrepare, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also after a kill while labelling. The stages run in this process, where backgrounds can be counted."""
+    videos = str(Path(on_cpu.flow).with_name("videos"))
+    stages.run(prepared := stages.config(videos=videos, decode={"clip_frames": 4, "max_clips": 1, **decode}))
+    config = replace(on_cpu, flow=prepared.output, output=str(stages.folder / "model"))
+    flow, segmenter, counted, around = (
+        open_flow_dataset(config.flow),
+        load_segmenter(on_cpu.output),
+        [],
+        Background.around,
+    )
+    monkeypatch.setattr(Background, "around", lambda *given: counted.append(0) or around(*given))
+
+    def labels(**named: bool) -> list[np.ndarray]:
+        with nameless_file(None) as file:
+            loader = BatchLoader(flow, segmenter, SampleCache(file, 0), config, **named)
+            ids = [*range(flow.num_frames)]
+            return [
+                loader.batch(ids, 0, Share(rank=rank, world_size=2)).pseudo_labels.numpy() for rank in (0, 1)
+            ]
+
+    expected, alone = labels(), len(counted)
+    assert alone == (flow.num_frames if decode else len(flow.shards))
+    counted.clear()
+    monkeypatch.setattr(label_job, "UNIT_FRAMES", 1)
+    monkeypatch.setattr(label_job, "Executor", lambda placement, **_: Executor(placement))
+    job = TrainJob(config=config, flow=flow, events=Listener(print))
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(label_job.Progress, "advance", Mock(side_effect=KeyboardInterrupt))
+        label_job.compute_labels(job, segmenter)
+    assert 0 < len(counted) < alone
+    label_job.compute_labels(job, segmenter)
+    assert np.array_equal(labels(stores_labels=True), expected)
+    assert len(counted) == alone

@@ -12,10 +12,10 @@ from safetensors.torch import load_file
 
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import CacheConfig, TrainConfig
+from gwm.datasets.checkpoints import TrainingState
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.model import Model
 from gwm.training import loop
-from gwm.training.checkpoints import TrainingState
 from gwm.training.log import Event, Listener
 from gwm_model import load_segmenter
 from gwm_model.config import OptimizerConfig, SegmenterConfig

@@ -116,6 +116,8 @@ class VideoIndex:
     """Whether `selected` gives the frames that those versions gave."""
     is_retimed: bool = False
     """Whether a job's options select other frames than they did in those versions."""
+    span_s: tuple[float, float] = (0.0, np.inf)
+    """The clip that its list names; `selected` keeps no frames outside it."""
 
     @property
     def times_s(self) -> npt.NDArray[np.float64]:
@@ -145,7 +147,8 @@ class VideoIndex:
             times_s = ticks_s = index.former_times_s
         elif index.start_s is None and not index.selects_as_before:
             ticks_s = times_s
-        first, stop = np.searchsorted(times_s + EARLY_FRAME_S, [decode.start_s, decode.end_s or np.inf])
+        start_s, end_s = max(decode.start_s, self.span_s[0]), min(decode.end_s or np.inf, self.span_s[1])
+        first, stop = np.searchsorted(times_s + EARLY_FRAME_S, [start_s, max(start_s, end_s)])
         return np.asarray(first + kept_frames(ticks_s[first:stop], stride=decode.stride, fps=decode.fps))
 
     def clock(self, numbers: Sequence[int] | Numbers) -> Clock:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from gwm.common import storage
 from gwm.common.console import Progress
+from gwm.common.listing import in_order
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import READERS, ShardEntry
@@ -53,12 +54,20 @@ class Timelines:
             {name: each.activity for name, each in videos.items()}, starts, self._config.events
         )
         inputs, made = inputs_of([each.first_row for each in videos.values()]), []
+
+        def located(video: VideoSummary) -> tuple[Source, str]:
+            source = inputs.video(video.first_row)
+            overlay = overlay_url(source, self._output) if events.get(video.name) else ""
+            return source, overlay if overlay and storage.exists(overlay) else ""
+
+        shown = [each for each in videos.values() if all(each.size_px)]
+        places = dict(zip((each.name for each in shown), in_order(located, shown), strict=True))
         for name in dict.fromkeys([*starts, *statuses.names]):
             video = videos.get(name)
             status = statuses.of(name, video.activity if video else None, has_events=bool(events.get(name)))
             line = Timeline(video=name, status=status.word, reason=status.reason)
             if video and all(video.size_px):
-                line = self._filled(line, video, inputs.video(video.first_row), starts[name], events[name])
+                line = self._filled(line, video, places[name], starts[name], events[name])
             else:
                 line = self._dated_by_name(line)
             made.append(line)
@@ -90,12 +99,17 @@ class Timelines:
                     yield summary
 
     def _filled(
-        self, line: Timeline, video: VideoSummary, source: Source, start: StartTime, events: Sequence[Event]
+        self,
+        line: Timeline,
+        video: VideoSummary,
+        place: tuple[Source, str],
+        start: StartTime,
+        events: Sequence[Event],
     ) -> Timeline:
-        """The timeline with the URLs of its files; notes those that are missing."""
+        """The timeline with its files; notes those that are missing. `place` is the video and its overlay."""
         files, (first_s, last_s) = self._files[video.name], video.activity.span_s
-        marked, span_s = overlay_url(source, self._output), (last_s - first_s) or 1.0
-        is_marked, moments, missing = bool(events) and storage.exists(marked), [], []
+        (source, marked), span_s = place, (last_s - first_s) or 1.0
+        is_marked, moments, missing = bool(marked), [], []
         for event in events:
             time_s, frame = event.start_s - first_s, event.clearest_frame
             has_clip = not is_marked or time_s >= LONGEST_PAUSE_S + event.first_frame * video.clock.step_s
@@ -155,9 +169,8 @@ class Timelines:
                     self._there.add(url)
                     progress.advance(int(url.endswith(".jpg")))
         prefixes = {posixpath.basename(each.prefix) for each in self._files.values()}
-        for url in self._there - self._wanted:
-            if (found := HASHED.fullmatch(posixpath.basename(url))) and f"{found[1]}-" in prefixes:
-                storage.delete(url)
+        unwanted = {url: HASHED.fullmatch(posixpath.basename(url)) for url in self._there - self._wanted}
+        storage.delete_all(url for url, found in unwanted.items() if found and f"{found[1]}-" in prefixes)
 
     def _with_paths(self, line: Timeline) -> Timeline:
         """With paths from the output for its URLs, and none for what could not be drawn."""

@@ -2,6 +2,7 @@
 
 import hashlib
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,6 +14,7 @@ import numpy as np
 from gwm.common import storage
 from gwm.common.console import Progress
 from gwm.common.errors import UnitError
+from gwm.common.listing import in_order
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
@@ -27,7 +29,7 @@ from gwm.media.video import probe
 from gwm.media.video_writer import small_size
 from gwm.planning import check_size
 from gwm.recordings.students.cameras import cohorts_of, record_url
-from gwm.recordings.students.records import load_student, read_student, section_edges, student_file
+from gwm.recordings.students.records import load_student, read_students, section_edges, student_file
 from gwm.recordings.students.stages import Cohort, Segment, TrainingFrame
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import anchor_positions, decode_image, encode_image
@@ -99,7 +101,11 @@ class CameraTeacher:
                 self._examples_folder, f"{cohorts[place].name}.safetensors"
             )
             self.example_files.append(cohorts[place].examples_url)
-        return [each for each in cohorts if not _is_taught(each)]
+        return [
+            each
+            for each, is_taught in zip(cohorts, in_order(_is_taught, cohorts), strict=True)
+            if not is_taught
+        ]
 
     def share_weights(self) -> None:
         """Writes the backbone's model, if it is only in memory."""
@@ -215,27 +221,24 @@ def _cheap(costs: Numbers, edges: Sequence[int], count: int) -> list[int]:
 
 def _teachable(segments: Sequence[Segment], earlier: dict[str, StudentRecord]) -> list[Cohort]:
     """The cohorts that can have a student; all other segments get their records."""
-    for segment in segments:
-        if segment.view is None:
-            segment.write_record(reason="it has no fixed view")
-    cohorts = []
+    cohorts, others = [], [(each, "it has no fixed view") for each in segments if each.view is None]
     for cohort in cohorts_of(segments, earlier):
         if cohort.earlier or cohort.num_frames >= FEWEST_FRAMES:
             cohorts.append(cohort)
-            continue
-        for segment in cohort.segments:
-            segment.write_record(reason=f"the view has fewer than {FEWEST_FRAMES} frames")
+        else:
+            others += [(each, f"the view has fewer than {FEWEST_FRAMES} frames") for each in cohort.segments]
+    deque(in_order(lambda each: each[0].write_record(reason=each[1]), others), maxlen=0)
     return cohorts
 
 
 def _finished_students(output: Dataset, replaced: Container[str]) -> dict[str, StudentRecord]:
     """Students of clips with masks. Those of a killed run have none yet, so its rerun learns as it would have."""
-    done = {(entry.source, entry.keys.hex()) for entry in output.entries() if entry.source not in replaced}
+    done = {(entry.source, entry.keys.hex()) for entry in output.table() if entry.source not in replaced}
     records = filter(None, SideFiles(output).students.values())
     return {each.student: each for each in records if each.view and (each.source, each.keys) in done}
 
 
 def _is_taught(cohort: Cohort) -> bool:
-    records = [read_student(each.url) for each in cohort.segments]
+    records = read_students(each.url for each in cohort.segments)
     owes_examples = cohort.examples_url and any(each and each.usable for each in records)
     return all(records) and not (owes_examples and not storage.exists(cohort.examples_url))

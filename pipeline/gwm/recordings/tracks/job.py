@@ -7,6 +7,7 @@ from typing import Any
 
 from gwm.common import storage
 from gwm.common.console import Progress, say
+from gwm.common.listing import in_order
 from gwm.config import SegmentConfig
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.ledger import PartWriter
@@ -67,13 +68,15 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
 
 def _untracked(job: Job[SegmentConfig], sources: Iterable[Source]) -> list[Video]:
     """The videos that have masks and lack tracks; the others are marked as done."""
-    videos = []
-    for video in videos_with_masks(job.output, sources):
+
+    def if_untracked(video: Video) -> Video | None:
         if not video.is_done(job.config.tracks):
-            videos.append(video)
-        elif not video.files:
+            return video
+        if not video.files:
             storage.write_bytes(video.done_url(job.config.tracks), b"\n")
-    return videos
+        return None
+
+    return [*filter(None, in_order(if_untracked, videos_with_masks(job.output, sources)))]
 
 
 def with_tracking(

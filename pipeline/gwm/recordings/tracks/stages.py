@@ -260,7 +260,8 @@ class TrackObjects(_TrackingStage[Video]):
 
     def _write(self, entry: ShardEntry, table: pa.Table) -> ShardEntry:
         metadata = {**table.schema.metadata, b"tracked": b"1"}  # the ledger tells shards apart by their size
-        return self._output.write_shard(entry.unit, table.replace_schema_metadata(metadata))
+        written = self._output.write_shard(entry.unit, table.replace_schema_metadata(metadata))
+        return replace(written, versions=entry.versions)
 
 
 @contextmanager

@@ -20,8 +20,16 @@ from torch import Tensor
 
 from gwm.common import storage
 from gwm.common.errors import GwmError
+from gwm.common.load_config import as_overrides, load_config
+from gwm.datasets.dataset import Dataset
+from gwm.datasets.model import Model, fresh_segmenter
+from gwm_model.config import CONFIG_FILE, SegmenterConfig
 from gwm_model.networks.segmenter import Segmenter
 
+CHECKPOINTS = "training"
+"""Folder of the checkpoints in a training's output."""
+INITIAL_MODEL = "models/initial"
+"""There too: a copy of the model that the training began with, whose frozen backbone no checkpoint holds."""
 CHECKPOINTS_KEPT = 2
 NAME = re.compile(r"step_(\d{9})-([0-9a-f]{64})\.safetensors")
 
@@ -35,7 +43,7 @@ class TrainingState:
     bad_batches: int = 0
     """Batches skipped because their loss or gradient was not finite."""
     history: list[dict[str, float]] = field(default_factory=list)
-    """Logged values: loss, gradient_norm, learning_rate, step_s, bad_batches, step."""
+    """Logged values: loss, gradient_norm, learning_rate, step_s, data_wait_s, bad_batches, step."""
     recent: list[dict[str, float]] = field(default_factory=list)
     """Values of the steps since the last entry of the history."""
     fallbacks: list[str] = field(default_factory=list)
@@ -87,6 +95,31 @@ class Checkpoints:
     def _names(self) -> Iterator[str]:
         names = (url.rsplit("/", 1)[-1] for url in storage.list_files(self.url))
         return (name for name in names if NAME.fullmatch(name))
+
+
+def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
+    """The segmenter of an unfinished training, as it is in one of its checkpoints."""
+    record, initial = Dataset.read(output, kind="model").record, storage.join(output, INITIAL_MODEL)
+    if storage.exists(storage.join(initial, CONFIG_FILE)):
+        segmenter = Model.open(initial).segmenter()
+    elif record.text("initial_model_sha256"):
+        raise GwmError(
+            f"The training in {output} is unfinished, and its checkpoints lack the backbone of its initial_model: run "
+            "the same gwm train command again."
+        )
+    else:
+        values = {key: value for key, value in record.section("segmenter").items() if value is not None}
+        segmenter = fresh_segmenter(load_config(SegmenterConfig, None, [*as_overrides(values)]))
+    stored = load(checkpoint.content)
+    weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
+    if "head.probe.weight" in weights and segmenter.residual_head is not None:
+        segmenter.residual_head.add_probe()
+    if missing := trained_weights(segmenter).keys() - weights.keys():
+        raise GwmError(
+            f"The checkpoint {checkpoint.name} in {output} is of another network: it lacks {min(missing)}."
+        )
+    segmenter.load_state_dict(weights, strict=False)  # without the validation probes
+    return segmenter.eval()
 
 
 def step_of(name: str) -> int:

@@ -1,0 +1,281 @@
+"""What the driver of a large job needs: its peak memory, and its CPU time for each image or clip.
+
+    python infra/benchmarks/driver.py WORK images 200000 2000000     gwm segment and its rerun, at each size
+    python infra/benchmarks/driver.py WORK videos 30 120             gwm prepare of videos with 47 clips each
+    python infra/benchmarks/driver.py WORK ledger 10000 100000       only the ledger of so many such videos
+
+The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
+place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from threading import Thread
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import numpy as np
+import pyarrow as pa
+
+from gwm.datasets import ledger
+from gwm.datasets.dataset import Dataset, unit_id
+from gwm.datasets.units import Outcome, Unit
+from gwm.stage import LastStage, Stage
+
+VIDEO_CLIPS = 47
+"""Of a minute at 25 frames a second."""
+FULL_SIZE = {"images": 100_000_000, "videos": 100_000, "ledger": 100_000}
+
+
+class Keys(Sequence[str]):
+    """The sorted keys of a bucket, 10,000 in each folder; their names do not look like those of frames."""
+
+    def __init__(self, count: int, suffix: str) -> None:
+        self._count, self._suffix = count, suffix
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, number: Any) -> Any:
+        return (
+            f"in/{number // 10_000:05d}/{number:09d}-{number * 0x9E3779B97F4A7C15 % 2**64:016x}{self._suffix}"
+        )
+
+
+class Bucket(BaseHTTPRequestHandler):
+    """Answers listings of `keys`, and has nothing else."""
+
+    protocol_version, keys = "HTTP/1.1", Keys(0, "")
+
+    def do_GET(self) -> None:
+        """A page of keys, or 404."""
+        query = dict(parse_qsl(urlsplit(self.path).query))
+        content = self._page(query).encode() if "list-type" in query else b""
+        self.send_response(200 if content else 404)
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def _page(self, query: dict[str, str]) -> str:
+        prefix, entries = query.get("prefix", ""), list[str]()
+        at = int(query.get("continuation-token") or bisect_left(self.keys, prefix))
+        stop = bisect_right(self.keys, f"{prefix}~")
+        while at < stop and len(entries) < int(query.get("max-keys", 1000)):
+            folder, slash, _ = self.keys[at].removeprefix(prefix).partition("/")
+            if slash and query.get("delimiter"):
+                entries.append(f"<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>")
+                at = bisect_right(self.keys, f"{prefix}{folder}/~")
+                continue
+            entries.append(
+                f"<Contents><Key>{self.keys[at]}</Key><LastModified>2025-01-01T00:00:00.000Z</LastModified><ETag>"
+                f"&quot;{at:032x}&quot;</ETag><Size>500000</Size><StorageClass>STANDARD</StorageClass></Contents>"
+            )
+            at += 1
+        return (
+            f'<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><KeyCount>{len(entries)}</KeyCount>'
+            f"<IsTruncated>{str(at < stop).lower()}</IsTruncated><NextContinuationToken>{at}</NextContinuationToken>"
+            f"{''.join(entries)}</ListBucketResult>"
+        )
+
+    def log_message(self, *_: Any) -> None:
+        """Nothing."""
+
+
+class PlanClips(Stage[Any, list[Unit]]):
+    """Plans clips without opening their video."""
+
+    def work(self, unit: Any) -> Iterator[list[Unit]]:
+        """Each clip by itself."""
+        keys = ledger.input_key(unit.name, unit.sources[0].size_bytes)
+        for number in range(VIDEO_CLIPS):
+            first = VIDEO_CLIPS * (number == 0)
+            yield [
+                Unit(
+                    unit=unit_id(unit.name, number),
+                    source=unit.name,
+                    keys=keys,
+                    video_units=VIDEO_CLIPS,
+                    input_units=first,
+                )
+            ]
+
+
+class Load(Stage[Any, Any]):
+    """Stands for decoding."""
+
+    placed_as = "load_chunk"
+
+    def work(self, unit: Any) -> Iterator[Any]:
+        """The unit, with the checksums that its images would have."""
+        if hasattr(unit, "inputs") and hasattr(ledger, "input_versions"):
+            unit.versions = ledger.input_versions([1] * len(unit.inputs), unit.inputs)
+        yield unit
+
+
+class Network(Stage[Any, Any]):
+    """Stands for the network."""
+
+    has_network = True
+
+    def __init__(self, placed_as: str) -> None:
+        vars(self)["placed_as"] = placed_as
+
+    def work(self, unit: Any) -> Iterator[Any]:
+        """The unit as it is."""
+        yield unit
+
+
+class Write(LastStage[Any]):
+    """Writes a shard that has only the names of its rows."""
+
+    placed_as = "write_mask_shard"
+
+    def work(self, unit: Any) -> Iterator[Outcome]:
+        """The unit's outcome."""
+        versions = [unit.versions] if hasattr(unit, "versions") else []
+        metadata = {b"source": unit.source, **ledger.shard_metadata(unit.keys, unit.video_units, *versions)}
+        table = pa.table({"source": getattr(unit, "names", [unit.source])}).replace_schema_metadata(metadata)
+        yield Outcome.of(unit, "done", self.output.write_shard(unit.unit, table))
+
+
+def run_command(kind: str, output: str, model: str) -> None:
+    """Runs a whole command in this process, with stand-ins for its stages."""
+    from gwm.cli.main import main
+
+    if kind == "images":
+        job = import_module("gwm.masks.job" if find_spec("gwm.masks") else "gwm.commands.segment")
+        real = vars(job)["stages_of"]
+        vars(job)["stages_of"] = lambda job, *given, **named: [
+            real(job, *given, **named)[0],
+            Load(),
+            Network("segment_images"),
+            Write(job.output),
+        ]
+        words = [
+            "segment",
+            f"model={model}",
+            "write_files=false",
+            "report.num_samples=0",
+            "placement.segment_images.num_actors=1",
+        ]
+    else:
+        stand_ins = {
+            "PlanClips": lambda _: PlanClips(),
+            "DecodeClip": lambda _: Load(),
+            "EstimateFlow": lambda _: Network("estimate_flow"),
+            "WriteFlowShard": lambda job: Write(job.output),
+        }
+        vars(import_module("gwm.flow.job")).update(stand_ins)
+        words = [
+            "prepare",
+            "estimate_flow.estimator=dis",
+            "decode.value_range=[0,255]",
+            "placement.estimate_flow.num_actors=1",
+        ]
+    stage = "segment_images" if kind == "images" else "estimate_flow"
+    assert (
+        main([*words, "s3://bucket/in", output, f"placement.{stage}.num_cpus=0.5", "tracking.uri=none"]) == 0
+    )
+
+
+def read_ledger(count: int, output: str) -> None:
+    """Reads the ledger of so many videos as a rerun and a summary do; its shards are only listed."""
+
+    def units() -> Iterator[tuple[int, str]]:
+        return (
+            (number, f"{number:08x}-0000-5000-8000-000000000000") for number in range(count * VIDEO_CLIPS)
+        )
+
+    if not Path(output).exists():
+        entries, random = [], np.random.default_rng(0)
+        for number, unit in units():
+            name = Keys(count, ".mp4")[number // VIDEO_CLIPS]
+            own: dict[str, Any] = {
+                "sha256": random.bytes(32).hex(),
+                "keys": ledger.input_key(name, 1),
+                "versions": bytes(8),
+            }
+            entries.append(
+                ledger.ShardEntry(
+                    unit=unit, source=name, num_rows=32, num_bytes=9, video_units=VIDEO_CLIPS, **own
+                )
+            )
+            if len(entries) == count or number + 1 == count * VIDEO_CLIPS:
+                ledger.write_part(output, entries)
+                entries = []
+        return
+
+    class Listed(Dataset):
+        def shard_sizes(self, folder: str = "shards") -> Iterator[tuple[str, int]]:
+            return ((self.shard_url(unit), 9) for _, unit in (units() if folder == "shards" else ()))
+
+    assert len(Listed(url=output).take_up()) == len(Listed(url=output).table()) == count * VIDEO_CLIPS
+
+
+def measured(*words: object, checkout: str | None = None, endpoint: str = "") -> dict[str, float]:
+    """The peak memory and the CPU seconds of a process that plays the driver."""
+    folders = [
+        *([checkout, f"{checkout}/pipeline"] if checkout else []),
+        os.environ.get("PYTHONPATH", ""),
+        str(Path(__file__).parent),
+    ]
+    environment = {
+        "PYTHONPATH": os.pathsep.join(folders),
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
+    environment |= dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), "none")
+    command = [sys.executable, "-c", "import driver; driver.child()", *map(str, words)]
+    return dict(json.loads(subprocess.check_output(command, env=os.environ | environment).splitlines()[-1]))
+
+
+def child() -> None:
+    """Does what its arguments say, and prints what that took."""
+    kind, count, output, model = sys.argv[1:]
+    if kind == "ledger":
+        read_ledger(int(count), output)
+    else:
+        run_command(kind, output, model)
+    peak = next(
+        line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmHWM")
+    )
+    print(json.dumps({"gb": int(peak.split()[1]) * 1024 / 1e9, "cpu_s": time.process_time()}))
+
+
+def main() -> None:
+    """Prints the measurements of each size, and their straight line's value at the full size."""
+    work, kind, sizes = Path(sys.argv[1]).absolute(), sys.argv[2], [*map(int, sys.argv[3:])]
+    model = Path(__file__).parents[2] / "tests/released/model"
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Bucket)
+    Thread(target=server.serve_forever, daemon=True).start()
+    endpoint, earlier = f"http://127.0.0.1:{server.server_port}", os.environ.get("GWM_EARLIER")
+    results = {}
+    for name, count in (*(("earlier", sizes[0]),) * bool(earlier), *(("this", count) for count in sizes)):
+        Bucket.keys = Keys(count, ".jpg" if kind == "images" else ".mp4")
+        for run in ("first run", "rerun"):
+            words = kind, count, work / f"{kind}-{name}-{count}", model
+            results[name, count, run] = found = measured(
+                *words, checkout=earlier if name == "earlier" else None, endpoint=endpoint
+            )
+            print(
+                f"{name}, {count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s",
+                flush=True,
+            )
+    for run in ("first run", "rerun")[kind == "ledger" :] if sizes[1:] else ():
+        line = np.polyfit(sizes, [results["this", count, run]["gb"] for count in sizes], 1)
+        print(f"extrapolated to {FULL_SIZE[kind]:,}, {run}: {np.polyval(line, FULL_SIZE[kind]):.2f} GB")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""Rows of a list that name a part of a video, as video2dataset takes them: by `clips`, or by a start and an end."""
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from gwm.common.console import say_once
+from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
+
+WHOLE_VIDEOS = "none"
+"""As decode.clip_column."""
+CLIPS = "clips"
+PAIRS = (
+    *((f"start{unit}", f"end{unit}") for unit in ("", "_s", "_time", "_sec", "_seconds", "_timestamp")),
+    ("time_start", "time_end"),
+)
+IN_FRAMES = ("start_frame", "end_frame")
+COLUMNS = (CLIPS, *(name for pair in (*PAIRS, IN_FRAMES) for name in pair))
+TIME = r"\d{1,9}(?::\d\d?){0,2}(?:\.\d*)?"
+"""Seconds, or hours and minutes before them."""
+UNREADABLE = (math.nan, math.nan)
+Span = tuple[float, float]
+
+
+def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
+    """A source for each clip that a row names, as `walk.mp4/1.5-4.mp4`; the video itself if it names none."""
+    cells = {
+        name.strip().lower().replace(" ", "_"): value
+        for name, value in row.items()
+        if value not in (None, "")
+    }
+    spans = (
+        None
+        if column == WHOLE_VIDEOS
+        else _spans(cells, (column or CLIPS).lower(), takes_pairs=column is None)
+    )
+    if not spans:
+        yield video
+    suffix = (
+        suffix_of(video.url) if suffix_of(video.url) in VIDEO_SUFFIXES else ".mp4" * (video.kind == "video")
+    )
+    for span in spans or ():
+        times = "-".join(f"{each:.3f}".rstrip("0").rstrip(".") for each in span)
+        yield replace(video, name=f"{video.name}/{times}{suffix or '.frames'}", span_s=span)
+
+
+def _spans(cells: Mapping[str, object], column: str, *, takes_pairs: bool) -> list[Span] | None:
+    if column in cells:
+        _say_used(f"the column {column} gives")
+        plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cells[column]))
+        times = [*map(_seconds, re.findall(TIME, plain))]
+        if len(times) % 2 or re.sub(rf"{TIME}|[][(),;'\"\s]", "", plain):
+            return [UNREADABLE]
+        return [*zip(times[::2], times[1::2], strict=True)]
+    for start, end in PAIRS if takes_pairs else ():
+        if start in cells or end in cells:
+            _say_used(f"the columns {start} and {end} give")
+            return [
+                (_cell_seconds(cells.get(start, 0)), _cell_seconds(cells[end]) if end in cells else math.inf)
+            ]
+    if takes_pairs and IN_FRAMES[0] in cells:
+        say_once(
+            "gwm: the list's start_frame and end_frame are ignored, and whole videos are read: for clips, give seconds "
+            "in the columns start and end, or name a column of them with decode.clip_column."
+        )
+    return None
+
+
+def _say_used(which: str) -> None:
+    say_once(
+        f"gwm: in the list, {which} the clips that are read, in seconds; decode.clip_column={WHOLE_VIDEOS} reads whole "
+        "videos."
+    )
+
+
+def _cell_seconds(cell: object) -> float:
+    """Spreadsheets of many countries write a comma for the decimal point."""
+    text = str(cell).strip().replace(",", ".")
+    return _seconds(text) if re.fullmatch(TIME, text) else math.nan
+
+
+def _seconds(text: str) -> float:
+    return float(sum(float(part) * 60**place for place, part in enumerate(reversed(text.split(":")))))

@@ -1,0 +1,92 @@
+"""A recording whose scene changes is doubtful, and no place is reported for an object that cannot be hidden there."""
+
+from collections.abc import Callable
+
+import cv2
+import numpy as np
+import pytest
+
+from gwm.export.track_rows import _may_be_hidden
+from gwm.recordings.scenery import SIZE_PX, Samples, doubt_about_scenery
+
+NUM_FRAMES, FPS = 300, 5
+Drawn = Callable[[int], np.ndarray]
+
+
+def disc(x: float, y: float, radius: int = 7, thickness: int = -1) -> np.ndarray:
+    return cv2.circle(np.zeros(SIZE_PX, np.uint8), (round(x), round(y)), radius, 1, thickness) > 0
+
+
+def nothing(_: int) -> np.ndarray:
+    return np.zeros(SIZE_PX, np.bool_)
+
+
+def walker(frame: int) -> np.ndarray:
+    return disc(96 + 40 * np.cos(frame / 9), 72 + 30 * np.sin(frame / 9))
+
+
+def from_frame(first: int, thing: np.ndarray) -> Drawn:
+    return lambda frame: thing & (frame >= first)
+
+
+def outing(frame: int) -> np.ndarray:
+    return walker(frame) if 140 <= frame < 170 else disc(30, 30)
+
+
+def doubt(shown: Drawn, marked: Drawn) -> str:
+    noise = np.random.default_rng(0)
+    frames = [
+        np.where(shown(n)[..., None], 30, 200) + noise.integers(0, 3, (*SIZE_PX, 3))
+        for n in range(NUM_FRAMES)
+    ]
+    is_marked = np.array([marked(n).any() for n in range(NUM_FRAMES)])
+    return doubt_about_scenery(
+        Samples(
+            np.arange(NUM_FRAMES) / FPS,
+            is_marked,
+            lambda places: [*map(marked, places)],
+            lambda places: np.stack([frames[place] for place in places]).astype(np.uint8),
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    ("thing", "other"), [(disc(20, 20), walker), (disc(96, 72, 65, 3), nothing)], ids=["put down", "shifted"]
+)
+def test_scenery_that_stays_marked_is_doubtful(thing: np.ndarray, other: Drawn) -> None:
+    def both(frame: int) -> np.ndarray:
+        return other(frame) | from_frame(180, thing)(frame)
+
+    assert "never stirs" in doubt(both, both)
+    assert doubt(both, other) == ""
+
+
+def test_an_animal_that_is_lost_at_rest_is_doubtful_and_one_that_is_kept_is_not() -> None:
+    assert "rests for most of the time" in doubt(outing, lambda n: outing(n) & (140 <= n < 170))
+    assert doubt(outing, outing) == ""
+
+
+def test_a_visitor_is_not_doubtful() -> None:
+    def visit(frame: int) -> np.ndarray:
+        return walker(frame) & (100 <= frame < 150)
+
+    assert doubt(visit, visit) == ""
+
+
+def box(left: int, num_seen: int = 2) -> dict[str, int]:
+    return {"left": left, "top": 0, "right": left + 10, "bottom": 10, "num_seen": num_seen}
+
+
+@pytest.mark.parametrize(
+    ("after", "seen", "may_be"),
+    [
+        (box(100), [box(52)], True),  # behind another object
+        (box(15), [box(200)], True),  # behind a post
+        (box(100), [box(200)], False),  # across open ground
+        (box(100), [box(52), box(200)], False),  # nobody is missing
+    ],
+)
+def test_a_hidden_object_gets_a_place_only_where_something_can_hide_it(
+    after: dict[str, int], seen: list[dict[str, int]], may_be: bool
+) -> None:
+    assert _may_be_hidden(box(0), after, box(after["left"] // 2), seen) == may_be
