@@ -89,12 +89,12 @@ class SegmenterConfig:
     """An image segmentation network with K mask logits."""
 
     architecture: Literal["auto", "residual", "maskformer", "unet", "linear"] = "auto"
-    """`residual` corrects the general model; `maskformer` and `unet` are the paper's; `linear` is a linear probe.
+    """`residual` corrects the built-in model; `maskformer` and `unet` are the paper's; `linear` is a linear probe.
 
     `auto` is `residual`, unless the backbone is not the default one or an option asks for MaskFormer.
     """
     photo_layer: bool = False
-    """A linear probe beside the head: it finds the object in photographs, and the head in frames of videos."""
+    """A linear probe beside the head: it finds the object in still images, and the head in frames of videos."""
     num_masks: int = 2
     """K, the number of regions."""
     height_px: int = 252
@@ -108,7 +108,7 @@ class SegmenterConfig:
     decoder_layers: int = 6
     """Layers of the query decoder (paper: 6); with 0 the K queries are the same for every image."""
     image_skip: bool = True
-    """The image itself joins the pixel decoder at mask resolution (paper: no)."""
+    """The image is an extra input of the pixel decoder, at mask resolution (paper: no)."""
 
     def __post_init__(self) -> None:
         at_least(2, num_masks=self.num_masks)
@@ -180,7 +180,7 @@ class ObjectiveConfig:
         at_least(0, appearance_weight=self.appearance_weight, self_training_weight=self.self_training_weight)
         at_least(1, height_px=self.height_px, width_px=self.width_px)
         both = (self.height_px is None) == (self.width_px is None)
-        require(both, "height_px and width_px of the objective belong together: give both or none")
+        require(both, "objective.height_px and objective.width_px belong together: give both or neither")
 
     @property
     def is_published(self) -> bool:
@@ -230,7 +230,7 @@ class MergeConfig:
     drop_stray_parts: bool = True
     """MaskFormer: parts that look far more like the background than like the object are dropped (paper: no)."""
     drop_full_masks: bool = True
-    """A mask that covers over 95 % of a photograph becomes empty: skies, walls and blur are no objects."""
+    """A mask that covers over 95 % of a still image becomes empty, because skies, walls and blur are not objects."""
     height_px: int = 252
     """Images that are smaller are enlarged to this height for a `backbone` that only merges (paper's code: 128)."""
     method: MergeMethod = "exact"
@@ -247,10 +247,10 @@ class RefineConfig:
     """Postprocessing: from the network's grid to a mask at the image's size. A switch left at none follows `method`."""
 
     method: Literal["auto", "none", "photo_decoder", "decoder", "guided_filter", "crf", "sam2"] = "auto"
-    """How the mask follows the image's edges: by the `decoder` on the network's device, or by `guided_filter` on CPUs.
+    """How the mask follows the image's edges: by the mask refiner (`decoder`), or by `guided_filter` on CPUs.
 
-    `photo_decoder` is the first for photographs and the second for videos. `auto` means that; but `guided_filter` where
-    one of the steps below is set, for examples of small objects, and in outputs that were begun with it.
+    `photo_decoder` is the first for still images and the second for videos. `auto` means that; but `guided_filter`
+    where one of the steps below is set, for examples of small objects, and in outputs that were started with it.
     `none` interpolates between the cells. `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that
     name. With `sam2`, SAM 2, which has learned from labels, redraws the masks of `guided_filter`; it needs the extra
     `sam`.
@@ -262,7 +262,7 @@ class RefineConfig:
     use_flow: bool = False
     """First improve the masks of a video's frames by their optical flow, from the flow dataset `flow`."""
     remove_bars: bool = True
-    """The network sees an image without bars, padding, plain frames and vignettes; they are background in its mask."""
+    """Crop letterboxing, padding, plain frames and vignettes before the network; they become background in the mask."""
     crop_refinement: bool | None = None
     """A crop around a small object passes the network a second time; on unless method=none."""
     colour_cut: bool | None = None

@@ -166,8 +166,9 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
         return np.asarray(cv2.imdecode(data, cv2.IMREAD_COLOR), np.uint8)
     if not ends or highest - ends[0] > FAR_BEYOND * (ends[1] - ends[0]):
         raise UnreadableImageError(
-            f"{name} has other values than the images beside it ({kind}, {lowest:g} to {highest:g}): do it apart, or "
-            "say with decode.value_range=[BLACK,WHITE] what is black and white in all, in another output"
+            f"{name} has another range of values than the other images ({kind}, {lowest:g} to {highest:g}): process "
+            "it separately, or set black and white for all images with decode.value_range=[BLACK,WHITE] in a new "
+            "output"
         )
     grey = between(image, *ends)
     return grey if grey.ndim == 3 else np.asarray(cv2.cvtColor(grey, cv2.COLOR_GRAY2BGR), np.uint8)

@@ -91,7 +91,8 @@ class Backbone(nn.Module):
             self.network.eval()(torch.zeros(1, 3, 2 * CNN_MULTIPLE_PX, 3 * CNN_MULTIPLE_PX))
         except (AssertionError, RuntimeError) as error:
             raise ValueError(
-                f"{self.config.name} takes images of one size only, and gwm's have many: choose another network."
+                f"{self.config.name} takes images of one size only, but gwm needs a backbone for any size: choose "
+                "another network."
             ) from error
         finally:
             self.network.train()

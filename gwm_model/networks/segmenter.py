@@ -282,7 +282,7 @@ def fetch_segmenter(name: str, revision: str | None = None) -> Path:
         return Path(snapshot_download(name, revision=revision, allow_patterns=[CONFIG_FILE, WEIGHTS_FILE]))
     except (HfHubHTTPError, HFValidationError, OSError) as error:
         raise ValueError(
-            f"{name} is no folder here, and no segmenter that the Hugging Face hub gives: {first_line(error)}."
+            f"{name} is neither a local folder nor a gwm model on the Hugging Face hub: {first_line(error)}."
         ) from error
 
 

@@ -182,7 +182,11 @@ NAMES = {
         "A_SUFFIX": "gwm.inputs.kinds:A_SUFFIX",
         "CONTENTS": "gwm.inputs.kinds:CONTENTS",
         "FIRST_BYTES": "gwm.inputs.kinds:FIRST_BYTES",
-        "IMAGE_SUFFIXES": "gwm.inputs.kinds:IMAGE_SUFFIXES",
+        **{
+            name: f"gwm.inputs.kinds:{name}"
+            for name in ("FRAME_SUFFIXES", "IMAGE_SUFFIXES", "KINDS", "Kind", "SIDE_FILES")
+        },
+        "READ_AT_ONCE": "gwm.inputs.files:READ_AT_ONCE",
         "READERS": "gwm.inputs.files:READERS",
         "VIDEO_SUFFIXES": "gwm.inputs.kinds:VIDEO_SUFFIXES",
     },

@@ -5,7 +5,8 @@
     python infra/benchmarks/driver.py WORK ledger 10000 100000       only the ledger of so many such videos
 
 The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
-place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout.
+place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout. With
+WITHOUT_RAY=1, the stages run in the driver's process: that is far quicker, and measures only gwm's own memory.
 """
 
 import json
@@ -17,7 +18,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -153,8 +153,11 @@ def run_command(kind: str, output: str, model: str) -> None:
     """Runs a whole command in this process, with stand-ins for its stages."""
     from gwm.cli.main import main
 
+    if os.environ.get("WITHOUT_RAY"):
+        sys.modules["ray"] = None  # type: ignore[assignment]
+        vars(import_module("gwm.runtime.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
     if kind == "images":
-        job = import_module("gwm.masks.job" if find_spec("gwm.masks") else "gwm.commands.segment")
+        job = import_module("gwm.masks.job" if hasattr(ledger, "input_versions") else "gwm.commands.segment")
         real = vars(job)["stages_of"]
         vars(job)["stages_of"] = lambda job, *given, **named: [
             real(job, *given, **named)[0],
@@ -236,7 +239,7 @@ def measured(*words: object, checkout: str | None = None, endpoint: str = "") ->
         "AWS_EC2_METADATA_DISABLED": "true",
     }
     environment |= dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), "none")
-    command = [sys.executable, "-c", "import driver; driver.child()", *map(str, words)]
+    command = [sys.executable, "-P", "-c", "import driver; driver.child()", *map(str, words)]
     return dict(json.loads(subprocess.check_output(command, env=os.environ | environment).splitlines()[-1]))
 
 

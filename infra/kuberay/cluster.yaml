@@ -1,4 +1,5 @@
-# A Ray cluster that grows and shrinks by itself: a head, CPU machines and GPU machines, from none to eight of each.
+# A Ray cluster that grows and shrinks by itself: a head, up to 24 CPU machines and up to 8 GPU machines.
+# Eight L4 GPUs need about 90 cores to stay busy with images, and eight H200 about 580 (infra/speed.md, extrapolated).
 # `gwm submit` sends jobs to it. The jobs beside this file bring the same cluster of their own.
 #   kubectl create secret generic gwm-storage --from-env-file=storage.env && kubectl apply -f infra/kuberay/cluster.yaml
 apiVersion: ray.io/v1
@@ -16,7 +17,7 @@ spec:
   enableInTreeAutoscaling: true
   autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
   headGroupSpec:
-    rayStartParams: {num-cpus: "0"}  # for the driver and the dashboard; no stage runs here
+    rayStartParams: {num-cpus: "0"}  # no stage runs here; the driver needs up to 4 GB and two cores
     template:
       spec:
         serviceAccountName: gwm
@@ -24,7 +25,7 @@ spec:
         containers:
           - name: ray-head
             image: gwm:0.1.0-cpu
-            resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
+            resources: {requests: {cpu: "4", memory: 12Gi}, limits: {memory: 12Gi}}
             envFrom:
               - secretRef: {name: gwm-storage}
               - secretRef: {name: gwm-tracking, optional: true}

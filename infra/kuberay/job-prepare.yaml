@@ -11,13 +11,13 @@ metadata:
   annotations:
     kueue.x-k8s.io/elastic-job: "true"  # Kueue admits a cluster that grows
 spec:
-  # The cluster begins without machines: the GPUs that are to come are stated.
+  # The cluster starts without workers. These options request all its GPUs at once, instead of one after the other.
   entrypoint: >-
-    gwm prepare videos=s3://gwm/videos output=s3://gwm/flow
+    gwm prepare videos=s3://gwm/videos output=s3://gwm/flow max_frames=160000
     placement.estimate_flow.num_gpus=0.5 placement.estimate_flow.num_actors=16
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
-  backoffLimit: 2  # a lost head is a new cluster, which goes on where the last one was
+  backoffLimit: 2  # a lost head is a new cluster, which resumes the job
   submissionMode: K8sJobMode
   rayClusterSpec:
     rayVersion: "2.60.0"
@@ -25,7 +25,7 @@ spec:
     enableInTreeAutoscaling: true
     autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
     headGroupSpec:
-      rayStartParams: {num-cpus: "0"}  # for the driver and the dashboard; no stage runs here
+      rayStartParams: {num-cpus: "0"}  # no stage runs here; the driver needs up to 4 GB and two cores
       template:
         spec:
           serviceAccountName: gwm
@@ -33,7 +33,7 @@ spec:
           containers:
             - name: ray-head
               image: gwm:0.1.0-cpu
-              resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
+              resources: {requests: {cpu: "4", memory: 12Gi}, limits: {memory: 12Gi}}
               envFrom:
                 - secretRef: {name: gwm-storage}
                 - secretRef: {name: gwm-tracking, optional: true}

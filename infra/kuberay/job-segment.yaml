@@ -13,13 +13,13 @@ metadata:
   annotations:
     kueue.x-k8s.io/elastic-job: "true"  # Kueue admits a cluster that grows
 spec:
-  # The cluster begins without machines: the GPUs that are to come are stated.
+  # The cluster starts without workers. These options request all its GPUs at once, instead of one after the other.
   entrypoint: >-
     gwm segment images=s3://gwm/photos model=s3://gwm/model output=s3://gwm/masks
     placement.segment_images.num_gpus=0.25 placement.segment_images.num_actors=32
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
-  backoffLimit: 2  # a lost head is a new cluster, which goes on where the last one was
+  backoffLimit: 2  # a lost head is a new cluster, which resumes the job
   submissionMode: K8sJobMode
   rayClusterSpec:
     rayVersion: "2.60.0"
@@ -27,7 +27,7 @@ spec:
     enableInTreeAutoscaling: true
     autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
     headGroupSpec:
-      rayStartParams: {num-cpus: "0"}  # for the driver and the dashboard; no stage runs here
+      rayStartParams: {num-cpus: "0"}  # no stage runs here; the driver needs up to 4 GB and two cores
       template:
         spec:
           serviceAccountName: gwm
@@ -35,7 +35,7 @@ spec:
           containers:
             - name: ray-head
               image: gwm:0.1.0-cpu
-              resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
+              resources: {requests: {cpu: "4", memory: 12Gi}, limits: {memory: 12Gi}}
               envFrom:
                 - secretRef: {name: gwm-storage}
                 - secretRef: {name: gwm-tracking, optional: true}

@@ -1,4 +1,5 @@
 # Flow shards -> segmenter, on one GPU: several would be slower, as only a single one runs a step without waiting for the CPU.
+# The CPU machines first compute the backgrounds for the pseudo-labels.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-train.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-train
 apiVersion: ray.io/v1
@@ -11,13 +12,13 @@ metadata:
   annotations:
     kueue.x-k8s.io/elastic-job: "true"  # Kueue admits a cluster that grows
 spec:
-  # The cluster begins without machines: the GPUs that are to come are stated.
+  # The cluster starts without workers. These options make the job wait for a GPU.
   entrypoint: >-
     gwm train flow=s3://gwm/flow output=s3://gwm/model
     placement.train_worker.num_cpus=4 placement.train_worker.num_gpus=1
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
-  backoffLimit: 2  # a lost head is a new cluster, which goes on where the last one was
+  backoffLimit: 2  # a lost head is a new cluster, which resumes the job
   submissionMode: K8sJobMode
   rayClusterSpec:
     rayVersion: "2.60.0"
@@ -25,7 +26,7 @@ spec:
     enableInTreeAutoscaling: true
     autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
     headGroupSpec:
-      rayStartParams: {num-cpus: "0"}  # for the driver and the dashboard; no stage runs here
+      rayStartParams: {num-cpus: "0"}  # no stage runs here; the driver needs up to 4 GB and two cores
       template:
         spec:
           serviceAccountName: gwm
@@ -33,7 +34,7 @@ spec:
           containers:
             - name: ray-head
               image: gwm:0.1.0-cpu
-              resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 8Gi}}
+              resources: {requests: {cpu: "4", memory: 12Gi}, limits: {memory: 12Gi}}
               envFrom:
                 - secretRef: {name: gwm-storage}
                 - secretRef: {name: gwm-tracking, optional: true}

@@ -371,7 +371,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         say(f"benchmark-data: {error}")
         return FAILED
     except KeyboardInterrupt:
-        say("benchmark-data: interrupted; the same command goes on where this one stopped.")
+        say("benchmark-data: interrupted. Rerun the same command to resume.")
         return INTERRUPTED
     return DONE if whole else PARTIAL
 

@@ -30,7 +30,7 @@ from gwm_model.config import (
 )
 
 Device = Literal["auto", "cpu", "cuda"]
-"""Where networks compute: on GPUs where the machine or the cluster has any, on CPUs, or on GPUs and nowhere else."""
+"""Where networks run: `auto` uses GPUs if the machine or cluster has any, `cpu` never does, `cuda` requires them."""
 
 LARGEST_SCALE = 4.0
 
@@ -40,10 +40,10 @@ class TrackingConfig:
     """MLflow: one run per command."""
 
     uri: str | None = None
-    """Tracking server; unset, a sqlite store inside a local `output`; the word `none` tracks nothing."""
+    """The tracking server. By default, runs go to a SQLite store inside a local `output`; `none` disables tracking."""
     experiment: str = "gwm"
     system_metrics: bool = True
-    """Also log, every ten seconds, how busy the machine of the command is."""
+    """Also log, every ten seconds, the CPU, memory and GPU use of the driver's machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,15 +51,15 @@ class TrainTrackingConfig(TrackingConfig):
     """MLflow, for a run that makes a model."""
 
     registered_model: str | None = None
-    """The name under which the segmenter is registered, as its newest version; none only logs it."""
+    """Register the model under this name, as its newest version. By default, the model is only logged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportConfig:
-    """report.html beside the results: one page to look at."""
+    """The page report.html, which is written beside the results."""
 
     num_samples: int = 36
-    """Images or frames that it shows; 0 writes none."""
+    """How many images or frames the report shows; 0 writes no report."""
 
     def __post_init__(self) -> None:
         require(0 <= self.num_samples <= 100, f"num_samples must be 0 to 100, not {self.num_samples}")
@@ -72,24 +72,24 @@ class DecodeLimits:
     timeout_s: float = 600.0
     """Longest time that one clip, run of frames or image may take to decode."""
     max_bytes: int = 2 * 2**30
-    """Memory for decoding one of them. An image in an archive or on the web may have an eighth of it."""
+    """Memory limit for decoding one clip or image. An image in an archive or on the web may have an eighth of it."""
     url_timeout_s: float = 10.0
     """Longest wait for an image at a web address; every 32 kB that arrive add a second."""
     value_range: tuple[float, ...] = ()
-    """Black and white of images with more than 8 bits, as [0,4095]; without them, some images tell which values all
-    use."""
+    """The values of black and white in images with more than 8 bits, such as [0,4095]. By default, they are estimated
+    from a sample of the images."""
     trust_lists: bool | None = None
     """Whether lists and Parquet files may name any file, bucket or private address, and public addresses redirect to
-    private ones. false confines them to their folder and to public addresses; none does so with those that are read
+    private ones. false confines them to their folder and to public addresses. By default, that applies to lists read
     over the web or from the Hugging Face hub."""
     skip_noai: bool | None = None
     """Skip web images whose X-Robots-Tag says noai, noimageai, noindex, noimageindex or none; by default in new
     outputs."""
     tar_field: str | None = None
-    """Which image or video of each sample in a tar is read, as jpg or left.png; or all. None takes the video or the
-    photograph, and no mask or depth map."""
+    """Which image or video of each sample in a tar is read, such as jpg or left.png; or all. By default, gwm reads the
+    video or the main image, and no mask or depth map."""
     url_column: str | None = None
-    """The column of a list that names the files; none takes url, path, file_name or the like."""
+    """The column of a list that names the files. By default, gwm looks for url, path, file_name or the like."""
     clip_column: str | None = None
     """The column of a list with each video's clips, as [[0, 2.5], [4, 6]] in seconds or as HH:MM:SS.mmm. By default it
     is clips, or the pair start and end; the word none reads whole videos."""
@@ -102,7 +102,10 @@ class DecodeLimits:
         rises = not self.value_range or (
             len(self.value_range) == 2 and self.value_range[0] < self.value_range[1]
         )
-        require(rises, f"value_range must be black and white, as [0,4095], not {list(self.value_range)}")
+        require(
+            rises,
+            f"value_range must be the values of black and white, such as [0,4095], not {list(self.value_range)}",
+        )
         at_least(1, max_bytes=self.max_bytes)
 
     @property
@@ -113,7 +116,7 @@ class DecodeLimits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrameSelection(DecodeLimits):
-    """How inputs are read, which frames of a video are taken, and where in them gwm looks."""
+    """How inputs are read, which frames of a video are used, and which part of them."""
 
     stride: int = 1
     """Keep every n-th frame in presentation order; gaps count kept frames."""
@@ -121,16 +124,16 @@ class FrameSelection(DecodeLimits):
     """Keep frames at this rate by presentation time instead (exclusive with stride > 1)."""
     frame_rate: float | None = None
     """The true frames a second of a time-lapse or a folder of frames, as 0.1 for one in ten seconds. All times follow
-    from it; none takes the video's own, and 24 for frames without times."""
+    from it. The default is the video's own rate, and 24 for frames without times."""
     start_s: float = 0.0
     """Keep frames from this time on, in seconds as a player shows them."""
     end_s: float | None = None
-    """Keep frames before this time; none goes to the end."""
+    """Keep frames before this time; by default, up to the end."""
     roi: str | None = None
     """The region of interest: a mask image that is white there, a LabelMe file, or polygons in pixels, as
     10,20,300,20,300,200 or in a .txt file. Or a folder of such files, each named like a video or a folder of videos."""
     ignore: str | None = None
-    """Where not to look, given like `roi`."""
+    """A region to ignore, in the same forms as `roi`."""
 
     def __post_init__(self) -> None:
         DecodeLimits.__post_init__(self)
@@ -160,9 +163,9 @@ class DecodeConfig(FrameSelection):
     """Frame height for flow estimation; one of height and width follows from the other."""
     width_px: int | None = None
     clip_frames: int = 32
-    """Frames owned by one clip, the unit of work: bounds memory and the work lost in a kill."""
+    """Frames in one clip, the unit of work. It bounds memory, and the work that is lost if a worker is killed."""
     max_clips: int | None = None
-    """The most clips taken from one video, spread evenly over it; none takes them all."""
+    """The most clips taken from one video, spread evenly over it; by default, all of them."""
     spread_frames: int | None = None
     """Take single frames from all over each video, first this many, instead of consecutive ones. max_frames sets it
     for a new output, unless clip_frames or max_clips asks for consecutive frames."""
@@ -178,18 +181,24 @@ class ClockConfig:
     """How the time of day of a recording is found."""
 
     pattern: str | None = None
-    """How paths spell a video's start, in the codes of strftime, as %d-%m-%Y/*_%H%M%S; none knows the usual ways."""
+    """The format of a video's start time in its path, in strftime codes, such as %d-%m-%Y/*_%H%M%S.
+
+    Common formats are recognised without it.
+    """
     from_names: bool = True
-    """Whether names and folders may tell the time; false takes only what a file states."""
+    """Whether the time may be read from names and folders; false uses only a file's metadata."""
     time_zone: str | None = None
-    """That of the cameras' clocks and of all times of day, as Europe/Berlin, or UTC+01:00 without summer time."""
+    """The time zone of the cameras and of all reported times, such as Europe/Berlin, or UTC+01:00 (no summer time)."""
 
     def __post_init__(self) -> None:
         self.zone()
         if self.pattern is not None:
             require(self.from_names, "pattern and from_names=false exclude each other: give one of them")
             codes, known = {*re.findall(r"%(.?)", self.pattern)}, "YymbdjHIpMSfzs"
-            require(codes <= {*known}, f"pattern may have %{' %'.join(known)}, unlike {self.pattern}")
+            require(
+                codes <= {*known},
+                f"pattern may only use the codes %{' %'.join(known)}, unlike {self.pattern}",
+            )
             is_whole = "s" in codes or all(codes & {*each} for each in ("Yy", "mbj", "dj", "HI", "Hp"))
             require(is_whole, f"pattern needs a year, a day and an hour (%I with %p), unlike {self.pattern}")
 
@@ -210,7 +219,7 @@ class EventsConfig:
     """What counts as an event in a video."""
 
     min_length_s: float = 0.5
-    """The shortest event: something must be seen for so long in all."""
+    """The minimum length of an event: an object must be visible for this long in total."""
     max_pause_s: float = 1.0
     """The longest pause within an event."""
     min_area: float = 0.0002
@@ -225,11 +234,11 @@ class TracksConfig:
     """How the objects in a video's frames are linked."""
 
     max_hidden_s: float = 4.0
-    """The longest time for which an object may be hidden, and keep its number."""
+    """The longest time for which an object may be hidden and still keep its track ID."""
     min_length_s: float = 0.1
-    """What is seen for less time in all is flicker, and gets no number."""
+    """An object that is visible for less time in total counts as flicker, and gets no track ID."""
     num_objects: int | None = None
-    """How many objects each video has, if that is known: there are no more numbers, however long one is hidden."""
+    """How many objects each video has, if that is known. It limits the number of track IDs."""
 
     def __post_init__(self) -> None:
         at_least(0, max_hidden_s=self.max_hidden_s, min_length_s=self.min_length_s)
@@ -243,7 +252,7 @@ class EstimateFlowConfig(FlowEstimatorConfig):
     gaps: tuple[int, ...] = (1, -1)
     """Frame gaps: +1 is the flow from a frame to the next, -1 to the previous."""
     files: str | None = None
-    """Flow that is there already, instead of an estimator: a folder with VIDEO/FRAME.flo or .png (KITTI) for each
+    """Read existing flow instead of estimating it: a folder with VIDEO/FRAME.flo or .png (KITTI) for each
     gap, its number as {gap} in the name."""
 
     def __post_init__(self) -> None:
@@ -276,9 +285,9 @@ class CacheConfig:
     """Training frames kept on the worker: decoded images, flow, and the features of a frozen backbone."""
 
     directory: str | None = None
-    """Folder on a local disk; none uses ~/.cache/gwm. Nothing is left there when training ends."""
+    """A folder on a local disk, by default ~/.cache/gwm. Nothing is left there when training ends."""
     max_bytes: int = 64 * 2**30
-    """Disk that the frames may take, at most half of what is free; others are read and computed again each epoch."""
+    """Disk space for cached frames, at most half of what is free. Frames that do not fit are recomputed each epoch."""
 
     def __post_init__(self) -> None:
         at_least(0, max_bytes=self.max_bytes)
@@ -286,12 +295,12 @@ class CacheConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplingConfig:
-    """Which frames a batch holds, and to which of its neighbours a frame's flow is shown."""
+    """How the frames of a batch, and their flow gaps, are sampled."""
 
     frames: Literal["epochs", "by_video"] = "epochs"
-    """Every frame once before any comes again; or one of a video that is drawn whatever its length (paper's code)."""
+    """`epochs` uses every frame once per epoch; `by_video` draws a video, then one of its frames (paper's code)."""
     gaps: Literal["all", "first_of_pair"] = "all"
-    """All at once; or one, the first of two drawn (paper's code: gaps 1, 2, -1, -2 in 50, 33, 17, 0 per cent)."""
+    """`all` uses every gap at once; `first_of_pair` draws two and uses the first (paper's code)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -303,21 +312,21 @@ class PrepareConfig:
     output: str
     """Folder or bucket prefix of the flow dataset."""
     device: Device = "auto"
-    """Where flow is estimated: auto takes GPUs where there are any; or cpu, or cuda."""
+    """Where flow is estimated: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     decode: DecodeConfig = DecodeConfig()
     estimate_flow: EstimateFlowConfig = EstimateFlowConfig()
     store: StoreConfig = StoreConfig()
     max_frames: int | None = None
-    """About how many frames get flow in all: single frames, spread over as many videos as possible. A larger number
-    later adds to them. None takes all. gwm train reads 160,000 by default."""
+    """The frame budget: about this many single frames get flow, spread over as many videos as possible. A rerun with a
+    larger budget adds frames. By default, all frames get flow; gwm train reads at most 160,000 of them."""
     skip_motionless: bool = True
     """Estimate no flow for clips in which nothing moves."""
     frames: bool | None = None
-    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of images are videos. By default, numbered images of one size and without camera tags are."""
     part: str | None = None
-    """3/8 takes the third of eight parts of the videos: so eight jobs share the work."""
+    """3/8 processes the third of eight parts of the videos, so that eight jobs can share the work."""
     prune: bool = False
-    """Remove the flow of videos that are there no more."""
+    """Remove the flow of videos that no longer exist."""
     retry_quarantined: bool = False
     """Try quarantined units again."""
     tracking: TrackingConfig = TrackingConfig()
@@ -333,8 +342,8 @@ class PrepareConfig:
         every = self.decode.stride == 1 and self.decode.fps is None
         require(
             every or self.estimate_flow.files is None,
-            "estimate_flow.files has flow between a video's own frames: "
-            "decode.stride and decode.fps do not go with it",
+            "estimate_flow.files has flow between a video's consecutive frames, so it cannot be combined with "
+            "decode.stride or decode.fps",
         )
 
 
@@ -346,7 +355,7 @@ class TrainConfig:
     """A flow dataset written by gwm prepare; or several, as a list [a,b], a pattern, or the folder that holds them."""
     output: str
     device: Device = "auto"
-    """Where the segmenter is trained: auto takes GPUs where there are any; or cpu, or cuda."""
+    """Where the segmenter is trained: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     initial_model: str | None = None
     """A segmenter to start from, as `model` of segment, instead of a fresh head. It brings its own `segmenter` options;
     the input size, backbone.frozen and backbone.patch_stride_px may be changed."""
@@ -367,7 +376,7 @@ class TrainConfig:
     """The network's precision: auto is bfloat16 on GPUs. CPUs train in float32, and with AMX pass only a frozen
     backbone in bfloat16. The objective is always float32."""
     int8_features: bool = False
-    """With precision=auto, a frozen backbone computes in int8 where that is faster, as in segment."""
+    """With precision=auto, a frozen backbone computes in int8 where that is faster, as in gwm segment."""
     seed: int = 0
     num_workers: int = 1
     """DDP workers; without a cluster a single one trains in the command's own process."""
@@ -397,23 +406,23 @@ class TrainConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdaptConfig:
-    """gwm adapt: photographs or videos -> a segmenter that has learned from them, without labels."""
+    """gwm adapt: images or videos -> a model trained on them, without labels."""
 
     images: str
-    """Photographs and videos: a file, a folder, a glob or a prefix, also of archives or lists."""
+    """Images and videos: a file, a folder, a glob or a prefix, also of archives or lists."""
     output: str
     model: str | None = None
-    """A segmenter to start from, as in segment; none starts with what the backbone knows."""
+    """A model to start from, as in gwm segment. By default, training starts from the pretrained backbone."""
     examples: str | None = None
     """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file."""
     frames: bool | None = None
-    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of images are videos. By default, numbered images of one size and without camera tags are."""
     device: Device = "auto"
-    """Where it learns: auto takes GPUs where there are any; or cpu, or cuda."""
+    """Where the model is trained: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     max_photographs: int = 400
-    """The most photographs to learn from, sampled evenly; twice as many gain half a point of J."""
+    """The maximum number of still images to train on, sampled evenly; twice as many gain half a point of J."""
     max_frames: int = 320
-    """The most video frames to learn from, in short clips: three quarters with motion, the others without. Long videos,
+    """The maximum number of video frames to train on, in short clips of which three quarters show motion. Long videos,
     and a few short ones, give half as many."""
     num_steps: int = 200
     """Training steps on the videos' motion. Videos of up to 64 frames in all take three fifths of them, in smaller
@@ -424,7 +433,7 @@ class AdaptConfig:
     segmenter: SegmenterConfig = SegmenterConfig()
     """The network to train, without `model`."""
     precision: InferencePrecision = "auto"
-    """The precision for photographs, as in segment. With auto or int8, videos are learned with int8_features."""
+    """The precision for still images, as in gwm segment. With auto or int8, training on videos uses int8_features."""
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig(num_samples=12)
     tracking: TrainTrackingConfig = TrainTrackingConfig()
@@ -446,14 +455,14 @@ class SegmentConfig:
     output: str
     model: str | None = None
     """A segmenter folder, local or in a bucket; builtin; or models:/NAME@ALIAS, models:/NAME/VERSION or
-    models:/MODEL_ID of an MLflow server. Without one, one is learned from `images`, into the output's folder
-    `model`."""
+    models:/MODEL_ID of an MLflow server. By default, gwm first trains a model on `images`, and saves it in the
+    output's folder `model`."""
     examples: str | None = None
     """Masks of some of the images, to which the model is first fitted: a folder of them, or a COCO file."""
     flow: str | None = None
     """With refine.use_flow: a flow dataset of the same videos."""
     device: Device = "auto"
-    """Where the segmenter computes: auto takes GPUs where there are any; or cpu, or cuda."""
+    """Where the model runs: auto uses GPUs if there are any; cpu or cuda forces the choice."""
     merge: MergeConfig = MergeConfig()
     refine: RefineConfig = RefineConfig()
     min_object_score: float | None = None
@@ -461,50 +470,50 @@ class SegmentConfig:
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
-    """Images that pass the network together; none is 2 on CPUs and 64 on a GPU."""
+    """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
     """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256. A
-    rerun may change it, as batch_size; videos that were begun keep theirs."""
+    rerun may change it, but videos that were already started keep their chunk size."""
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
     fast_path: bool | None = None
-    """A small network makes the masks of a fixed camera; the footage teaches it, or else the given model. None does
-    so in new outputs, unless an option needs the full model."""
+    """Segment each static camera with a small network, trained on its footage or distilled from the given model. This
+    is the default for new outputs, unless an option needs the full model."""
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig()
     clock: ClockConfig = ClockConfig()
     events: EventsConfig = EventsConfig()
-    """Those of the report's timelines."""
+    """What counts as an event in the report's timelines."""
     keep_columns: tuple[str, ...] = ()
     """Columns of lists and Parquet files, or fields of a tar's samples, that are copied to the masks' rows."""
     write_segments: bool = False
     """Also write the K regions (column segments_rle)."""
     write_objects: bool = False
-    """Also write separate objects (columns object_ids, objects_rle), each with one number through a video."""
+    """Also write separate objects (columns object_ids, objects_rle), each with one track ID throughout a video."""
     tracks: TracksConfig = TracksConfig()
-    """With write_objects; other values link again, without new masks."""
+    """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
     """Also write soft edges for cut-outs, as of hair and fur (column alpha_png)."""
     write_files: bool | None = None
-    """Also write what people open: a PNG mask for each photograph, and each video with its object marked. None does so
-    in a folder, with small videos and for at most two hours of them, and not in a bucket."""
+    """Also write a PNG mask for each image, and an overlay video for each video. By default, this is done in local
+    folders, with reduced videos and for at most two hours of them, but not in buckets."""
     cutouts: bool = False
     """Also write each object on a transparent background, into the folder cutouts."""
     names: Literal["stem"] | None = None
-    """stem calls the mask of DSC_1.JPG DSC_1.png, and not DSC_1.JPG.png. Another DSC_1 keeps its whole name."""
+    """With stem, the mask of DSC_1.JPG is DSC_1.png instead of DSC_1.JPG.png, unless another input has that stem."""
     frames: bool | None = None
-    """Whether folders of pictures are videos. None detects it: frames have one size and no camera tag."""
+    """Whether folders of images are videos. By default, numbered images of one size and without camera tags are."""
     part: str | None = None
-    """3/8 takes the third of eight parts of the images and videos: so eight jobs share the work."""
+    """3/8 processes the third of eight parts of the inputs, so that eight jobs can share the work."""
     prune: bool = False
-    """Remove the masks of images and videos that are there no more."""
+    """Remove the masks of images and videos that no longer exist."""
     retry_quarantined: bool = False
     """Try quarantined units again, and images that got no mask."""
     tracking: TrainTrackingConfig = TrainTrackingConfig()
-    """With a model that is learned here, registered_model is its name."""
+    """If this command trains a model, tracking.registered_model is the name to register it under."""
     placement: SegmentPlacement = SegmentPlacement()
 
     def __post_init__(self) -> None:
@@ -520,11 +529,12 @@ class SegmentConfig:
         _check_score(self.min_object_score)
         require(
             self.min_object_score is None or not self.makes_model,
-            "min_object_score needs the model= of a training",
+            "min_object_score needs model= with the output of gwm train",
         )
         require(self.write_objects or self.tracks == TracksConfig(), "tracks.* needs write_objects=true")
         require(
-            self.part is None or not self.makes_model, "part needs a model: every job would learn its own"
+            self.part is None or not self.makes_model,
+            "part needs a model: without model=, every part would train its own",
         )
         has_flow = (self.flow is not None) == self.refine.use_flow
         require(has_flow, "refine.use_flow=true and flow=DATASET belong together: give both or neither")
@@ -569,14 +579,14 @@ class EvaluateConfig:
     masks: str | None = None
     """Mask shards written by gwm segment, or a folder or zip of PNG predictions, or MOTChallenge files."""
     model: str | None = None
-    """A segmenter to score instead of masks, as in segment."""
+    """A segmenter to score instead of masks, as in gwm segment."""
     images: str | None = None
     """With model: the frames to segment; none takes those beside the ground truth."""
     flow: str | None = None
     """With model: the flow dataset whose stored frames are segmented, or with refine.use_flow, only its flow."""
     output: str
     device: Device = "auto"
-    """With model: where it computes; auto takes GPUs where there are any; or cpu, or cuda."""
+    """With model: where it runs; auto uses GPUs if there are any; cpu or cuda forces the choice."""
     protocol: str = "label_free"
     """official (given binary masks), label_free, paper (ground truth picks the cluster, per frame), or oracle."""
     merge: MergeConfig = MergeConfig()
@@ -584,7 +594,7 @@ class EvaluateConfig:
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
     batch_size: int | None = None
-    """Images that pass the network together; none is 2 on CPUs and 64 on a GPU."""
+    """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     anchor_frames: int = 16
@@ -611,9 +621,9 @@ class ExportConfig:
     flow: str | None = None
     """A flow dataset written by gwm prepare."""
     model: str | None = None
-    """A segmenter, as in segment; MLFLOW_TRACKING_URI names the server of models:/..."""
+    """A segmenter, as in gwm segment; MLFLOW_TRACKING_URI names the server of models:/..."""
     images: str | None = None
-    """The images or videos of the masks, where they are elsewhere than when gwm segment read them."""
+    """The images or videos of the masks, if they have moved since gwm segment read them."""
     output: str
     """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx, and a .csv or .parquet file for
     videos, events, tracks and objects; a folder or bucket prefix for the others."""
@@ -628,7 +638,7 @@ class ExportConfig:
     polygons: bool = False
     """Write polygons instead of run lengths in coco and youtube_vis; holes are lost."""
     zones: str | None = None
-    """Named regions, in the forms of decode.roi, by which events, tracks and objects are told."""
+    """Named regions, in the forms of decode.roi, by which events, tracks and objects are broken down."""
     hidden: bool = False
     """Give tracks a row for each frame in which an object is hidden too."""
     metres_per_px: float | None = None
@@ -655,16 +665,16 @@ class ServeConfig:
     """gwm serve: a model -> a server that finds the objects in images."""
 
     model: str | None = None
-    """A segmenter, as in segment; none is the built-in general model."""
+    """A model, as in gwm segment; by default, the built-in model."""
     host: str = "127.0.0.1"
-    """The address that it answers at: only this machine's programs reach this one, and 0.0.0.0 all who can reach it."""
+    """The address to listen on. The default accepts only local connections; 0.0.0.0 accepts those of other machines."""
     port: int = 8000
     device: Device = "auto"
-    """Where the segmenter computes: auto takes a GPU if there is one; or cpu, or cuda."""
+    """Where the model runs: auto uses a GPU if there is one; cpu or cuda forces the choice."""
     merge: MergeConfig = MergeConfig()
     refine: RefineConfig = RefineConfig()
     input_scales: tuple[float, ...] = (1.0,)
-    """Input scales whose logits are averaged, as in segment."""
+    """Input scales whose logits are averaged, as in gwm segment."""
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     decode: DecodeLimits = DecodeLimits()
@@ -683,7 +693,7 @@ class ServeConfig:
 def _check_part(part: str | None) -> None:
     found = re.fullmatch(r"([1-9]\d{0,5})/([1-9]\d{0,5})", part or "1/1")
     is_valid = found is not None and int(found[1]) <= int(found[2])
-    require(is_valid, f"part must be one of so many, as 3/8, not {part}")
+    require(is_valid, f"part must be a part's number and the number of parts, such as 3/8, not {part}")
 
 
 def _check_score(score: float | None) -> None:

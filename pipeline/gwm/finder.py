@@ -260,7 +260,9 @@ def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
 
 def _decoded(image: str | bytes, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
     if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
-        raise UnreadableImageError(f"{image} is a folder: gwm.segment does all of it, or name its files.")
+        raise UnreadableImageError(
+            f"{image} is a folder: use gwm.segment for whole folders, or pass its files."
+        )
     try:
         is_path = isinstance(image, str) and not is_web(image)
         return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image)

@@ -153,7 +153,7 @@ def in_runs(
     are decoded one by one. What comes first also counts the input, `whole`.
     """
     plans = plans or [
-        ([], [failed(whole, stage, NothingToDoError("it has nothing that this command reads"))], None)
+        ([], [failed(whole, stage, NothingToDoError("it contains no file that this command reads"))], None)
     ]
     failures: list[Failure] = [failure for _, own, _ in plans for failure in own]
     every: list[Unit] = [

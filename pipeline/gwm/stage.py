@@ -1,9 +1,9 @@
-"""How every stage is written: what it needs, what it holds, and what it does to a unit of work.
+"""The base class of all stages, each of which is one operator of a job.
 
     class DecodeClip(Stage[Clip, Clip]):
-        def __init__(self, job: Job[PrepareConfig]) -> None:   what it needs; a stage travels to its workers
-        def load(self, device: str, num_threads: int) -> None:  what it holds, as a network; once in each worker
-        def work(self, clip: Clip) -> Iterator[Clip]:           what it makes of a unit
+        def __init__(self, job: Job[PrepareConfig]) -> None:    takes its config; it is pickled to the workers
+        def load(self, device: str, num_threads: int) -> None:  loads its model, if it has one
+        def work(self, clip: Clip) -> Iterator[Clip]:           processes one unit of work
 
 A job is a list of stages, and the executor passes the units through them, on Ray or in one process.
 """
@@ -46,7 +46,7 @@ class Stage(Generic[In, Out]):
         return False
 
     def work(self, unit: In) -> Iterable[Out]:
-        """What the stage makes of a unit. UnitError: the unit cannot be done, and goes to quarantine.
+        """Processes one unit and yields its results. A UnitError sends the unit to quarantine.
 
         A list that it makes is done by one worker in the next stage, one after another. Any other error than a
         UnitError says nothing about the unit, so it ends the command.

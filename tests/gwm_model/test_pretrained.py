@@ -106,7 +106,7 @@ def test_models_and_backbones_come_from_the_hub_then_from_its_cache_and_else_are
             check=True,
         )
     no_model, no_backbone, no_dinov2, *fetched = done.stdout.splitlines()
-    assert no_model.startswith("me/gwm is no folder here, and no segmenter that the Hugging Face hub gives")
+    assert no_model.startswith("me/gwm is neither a local folder nor a gwm model on the Hugging Face hub")
     assert no_backbone.startswith(
         "The weights of vit_tiny_patch16_224 are not in the cache of the Hugging Face hub"
     )

@@ -243,7 +243,9 @@ def test_what_cannot_be_learned_from_is_refused_before_anything_is_written(
     config: AdaptConfig, tmp_path: Path, make_photo: Callable[[str], Path]
 ) -> None:
     make_photo("photo.jpg")
-    with pytest.raises(GwmError, match=r"is a U-Net, which cannot learn from photographs: leave model= out"):
+    with pytest.raises(
+        GwmError, match=r"is a U-Net, which cannot be trained on still images: leave model= out"
+    ):
         adapt(replace(config, images=str(tmp_path / "photo.jpg")))
     assert not Path(config.output).exists()
 

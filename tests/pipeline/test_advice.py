@@ -69,7 +69,7 @@ def test_after_out_of_memory_segment_goes_on_with_smaller_chunks_and_batches(
     kind: str, segment_stages: Any, make_video: Any, without_ray: None, tmp_path: Path
 ) -> None:
     """Three inputs of 24 images each; it is stopped twice inside one, and takes three sizes."""
-    assert "in gwm segment a lower batch_size or chunk_images" in OUT_OF_MEMORY
+    assert "for gwm segment with a lower batch_size or chunk_images" in OUT_OF_MEMORY
     folder = tmp_path / "videos"
     folder.mkdir()
     frames = render_scene(0, num_frames=24, height_px=48, width_px=64).frames

@@ -57,12 +57,12 @@ def test_scenery_that_stays_marked_is_doubtful(thing: np.ndarray, other: Drawn) 
     def both(frame: int) -> np.ndarray:
         return other(frame) | from_frame(180, thing)(frame)
 
-    assert "never stirs" in doubt(both, both)
+    assert "never moves" in doubt(both, both)
     assert doubt(both, other) == ""
 
 
 def test_an_animal_that_is_lost_at_rest_is_doubtful_and_one_that_is_kept_is_not() -> None:
-    assert "rests for most of the time" in doubt(outing, lambda n: outing(n) & (140 <= n < 170))
+    assert "stationary for most of the time" in doubt(outing, lambda n: outing(n) & (140 <= n < 170))
     assert doubt(outing, outing) == ""
 
 

@@ -85,7 +85,7 @@ def test_an_export_has_the_background_and_the_part_that_is_asked_for(
     exported("web", format="web_cutouts", background=str(photographs / "b.png"))
     assert decoded(tmp_path / "web/a.webp").shape == (40, 60, 3)
     with pytest.raises(
-        GwmError, match=r"background=golden is no colour, as white or #ffd700, and no picture"
+        GwmError, match=r"background=golden is neither a colour, such as white or #ffd700, nor an image"
     ):
         exported("none", format="cutouts", background="golden")
 

@@ -117,11 +117,10 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     for name, placement in (("prepare", few_workers.PREPARE), ("segment", few_workers.SEGMENT)):
         with (values / f"{name}.yaml").open("a") as file:
             yaml.safe_dump({"placement": asdict(placement)}, file)
-    monkeypatch.setattr(
-        page, "render_scene", partial(render_scene, num_frames=10, height_px=60, width_px=108)
-    )
+    monkeypatch.setattr(page, "render_scene", partial(render_scene, height_px=60, width_px=108))
     monkeypatch.setattr(page, "VALUES", str(values))
     monkeypatch.setattr(page, "NUM_SCENES", 2)
+    monkeypatch.setattr(page, "NUM_FRAMES", 10)
     return tmp_path
 
 
@@ -167,6 +166,9 @@ def test_demo_with_the_default_segmenter(
     assert "the default one, a residual head" in report
     assert "Training began with the built-in model" in report
     assert 'href="recording/found/report.html"' in report
+    assert summary["new_scenes"].keys() == {"builtin", "trained"}
+    assert report.count("<small>built-in model</small>") == report.count("<small>trained model</small>") == 6
+    assert not {path.stem for path in (output / "new-scenes/images").iterdir()} & summary["sequences"].keys()
 
 
 @pytest.mark.slow

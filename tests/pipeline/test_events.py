@@ -207,9 +207,9 @@ def test_zones_hidden_rows_and_the_sums_of_an_object():
     tracks = gwm.tracks("masks", hidden=True, zones="zones.json").to_pydict()
     assert tracks["left"] == [*range(0, 52, 2)]
     assert np.flatnonzero(tracks["hidden"]).tolist() == [14, 15, 16]
-    assert tracks["zone"] == ["=west"] * 8 + [None] * 5 + ["east"] * 13
+    assert tracks["zone"] == ["=west"] * 8 + [None] * 5 + ["east"] + [None] * 3 + ["east"] * 9
     columns = "start_s end_s seen_s path_px speed_px_per_s area_px entries_east seconds_east"
-    assert exported("objects.csv", columns, zones) == ["0.0 2.6 2.3 50.0 20.0 100.0 1 1.3"]
+    assert exported("objects.csv", columns, zones) == ["0.0 2.6 2.3 50.0 20.0 100.0 1 1.0"]
     assert exported("objects.csv", "path_m speed_m_per_s area_m2", "metres_per_px=0.01") == ["0.5 0.2 0.01"]
 
 

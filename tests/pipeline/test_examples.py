@@ -157,7 +157,7 @@ def test_the_report_names_images_whose_masks_put_it_right(
         ({}, output, "with examples"),
         ({"examples": tmp_path / "moved"}, spotted_masks, "without examples"),
     ):
-        with pytest.raises(GwmError, match=f"was made {made}, and no output mixes two models"):
+        with pytest.raises(GwmError, match=f"was made {made}, and an output cannot mix the masks"):
             gwm.segment(photos, target, **given)
 
 

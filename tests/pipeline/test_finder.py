@@ -93,7 +93,7 @@ def test_many_images_come_one_after_another_as_the_command_finds_them(
         (torch.zeros(40, 50, 3, dtype=torch.uint8), r"not Tensor \[40, 50, 3\] of uint8."),
         ("nowhere.jpg", r"^There is no .*nowhere.jpg.$"),
         (b"text", r"^The image is not an image that can be read.$"),
-        (".", r"^. is a folder: gwm.segment does all of it, or name its files.$"),
+        (".", r"^. is a folder: use gwm.segment for whole folders, or pass its files.$"),
     ],
 )
 def test_what_is_no_image_gets_a_sentence(image: Any, sentence: str, find: gwm.Finder) -> None:

@@ -104,7 +104,7 @@ def test_clips_share_a_student_with_later_ones_until_the_last_is_pruned(capsys):
     write_video(Path("videos/0-later.mp4"), frames)
     write_video(Path("videos/other.mp4"), footage(4, seed=1, visit=range(4))[0])
     assert segment() == DONE
-    assert "quick model, which" in capsys.readouterr().err
+    assert "fallback model, which" in capsys.readouterr().err
     ways = json.loads(Path("masks/summary.json").read_text())["ways"]
     assert ways == {"0-later.mp4": "direct", "a.mp4": "direct", "b.mp4": "direct", "other.mp4": "full"}
     assert iou(masks_of("0-later.mp4"), truth) > 0.7

@@ -135,7 +135,7 @@ def test_motionless_clips_are_skipped_but_not_a_small_object(tmp_path: Path, cap
     assert (
         main(["prepare", str(tmp_path / "videos"), str(tmp_path / "no"), "estimate_flow.estimator=dis"]) == 1
     )
-    assert "Nothing moves in" in capfd.readouterr().err
+    assert "No motion was detected in" in capfd.readouterr().err
 
     write_video(str(tmp_path / "videos/small.mp4"), small)
     summary, frames = prepare(tmp_path)

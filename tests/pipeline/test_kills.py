@@ -27,7 +27,7 @@ from tests.few_workers import WORDS, words_of
 PATIENCE_S = 240.0
 STOP_S = 10.0
 """An interrupted command is gone within this time."""
-GOES_ON = "gwm: interrupted; the same command goes on where this one stopped."
+GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 
 @dataclass(frozen=True)

@@ -287,7 +287,7 @@ def test_the_full_model_takes_over_where_distilling_lacks_memory(monkeypatch, se
     monkeypatch.setattr(distillation, "distil", failing := Mock(side_effect=torch.OutOfMemoryError))
     assert segment(images="videos.tar") == DONE
     assert failing.call_count == 2, "it is retried first"
-    assert "the full method is needed for videos.tar/cam.mp4" in capsys.readouterr().err
+    assert "videos.tar/cam.mp4 will be segmented by the full model" in capsys.readouterr().err
     assert len(seen) == len(rows()) == 120
 
 

@@ -16,11 +16,13 @@ import pytest
 
 import gwm
 from gwm.cli.main import main
+from gwm.commands.adapt import adapt
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.segment_plan import plan_segment
 from gwm.common import storage
-from gwm.config import SegmentConfig
+from gwm.common.load_config import load_config
+from gwm.config import AdaptConfig, SegmentConfig
 from gwm.datasets import input_index
 from gwm.datasets.dataset import Dataset
 from gwm.runtime.mlflow_run import follow_store
@@ -118,16 +120,18 @@ def test_a_model_knows_the_images_it_was_trained_on_in_another_place(
     dinov2_weights: str, tmp_path: Path
 ) -> None:
     shutil.copytree(Path(__file__).parents[1] / "released/photos", tmp_path / "first/in")
-    small = {"segmenter": {"height_px": 56, "width_px": 84}, "report": {"num_samples": 0}}
-    gwm.adapt(str(tmp_path / "first/in"), str(tmp_path / "first/model"), **small)
+
+    def adapted(images: str, model: str) -> dict[str, Any]:
+        small = ["segmenter.height_px=56", "segmenter.width_px=84", "report.num_samples=0"]
+        words = [f"images={tmp_path / images}", f"output={tmp_path / model}", *small]
+        return adapt(load_config(AdaptConfig, None, words))
+
+    adapted("first/in", "first/model")
     shutil.copytree(tmp_path / "first", tmp_path / "second")
-    assert (
-        gwm.adapt(str(tmp_path / "second/in"), str(tmp_path / "second/model"), **small)["units"]["skipped"]
-        == 1
-    )
+    assert adapted("second/in", "second/model")["units"]["skipped"] == 1
     put(tmp_path / "third/in/cat.bmp", 0)
     with pytest.raises(gwm.GwmError, match="was made from"):
-        gwm.adapt(str(tmp_path / "third/in"), str(tmp_path / "second/model"), **small)
+        adapted("third/in", "second/model")
 
 
 def test_flow_follows_its_videos_and_notices_their_changes(stages: StagesOfPrepare, tmp_path: Path) -> None:

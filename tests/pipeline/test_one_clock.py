@@ -82,8 +82,8 @@ def test_a_begun_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, ca
     Path("videos/old.avi").unlink()
     timed("old.avi")
     said = capsys.readouterr().err
-    assert "chose the frames of old.avi by wrong times" in said
-    assert "the times of old.avi are an earlier version's" in said
+    assert "selected the frames of old.avi by wrong time stamps" in said
+    assert "the times of old.avi come from an earlier version" in said
 
 
 def test_a_misplaced_region_is_refused_at_once_and_fails_a_later_video_until_it_is_mended(capsys):

@@ -150,7 +150,7 @@ def test_a_background_has_its_own_colour_in_a_wide_profile() -> None:
 
 
 def test_a_format_that_is_too_small_says_so() -> None:
-    with pytest.raises(UnitError, match="WebP holds no side above 16,383"):
+    with pytest.raises(UnitError, match="WebP allows no side above 16,383"):
         cutout_file(
             Original(pixels=np.zeros((2, 16400, 3), np.uint8)), np.ones((2, 16400), np.bool_), ".webp"
         )

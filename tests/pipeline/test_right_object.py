@@ -97,7 +97,7 @@ def test_masks_that_disagree_with_the_motion_are_reported_everywhere(run: Run, t
         assert json.loads(Path(output, "summary.json").read_text())["warning"] == summary["warning"]
         said = result_lines(summary, "videos", output, 1.0)[1]
         assert said.startswith("Warning: The masks disagree with the motion in 1 of 1 checked videos")
-        assert "learn anew" in said
+        assert "train again" in said
         report = Path(output, "report.html").read_text()
         assert "The masks disagree with the motion" in report
         assert "<hall>" not in report

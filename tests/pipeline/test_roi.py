@@ -80,7 +80,7 @@ def test_text_as_editors_save_it(end, encoding):
         ("10,10,50,10,90,10", "covers no pixel"),
         ("0,0,.5,.5;9,9,99,99", "one unit"),
         ("10%,20,50%,90", "percent"),
-        ("turned.png", "on its side"),
+        ("turned.png", "rotated by 90 degrees"),
         ("nan.json", "a corner is at nan"),
         ("fractions.json", "must be in pixels"),
     ],

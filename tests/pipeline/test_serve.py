@@ -113,7 +113,7 @@ def test_without_a_model_the_built_in_one_is_served(
 ) -> None:
     monkeypatch.setattr("aiohttp.web.run_app", lambda _, **options: options["print"](""))
     assert main(["serve"]) == 0
-    assert "the built-in model answers at" in capfd.readouterr().err
+    assert "serving the built-in model at" in capfd.readouterr().err
 
 
 def test_forms_that_are_made_by_hand(find: gwm.Finder, photograph: bytes) -> None:

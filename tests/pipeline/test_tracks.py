@@ -161,8 +161,8 @@ def test_mot_files_have_hidden_objects_and_are_scored():
     with zipfile.ZipFile("cvat_mot/cam.zip") as archive:
         archive.extractall("truth/cam")
     assert Path("truth/cam/gt/gt.txt").read_text().splitlines()[13:15] == [
-        "14,1,14,14,15,15,1,1,1",
-        "15,1,14,14,15,15,1,1,0",
+        "14,1,13,13,15,15,1,1,1",  # CVAT counts pixels from 0
+        "15,1,13,13,15,15,1,1,0",
     ]
     assert segment(OBJECTS, "tracks.max_hidden_s=0") == DONE
     halves = (28 / 37 * 14 / 37) ** 0.5, 28 / 65

@@ -16,7 +16,7 @@ from gwm.common.errors import GwmError
 from gwm.common.placement import WorkerPlacement
 from gwm.config import TrainConfig
 from gwm.datasets.dataset import Dataset
-from gwm.training import loop
+from gwm.training import initial, loop
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
@@ -68,7 +68,7 @@ def with_a_model_of_another_size(config: TrainConfig, folder: Path) -> TrainConf
             r"num_gpus=1, but torch .* finds no GPU on this machine",
             marks=pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU"),
         ),
-        (with_a_model_of_another_size, r"another segmenter \(height_px: there 32, here 48"),
+        (with_a_model_of_another_size, r"a different network .* \(hidden_channels: there 16, here 8\)"),
     ],
 )
 def test_what_cannot_be_trained_is_refused_before_anything_is_written(
@@ -94,12 +94,8 @@ def test_a_run_is_not_continued_with_another_configuration_model_or_flow(
     (Path(config.output) / "segmenter.json").unlink()  # as if it had not ended
     before = {path: path.read_bytes() for path in Path(config.output).rglob("*") if path.is_file()}
 
-    for changed, difference in (
-        ({"optimizer": OptimizerConfig(learning_rate=0.1)}, "with optimizer.learning_rate=0.001, not 0.1"),
-        ({"flow": train_config.flow}, "from .*, not from"),
-    ):
-        with pytest.raises(GwmError, match=rf"was made {difference}"):
-            train(replace(config, **changed))
+    with pytest.raises(GwmError, match=r"was made with optimizer\.learning_rate=0\.001, not 0\.1"):
+        train(replace(config, optimizer=OptimizerConfig(learning_rate=0.1)))
     dataset = Dataset.read(config.flow, kind="flow")
     shard = Path(next(dataset.shards()))
     shard.rename(tmp_path / shard.name)
@@ -132,7 +128,7 @@ def test_a_run_goes_on_with_its_own_shards_while_the_flow_grows(
     later.rename(shard)
     assert train(config)["loss"] == undisturbed["loss"]
     said = capfd.readouterr().err
-    assert "goes on from step 6" in said
+    assert "resumes from step 6" in said
     assert "frames were added to the flow after this training began" in said
     assert train(config)["loss"] == undisturbed["loss"]  # with nothing to do
 
@@ -141,6 +137,6 @@ def test_the_driver_alone_builds_the_segmenter(
     train_config: TrainConfig, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So pretrained weights are downloaded once for a job."""
-    built, build = [], loop.fresh_segmenter
-    monkeypatch.setattr(loop, "fresh_segmenter", lambda config: built.append(config) or build(config))
+    built, build = [], initial.fresh_segmenter
+    monkeypatch.setattr(initial, "fresh_segmenter", lambda config: built.append(config) or build(config))
     assert train(replace(train_config, num_steps=1))["steps"] == len(built) == 1

@@ -41,7 +41,7 @@ def read_command_line(command: str, path: str | None, words: Sequence[str], *, i
     for name, keys in PLACES[command].items():
         if "output" not in keys and first_value(values, keys) is None:
             usage = f"gwm {command} {' '.join(PLACES[command])}"
-            raise GwmError(f"{name} is missing: it is {usage}, and gwm {command} --help has examples.")
+            raise GwmError(f"{name} is missing: the usage is {usage}, and gwm {command} --help has examples.")
     if command == "export" and values["format"] == TO_BE_GIVEN:
         values["format"] = _format_of(values["output"], has_masks=values["masks"] is not None)
         words.append(f"format={values['format']}")
@@ -74,8 +74,8 @@ def _format_of(output: str, *, has_masks: bool) -> str:
         return "cutouts"
     if found is None:
         raise GwmError(
-            f"format= is missing, and {output} does not tell it: gwm export --help lists those of masks, flow and "
-            "models."
+            f"format= is missing, and the name {output} does not imply a format: gwm export --help lists the formats "
+            "for masks, flow and models."
         )
     return found
 
@@ -84,7 +84,9 @@ def _refuse_mistakes(command: str, config: Any) -> None:
     source, (*_, (second,)) = input_of(command, config), PLACES[command].values()
     other = getattr(config, second)
     if storage.exists(other) and _is_input(command, other) and not _is_input(command, source):
-        raise GwmError(f"The input comes first, and that is {other}: gwm {command} {other} {source}.")
+        raise GwmError(
+            f"The input comes first, so {other} should be the first argument: gwm {command} {other} {source}."
+        )
     if command in MEDIA_COMMANDS:
         _refuse_input(source, config.decode)
     if command in RESULTS:
@@ -108,7 +110,9 @@ def _is_input(command: str, place: str) -> bool:
 def _refuse_input(source: str, limits: DecodeLimits) -> None:
     """GwmError for results of gwm, and for a text file that is no list."""
     if not is_web(source) and storage.is_folder(source) and kind_of(source) is not None:
-        raise GwmError(f"{source} was made by gwm: give the photographs or videos themselves.")
+        raise GwmError(
+            f"{source} was made by gwm and is an output, not an input: give the original images or videos."
+        )
     if source.lower().endswith(tuple(LIST_SUFFIXES)) and (is_web(source) or storage.exists(source)):
         listed = list(
             islice(
@@ -121,9 +125,7 @@ def _refuse_input(source: str, limits: DecodeLimits) -> None:
         ):
             name = printable(listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
-            raise GwmError(
-                f"{source} is read as a list of photographs and videos, and there is no '{shown}'."
-            )
+            raise GwmError(f"{source} is read as a list of images and videos, and there is no '{shown}'.")
 
 
 def _is_there(url: str) -> bool:
@@ -135,10 +137,12 @@ def _is_there(url: str) -> bool:
 def _refuse_output(source: str, output: str, better: str) -> None:
     """GwmError for an output that is the input, or a file."""
     if storage.absolute(output) == storage.absolute(source):
-        raise GwmError(f"{output} is both input and output: name a new folder, as {better}.")
+        raise GwmError(f"{output} is both input and output: name a new folder, such as {better}.")
     is_file = storage.exists(output) and not storage.is_folder(output)
     if is_file or output.lower().endswith(MEDIA_SUFFIXES):
-        raise GwmError(f"The output is a folder, and no file like {output}: name one, as {better}.")
+        raise GwmError(
+            f"The output must be a folder, not a file like {output}: name a folder, such as {better}."
+        )
 
 
 def _refuse_mixture(source: str, output: str, better: str) -> None:
@@ -146,13 +150,13 @@ def _refuse_mixture(source: str, output: str, better: str) -> None:
     is_input = matched_by(source)
     if any(is_input(storage.join(output, f"x{suffix}")) for suffix in (".png", ".mp4")):
         raise GwmError(
-            f"{output} lies in {source}, where the next run would take results for inputs: name a folder beside it, "
-            f"as {better}."
+            f"{output} lies in {source}, where the next run would read the results as inputs: name a folder beside "
+            f"it, such as {better}."
         )
     files = (url for url, _ in storage.list_file_sizes(output, is_deep=False))
     theirs = [url for url in islice(files, FILES_LOOKED_AT) if url.lower().endswith(MEDIA_SUFFIXES)]
     if theirs and kind_of(output) is None:
         raise GwmError(
-            f"{output} has files of yours, as {posixpath.basename(theirs[0])}, that results could replace: name a new "
-            f"folder, as {better}."
+            f"{output} has files of yours, such as {posixpath.basename(theirs[0])}, that results could overwrite: "
+            f"name a new folder, such as {better}."
         )

@@ -80,8 +80,8 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
     fraction = fraction_read(num_frames, steps_for(num_frames), batch_size)
     if fraction < 1:
         say(
-            f"gwm: by default, training reads {100 * fraction:.3g} % of these frames: max_frames="
-            f"{MAX_STEPS * batch_size} computes no more."
+            f"gwm: by default, training reads {100 * fraction:.3g} % of these frames; "
+            f"max_frames={MAX_STEPS * batch_size} computes only the flow that training reads."
         )
     return {"command": "prepare", **found, "frames": num_frames, "fraction_read": fraction}
 

@@ -71,7 +71,9 @@ def submit(
     client = job_client(address)
     with job_errors(str(address)):
         job_id = _start(client, command, config, variables)
-        inform(f"gwm: {job_id} at {address}: gwm status shows it, ray job stop {job_id} ends it.")
+        inform(
+            f"gwm: submitted {job_id} to {address}. gwm status shows the job, and ray job stop {job_id} stops it."
+        )
         if wait:
             return _follow(client, job_id)
     print_result(f"{job_id}\n")
@@ -102,7 +104,8 @@ def job_client(address: str | None) -> JobSubmissionClient:
     if address is None or not address.startswith(("http://", "https://")):
         given = "is missing" if address is None else f"cannot be {address}"
         raise GwmError(
-            f"--address {given}: it is the cluster's dashboard, for example http://127.0.0.1:8265."
+            f"--address {given} is not valid: give the URL of the cluster's dashboard, for example "
+            "http://127.0.0.1:8265."
         )
     # In Ray, this variable and RAY_ADDRESS override the argument.
     os.environ["RAY_API_SERVER_ADDRESS"] = address
@@ -120,7 +123,7 @@ def job_errors(address: str) -> Iterator[None]:
         yield
     except AuthenticationError as error:
         raise GwmError(
-            f"The cluster at {shown} wants its token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN or "
+            f"The cluster at {shown} requires a token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN or "
             "RAY_AUTH_TOKEN_PATH."
         ) from error
     except (ConnectionError, RequestException) as error:
@@ -207,11 +210,11 @@ def _follow(client: JobSubmissionClient, job_id: str) -> int:
 def _exit_code(job: JobDetails) -> int:
     """The exit code of an ended job's command; 130 where the job was stopped, and 1 where it never ran."""
     if job.status == JobStatus.STOPPED:
-        say(f"gwm: {job.submission_id} was stopped; the same command goes on where it was.")
+        say(f"gwm: {job.submission_id} was stopped. Submit the same command again to resume.")
         return INTERRUPTED
     if job.driver_exit_code is None or job.driver_exit_code < 0:
         reason = first_line(RuntimeError(job.message or "no reason is known"))
-        say(f"gwm: {job.submission_id} did not come to an end of its own: {reason}.")
+        say(f"gwm: {job.submission_id} ended abnormally: {reason}.")
         return FAILED
     return int(job.driver_exit_code)
 
@@ -238,5 +241,5 @@ def _variables(names: Sequence[str]) -> dict[str, str]:
     if missing:
         raise GwmError(f"--env {missing[0]}: there is no such variable in the environment.")
     if names:
-        say(f"gwm: whoever may use the cluster can read the values of {', '.join(names)} there.")
+        say(f"gwm: everyone with access to the cluster can read the values of {', '.join(names)} there.")
     return {name: os.environ[name] for name in names}

@@ -95,9 +95,12 @@ def _what_was_done(summary: Summary, source: str) -> str:
             fast = f", {100 * share:.0f} % of the frames by the fast path" if share else ""
             return f"Masks of {_things(**summary['dataset'], without=summary['errors'])}{fast}"
         case "train" | "adapt":
-            return f"A model that has learned from {source}"
+            return f"Trained a model on {source}"
         case "export":
             return f"{source} as {summary['format']}"
+    if j := summary.get("new_scenes"):
+        figures = f"{100 * j['trained']:.1f}, and the built-in model {100 * j['builtin']:.1f}"
+        return f"On scenes that training did not see, the trained model has J (IoU) {figures}"
     if "hota" in summary:
         videos = counted(len(summary["sequences"]), "video")
         return (
@@ -112,10 +115,10 @@ def _what_was_done(summary: Summary, source: str) -> str:
 
 
 def _things(num_rows: int, num_photographs: int, num_videos: int, without: int = 0, **_: int) -> str:
-    """`1,000 photographs and 2 videos (90 frames)`; images `without` a mask are first taken from the photographs."""
+    """`1,000 images and 2 videos (90 frames)`; rows `without` a mask are first taken from the still images."""
     num_rows -= without
     num_photographs -= min(without, num_photographs)
-    found = [counted(num_photographs, "photograph")] if num_photographs else []
+    found = [counted(num_photographs, "image")] if num_photographs else []
     if num_videos:
         found.append(f"{counted(num_videos, 'video')} ({counted(num_rows - num_photographs, 'frame')})")
     return " and ".join(found) or "nothing"
@@ -125,9 +128,7 @@ def _problems(summary: Summary, output: str) -> list[str]:
     """A sentence for each thing that went wrong."""
     sentences = _failed(summary, output)
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
-        sentences.append(
-            f"{counted(untrusted, 'video')} cannot be trusted: an export to videos.csv says why."
-        )
+        sentences.append(f"{counted(untrusted, 'video')} cannot be trusted: export videos.csv to see why.")
     if warning := summary.get("warning"):
         sentences.append(f"Warning: {warning}")
     return sentences
@@ -138,7 +139,7 @@ def _failed(summary: Summary, output: str) -> list[str]:
     if summary["command"] == "export" and summary.get("errors"):
         sentences.append("The column error of the mask shards says why.")
     if reason := summary.get("registration_error"):
-        sentences.append(f"The model was not registered: {reason}. The same command tries it again.")
+        sentences.append(f"The model was not registered: {reason}. Rerun the command to try again.")
     return [*filter(None, sentences)]
 
 
@@ -149,7 +150,7 @@ def _failures(summary: Summary, output: str) -> str:
         [summary.get(name, {}) for name in ("overlays", "cutouts", "tracks")],
     )
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
-    failed += sum(each.get("failed", 0) for each in overlays)
+    failed += sum(each.get("failed", 0) - each.get("quarantined", 0) for each in overlays)
     left_out = {
         "without a mask": failed,
         "below min_quality": summary.get("low_quality", 0),
@@ -175,7 +176,10 @@ def _failures(summary: Summary, output: str) -> str:
         )
         return f"{counted(failed, 'failure')}{noai}: {reasons} says why."
     if summary.get("gone"):
-        return f"{counted(summary['gone'], 'input')} of earlier runs are gone: prune=true removes their results too."
+        return (
+            f"{counted(summary['gone'], 'input')} from earlier runs no longer exist: prune=true removes their results "
+            "too."
+        )
     return ""
 
 
@@ -201,5 +205,5 @@ def _how_it_went(summary: Summary, output: str) -> str:
         return f"The lowest are {', '.join(f'{name} ({100 * scores[name]:.1f})' for name in lowest)}."
     model = storage.join(output, "model")
     if summary["command"] == "segment" and storage.exists(storage.join(model, CONFIG_FILE)):
-        return f"What it has learned is in {model}: for other photographs or videos, add model={model}."
+        return f"The trained model is in {model}: to use it for other images or videos, add model={model}."
     return f"Nothing failed; the results are in {output}."

@@ -27,14 +27,14 @@ from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
 from gwm_model.errors import first_line
 
-GOES_ON = "gwm: interrupted; the same command goes on where this one stopped."
+GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 Words = Annotated[list[str] | None, typer.Argument(hidden=True, autocompletion=complete_word)]
 ConfigFile = Annotated[
     str | None, typer.Option("--config", metavar="FILE", help="Read options from a YAML config.")
 ]
-PrintConfig = Annotated[bool, typer.Option("--print-config", help="Show the whole config, and do nothing.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Say what would be done, and do nothing.")]
+PrintConfig = Annotated[bool, typer.Option("--print-config", help="Print the whole config and exit.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Print what would be done and exit.")]
 Command = Annotated[str, typer.Argument(metavar="COMMAND", hidden=True, autocompletion=complete_command)]
 Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 Address = Annotated[
@@ -76,7 +76,7 @@ app = typer.Typer(
 @app.callback(invoke_without_command=True)
 def options(
     context: typer.Context,
-    show_version: Annotated[bool, typer.Option("--version", help="Print the version and leave.")] = False,
+    show_version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
 ) -> int:
     """The version, or the help text."""
     if show_version:
@@ -139,7 +139,9 @@ def review(values: Words = None, debug: Debug = False) -> int:
         from gwm.common.load_config import load_config
 
         if not values:
-            raise GwmError("MASKS is missing: it is gwm review MASKS, with the output of gwm segment.")
+            raise GwmError(
+                "MASKS is missing: the usage is gwm review MASKS, where MASKS is an output of gwm segment."
+            )
         with getting_ready():
             run_server = import_command("review")
         from gwm.commands.review import ReviewConfig
@@ -158,7 +160,7 @@ def demo(
         str, typer.Option("--output", metavar="DIR", help="Where everything goes.")
     ] = "gwm-demo",
     videos: Annotated[
-        str | None, typer.Option("--videos", metavar="PATH", help="Your videos instead of rendered ones.")
+        str | None, typer.Option("--videos", metavar="PATH", help="Use your videos instead of rendered ones.")
     ] = None,
     debug: Debug = False,
 ) -> int:
@@ -204,11 +206,11 @@ def submit(
     config: ConfigFile = None,
     address: Address = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Show the job's log until it ends; its exit code is ours.")
+        bool, typer.Option("--follow", help="Show the job's log, and exit with its exit code.")
     ] = False,
     env: Annotated[
         list[str] | None,
-        typer.Option("--env", metavar="NAME", help="A variable of this environment that the job gets too."),
+        typer.Option("--env", metavar="NAME", help="Pass this environment variable on to the job."),
     ] = None,
     debug: Debug = False,
 ) -> int:
@@ -226,7 +228,7 @@ def submit(
 def verify(
     dataset: Annotated[str, typer.Argument(metavar="DATASET", hidden=True)],
     repair: Annotated[
-        bool, typer.Option("--repair", help="Remove bad files of gwm's own; a rerun makes them again.")
+        bool, typer.Option("--repair", help="Delete damaged files, so that a rerun writes them again.")
     ] = False,
     debug: Debug = False,
 ) -> int:

@@ -51,7 +51,7 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
     places = _as_typed([word for word in words if not KEY.match(word)])
     if len(places) > len(free) and all(Path(place).is_file() for place in places[:2]):
         raise GwmError(
-            f"gwm {command} takes one input: put a pattern in quotes, as 'photos/*.jpg', or name a folder."
+            f"gwm {command} takes one input: put a pattern in quotes, such as 'photos/*.jpg', or name a folder."
         )
     if len(places) > len(free):
         raise GwmError(
@@ -78,7 +78,7 @@ def beside(source: str, ending: str) -> str:
     elif protocol in READ_ONLY:
         source = posixpath.basename(rest)
     elif is_remote and "/" not in rest:
-        raise GwmError(f"Give an output too: there is no path beside {source}.")
+        raise GwmError(f"Name an output too: gwm cannot derive one from {source}.")
     elif posixpath.basename(source) in ("", ".", ".."):
         return os.path.relpath(f"{storage.absolute(source)}{ending}")
     if is_remote or Path(source).is_file():

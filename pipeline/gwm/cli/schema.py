@@ -63,7 +63,7 @@ def config_schema(command: str) -> Schema:
     if command not in SERVERS:  # they read no file
         schema["properties"][EXTENDS] = {
             "type": "string",
-            "description": "A file, by its path beside this one, that this one differs from.",
+            "description": "The config file that this one overrides, by its path relative to this file.",
         }
     return schema | {"title": f"gwm {command}", "required": []}
 

@@ -58,7 +58,7 @@ def _progress_files(url: str) -> list[str]:
     found = [name for name in names if PROGRESS_FILES.fullmatch(name)]
     if not found:
         shown = without_secrets(storage.absolute(url))
-        raise GwmError(f"{shown} has no {PROGRESS_FILE}: no command has begun there.")
+        raise GwmError(f"{shown} has no {PROGRESS_FILE}, so no command has started there.")
     return found
 
 

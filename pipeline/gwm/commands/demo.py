@@ -1,8 +1,8 @@
-"""gwm demo: the four commands on rendered scenes, or on the user's videos, and a report to look at.
+"""gwm demo: runs the pipeline on rendered scenes, or on the user's videos, and writes a report.
 
-It trains the default segmenter, for which DINOv2 is downloaded. It also works without a network: a small U-Net then
-learns from scratch. Flow comes from DIS, unless RAFT's weights are at hand. With DINOv2, a rendered recording of a
-fixed camera follows, for events and tracks.
+It trains the default model, for which DINOv2 is downloaded, and ends by comparing it with the built-in model on scenes
+that training did not see. Without a network, a small U-Net is trained from scratch instead. Flow comes from DIS, unless
+RAFT's weights are available. With DINOv2, the demo also finds the events and tracks of a rendered static camera.
 """
 
 import os
@@ -36,17 +36,19 @@ from gwm.config import (
     SegmentConfig,
     TrainConfig,
 )
+from gwm.datasets.comparison import MASKS, read_held_out_frames
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import Inputs
 from gwm.datasets.model import fresh_segmenter
 from gwm.datasets.names import sequence_name
 from gwm.datasets.samples import Sample
 from gwm.export.times import arrow_table
+from gwm.media.pictures import encode_jpeg, encode_mask_png
 from gwm.media.scenes import RECORDING_FPS, render_recording, render_scene, write_davis_layout, write_video
 from gwm.report.curves import read_losses
 from gwm.report.draw import draw_samples
 from gwm.report.masks import RANKED_BY, overlay_links
-from gwm.report.page import NAME, Report, write_report
+from gwm.report.page import NAME, Block, Report, write_report
 from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
 from gwm.report.scores import frame_scores, read_score_table, score_tables
 from gwm.runtime.resources import flow_network
@@ -59,7 +61,11 @@ VALUES = "conf/demo"
 """The folder with the commands' values."""
 RECORDING = "recording"
 """The folder of the fixed camera's part."""
-NUM_SCENES = 8
+NEW_SCENES = "new-scenes"
+"""The folder with images of scenes that training does not see, their true masks, and both models' masks."""
+NUM_SCENES, NUM_FRAMES = 8, 12
+NUM_NEW_SCENES = 6
+NUM_FISH = 3
 NUM_SAMPLES = 24
 SEGMENTERS = {
     "residual": ("train_default.yaml", "the default one, a residual head on DINOv2 ViT-S/14"),
@@ -92,7 +98,7 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
     }
     inform(f"Optical flow by {networks['optical flow']}; the segmenter is {networks['segmenter']}.")
     if networks["optical flow"] == "dis":
-        say(f"{RAFT_VARIABLE} may name weights of RAFT, whose flow is better.")
+        say(f"{RAFT_VARIABLE} can name a file with the weights of RAFT, which gives better flow.")
     if videos is None:
         write_scenes(source, below("truth"))
     inform("1. gwm prepare: videos -> frames with optical flow")
@@ -106,13 +112,62 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
         inform("4. gwm evaluate: masks and truth -> J")
         words = [f"data={below('truth')}", f"masks={below('masks')}", f"output={below('scores')}"]
         summaries["evaluate"] = evaluate(load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", words))
-    recording = {}
-    if videos is None and training.segmenter.architecture == "residual":  # the labeller needs DINOv2 too
+    recording, new_scenes, blocks = {}, {}, []
+    if videos is not None:
+        blocks = held_out_blocks(below("model"), summaries["train"])
+    elif training.segmenter.architecture == "residual":  # the labeller and the built-in model need DINOv2 too
         inform("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
         recording = demo_recording(below(RECORDING))
+        inform("6. gwm segment: images of new scenes -> masks by the built-in and by the trained model")
+        new_scenes, block = compare_on_new_scenes(below(NEW_SCENES), below("model"))
+        blocks = [block]
     facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, **in_words(recording)}
-    write_report(below(NAME), demo_report(source, summaries, below, facts | {"gwm": version()}))
-    return demo_summary(summaries, below, time.monotonic() - began, recording)
+    report = replace(demo_report(source, summaries, below, facts | {"gwm": version()}), blocks=blocks)
+    if new_scenes:
+        about = f"J on new scenes; the built-in model has {100 * new_scenes['builtin']:.1f}"
+        report = replace(report, headline=(f"{100 * new_scenes['trained']:.1f}", about))
+    write_report(below(NAME), report)
+    return demo_summary(summaries, below, time.monotonic() - began, recording, new_scenes)
+
+
+def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Block]:
+    """Segments one image of each new scene with both models; returns their J, and their masks side by side."""
+    images = f"{folder}/images"
+    for number in range(NUM_NEW_SCENES):
+        scene = render_scene(NUM_SCENES + number, num_frames=1, num_objects=NUM_FISH, fish=True)
+        name = f"scene-{NUM_SCENES + number:02d}"
+        storage.write_bytes(f"{folder}/masks/{name}.png", encode_mask_png(scene.masks[0]))
+        storage.write_bytes(f"{images}/{name}.jpg", encode_jpeg(scene.frames[0], quality=95))
+    j, samples = {}, dict[str, Sample]()
+    for name, used, title in (("builtin", "builtin", "built-in model"), ("trained", model, "trained model")):
+        output = f"{folder}/{name}"
+        words = [f"images={images}", f"model={used}", f"output={output}", "frames=false"]
+        segment(load_config(SegmentConfig, None, [*words, "report.num_samples=0"]))
+        words = [f"data={folder}", f"masks={output}", f"output={output}-scores", "report.num_samples=0"]
+        j[name] = evaluate(load_config(EvaluateConfig, None, words))["j_mean"]
+        for row in chosen_masks(Dataset.read(output, kind="masks"), NUM_NEW_SCENES):
+            drawn = mask_to_draw(row, Inputs(images, DecodeLimits()))
+            earlier = samples[drawn.name].masks if drawn.name in samples else {}
+            samples[drawn.name] = replace(drawn, masks={**earlier, title: drawn.masks["mask"]}, objects=())
+    return j, Block(
+        title="Scenes that training did not see",
+        text="The built-in model marks whatever stands out in an image. The trained model has seen videos in which "
+        "fish move and rocks do not. J is the intersection over union with the true masks of the fish, in per cent.",
+        header=("", "built-in model", "trained model"),
+        rows=[("J", f"{100 * j['builtin']:.1f}", f"{100 * j['trained']:.1f}")],
+        samples=draw_samples([*samples.values()], DecodeLimits(), None),
+    )
+
+
+def held_out_blocks(model: str, training: Mapping[str, Any]) -> list[Block]:
+    """The frames on which training compared its model with the built-in one; none if no video was held out."""
+    frames = read_held_out_frames(model) if training.get("held_out") else []
+    samples = [
+        Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
+        for video, index, pictures in frames
+    ]
+    text = "Each trained mask comes from a model that was trained without that video. model/report.html has the scores."
+    return [Block(title="Videos that training did not see", text=text, samples=samples)] if samples else []
 
 
 def demo_recording(folder: str) -> dict[str, float]:
@@ -181,7 +236,9 @@ def begun_architecture(output: str) -> str | None:
     if architecture not in SEGMENTERS:
         return None
     if architecture != "residual":
-        say(f"{output} was begun with another segmenter than the default one: a new output may have that.")
+        say(
+            f"{output} was started with another architecture, and keeps it: use a new output for the default one."
+        )
     return str(architecture)
 
 
@@ -214,7 +271,7 @@ def write_scenes(videos: str, truth: str) -> None:
         path = Path(videos, f"scene-{seed}.mp4")
         if path.exists():
             continue
-        scene = render_scene(seed)
+        scene = render_scene(seed, num_frames=NUM_FRAMES, num_objects=NUM_FISH, fish=True)
         write_davis_layout(truth, {path.stem: scene})
         write_whole_video(path, scene.frames)
 
@@ -236,13 +293,13 @@ def demo_report(source: str, summaries: Summaries, below: Below, facts: Mapping[
         j, truth = frame_scores(table), storage.join(below("truth"), "Annotations", "480p")
         samples = [with_truth(sample, j, truth) for sample in samples]
     is_default = facts.get("segmenter") == SEGMENTERS["residual"][1]
-    start = " Training began with the built-in model, which finds many objects by their looks already."
+    start = " Training started from the built-in model, which finds salient objects."
     recording, overlays = f"{RECORDING}/found/{NAME}", [f"masks/{link}" for link in overlay_links(masks)]
     return Report(
         title="Guess What Moves: objects learned from motion",
-        lead="A segmenter was trained on videos without any label: it guesses from a single frame which regions "
-        "will move together, and learns from the optical flow how well they do. The flow is used for training "
-        "only; every mask below is made from its frame alone." + (start if is_default else ""),
+        lead="A segmenter was trained on videos without any labels. It predicts from a single frame which regions "
+        "will move together, and the optical flow scores that prediction. The flow is used only for training: "
+        "every mask below was predicted from one image." + (start if is_default else ""),
         facts=facts,
         headline=(f"{100 * scored['j_mean']:.1f}", "mean J, per cent") if scored else None,
         samples=draw_samples(samples, DecodeLimits(), below("flow")),
@@ -264,7 +321,11 @@ def with_truth(sample: Sample, j: Mapping[tuple[str, int], float], truth: str) -
 
 
 def demo_summary(
-    summaries: Summaries, below: Below, seconds: float, recording: Mapping[str, float] | None = None
+    summaries: Summaries,
+    below: Below,
+    seconds: float,
+    recording: Mapping[str, float] | None = None,
+    new_scenes: Mapping[str, float] | None = None,
 ) -> dict[str, Any]:
     """Writes and returns summary.json: the units of all commands together, and J where there is a truth."""
     outcomes = ("done", "skipped", "quarantined")
@@ -276,6 +337,7 @@ def demo_summary(
         "seconds": round(seconds, 3),
         **{key: scored[key] for key in ("protocol", "j_mean", "sequences", "frames") if key in scored},
         **({RECORDING: recording} if recording else {}),
+        **({"new_scenes": new_scenes} if new_scenes else {}),
     }
     write_json(below("summary.json"), summary)
     return summary

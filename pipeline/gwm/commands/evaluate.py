@@ -98,7 +98,8 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
 
     if config.masks is None:
         raise GwmError(
-            f"{config.data} has tracks, and a model has none: score an output made with write_objects=true."
+            f"{config.data} contains tracks, which a model cannot be scored against: score an output made with "
+            "write_objects=true."
         )
     truth, files, lines = find_mot_files(config.data), {}, {}
     if kind_of(config.masks) is None:
@@ -110,8 +111,8 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     is_one_pair = len(names) == 1 and not storage.is_folder(config.data)
     if not (pairs := dict.fromkeys(truth, names[0]) if is_one_pair else paired(truth, names)):
         raise GwmError(
-            f"No sequence of {config.data}, as {printable(min(truth))}, is named like one of {config.masks}, as "
-            f"{printable(names[0])}."
+            f"No sequence of {config.data}, such as {printable(min(truth))}, has the same name as one of "
+            f"{config.masks}, such as {printable(names[0])}."
         )
     if missing := sorted(truth.keys() - pairs):
         say(

@@ -33,7 +33,10 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
         summary = compute_flow(run, job, videos, workload)
     if not summary["dataset"]["num_shards"] and not summary["units"]["quarantined"] and config.part is None:
         raise GwmError(
-            f"Nothing moves in {config.videos}, so it teaches nothing: skip_motionless=false estimates its flow anyway."
+            (
+                f"No motion was detected in {config.videos}, so all clips were skipped: skip_motionless=false computes "
+                "their flow anyway."
+            )
             if summary["motionless_clips"]
             else f"There is no video in {config.videos}."
         )

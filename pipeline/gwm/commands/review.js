@@ -8,7 +8,7 @@ const COMPUTING = "Computing the mask …"
 const HINTS = {
   box: "Drag a box around the object. The first box replaces gwm's mask, and others add to it.",
   click: "Click on the object; with Shift, on what does not belong to it.",
-  brush: "Paint the object. To begin anew, press Nothing here first.",
+  brush: "Paint the object. To start over, press Nothing here first.",
   eraser: "Wipe away what does not belong to the object.",
 }
 let pictures = [], withoutSam = null, current, image, tool, drag, pointer, isHidden = false
@@ -78,7 +78,7 @@ async function show(picture) {
     write($("note"), `This picture cannot be shown: ${error.message}`, true)
     return []
   })
-  if (!photograph) return say("Choose another picture, or this one to try again.")
+  if (!photograph) return say("Choose another image, or this one to try again.")
   write($("note"), "")
   image = photograph
   view.width = mask.width = image.width
@@ -107,7 +107,7 @@ async function send() {
     try {
       await ask(`pictures/${picture.id}/mask`, { method: body ? "PUT" : "DELETE", body })
       if (unsent.get(picture) === body) unsent.delete(picture)
-      say(`${body ? "Saved" : "No example any more"}: ${picture.title}`)
+      say(`${body ? "Saved" : "Example removed"}: ${picture.title}`)
     } catch (error) {
       say(`Not saved yet. ${error.message}`, true)
       await new Promise(done => setTimeout(done, RETRY_MS))

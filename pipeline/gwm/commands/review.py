@@ -185,7 +185,7 @@ class _Routes:
 
     def _name(self, request: web.Request) -> str:
         if request.match_info["id"] not in self._session.pictures:
-            raise web.HTTPNotFound(text="This picture is not among those to review: reload the page.")
+            raise web.HTTPNotFound(text="This image is not among those to review: reload the page.")
         return request.match_info["id"]
 
     async def pictures(self, _: web.Request) -> web.Response:
@@ -217,7 +217,7 @@ class _Routes:
         def write() -> None:
             mask = sandboxed(DecodeLimits(), opaque_part, png)
             if mask.shape != self._session.read(name)[0].shape[:2]:
-                raise GwmError("The mask is not of its picture's size.")
+                raise GwmError("The mask is not the size of its image.")
             self._session.save(name, mask)
 
         await asyncio.wrap_future(self._writer.submit(write))

@@ -76,8 +76,8 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
         and model.segmenter().object_probe is None
     ):
         raise GwmError(
-            f"min_object_score needs a model with an object_score, and model={config.model} has none: only default "
-            "models that this version of gwm has trained on videos do."
+            f"min_object_score needs a model with an object_score, and model={config.model} has none: use a model "
+            "that this version of gwm train has trained with the default architecture."
         )
     job = masks_job(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
@@ -135,7 +135,7 @@ def check_learned(config: SegmentConfig, images: JobInputs) -> None:
         own_model(config), config.images, images, masks=images.output
     ):
         raise GwmError(
-            f"{config.output}/model has learned from {learned_from}: add model={config.output}/model to use it for "
+            f"{config.output}/model was trained on {learned_from}: add model={config.output}/model to use it for "
             f"{config.images}, or choose another output."
         )
     if config.model is not None:
@@ -180,5 +180,6 @@ def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None
             else ""
         )
         raise GwmError(
-            f"{config.output} was made {made}, and no output mixes two models: choose another output{start}."
+            f"{config.output} was made {made}, and an output cannot mix the masks of two models: choose another "
+            f"output{start}."
         )

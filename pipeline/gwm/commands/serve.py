@@ -40,7 +40,7 @@ def serve(config: ServeConfig) -> None:
     options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
     app = make_app(load(config.model, config.device, **options), config)
     model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
-    sentence = f"{model} answers at {address}, which is also a page for photographs. Ctrl-C ends it."
+    sentence = f"serving {model} at {address}; open that address in a browser to try images. Ctrl-C stops the server."
     listen(app, config.host, config.port, sentence)
 
 

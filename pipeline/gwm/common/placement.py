@@ -21,10 +21,10 @@ class WorkerPlacement:
     """Resources of each worker with a network; those not given are chosen to suit the machines."""
 
     num_cpus: float | None = None
-    """CPUs reserved for each worker, and its threads; none takes as many as suit the machines."""
+    """CPUs reserved for each worker, and its threads; by default, as many as suit the machines."""
     num_gpus: float | None = None
-    """GPUs reserved for each worker; none is one where the command computes on GPUs (see `device`), and else 0. In all
-    stages but training, several workers share one that has CPUs for them."""
+    """GPUs reserved for each worker; by default 0 on CPUs and 1 on GPUs (see `device`). Except in training, several
+    workers share a GPU if its machine has enough CPUs for them."""
 
     def __post_init__(self) -> None:
         at_least(0, num_cpus=self.num_cpus, num_gpus=self.num_gpus)
@@ -35,7 +35,7 @@ class StagePlacement(WorkerPlacement):
     """Where a stage with a network runs: on a pool of workers that keep it in memory."""
 
     num_actors: int | None = None
-    """Workers of the pool; none fills the cluster, and grows when machines join it."""
+    """The number of workers. By default, the pool fills the cluster, and grows when machines join it."""
 
     def __post_init__(self) -> None:
         WorkerPlacement.__post_init__(self)
@@ -47,11 +47,11 @@ class ClusterPlacement:
     """Which Ray runs a command's stages."""
 
     address: str | None = None
-    """Ray cluster; none joins the cluster of RAY_ADDRESS or starts a local Ray."""
+    """The Ray cluster's address. By default, gwm joins the cluster of RAY_ADDRESS, or starts a local Ray."""
     no_progress_timeout_s: float = 3600.0
-    """On Ray, the longest time in which no stage may end a unit; -1 waits for ever. A growing cluster needs a while."""
+    """On Ray, the job fails if no stage finishes a unit for this long; -1 waits for ever. Allow for autoscaling."""
     watched_units: int = 100
-    """The job stops where most of the last so many units failed, as their inputs are not to blame then; 0 goes on."""
+    """The job stops if most of this many latest units failed, which suggests a systematic cause; 0 never stops."""
 
     def __post_init__(self) -> None:
         valid = self.no_progress_timeout_s > 0 or self.no_progress_timeout_s == -1
@@ -79,7 +79,7 @@ class TrainPlacement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdaptPlacement(ClusterPlacement):
-    """Resources for learning; flow is estimated by workers like those of see_photographs."""
+    """Resources of gwm adapt; flow is estimated by workers like those of see_photographs."""
 
     see_photographs: StagePlacement = StagePlacement()
 

@@ -119,4 +119,4 @@ def _say_waiting(server: str, error: Exception) -> None:
         _last_said = time.monotonic()
         reason = server_code(error) or type(error).__name__
         minutes = GIVE_UP_AFTER_S / 60
-        say(f"gwm: {server} is out ({reason}); trying again for up to {minutes:.0f} minutes.")
+        say(f"gwm: {server} is unavailable ({reason}); trying again for up to {minutes:.0f} minutes.")

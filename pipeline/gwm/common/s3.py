@@ -38,7 +38,8 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
         """The client of botocore, for which s3fs asks before each request."""
         client = await super().set_session(*given, **named)
         client.meta.events.register("needs-retry.s3", _delay_s, unique_id="gwm")
-        client.meta.events.register("before-parse.s3.ListObjectsV2", _parse_keys, unique_id="gwm-keys")
+        # With the star, this comes before botocore's search for an error, which would parse the whole page again.
+        client.meta.events.register("before-parse.*.ListObjectsV2", _parse_keys, unique_id="gwm-keys")
         return client
 
     def mkdir(self, path: str, **_: Any) -> None:

@@ -61,8 +61,8 @@ def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
         )
     if protocol in S3 and "@" in rest.partition("/")[0]:
         raise BadUrlError(
-            f"Credentials do not belong into {without_secrets(url)}: "
-            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
+            f"Credentials do not belong in the URL {without_secrets(url)}: set AWS_ACCESS_KEY_ID and "
+            "AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
         )
     if protocol in AZURE and "@" in rest.partition("/")[0]:  # listings would lose the account
         container, _, host = rest.partition("/")[0].partition("@")
@@ -139,7 +139,9 @@ def path_from(url: str, root: str) -> str:
     """The path that leads from a folder to a URL, as `../more/photo.jpg`; GwmError where none does."""
     (protocol, path), (other, start) = split_protocol(absolute(url)), split_protocol(absolute(root))
     if protocol != other:
-        raise GwmError(f"{without_secrets(url)} and {without_secrets(root)} lie in different storages.")
+        raise GwmError(
+            f"{without_secrets(url)} and {without_secrets(root)} are on different storage systems."
+        )
     return str(posixpath.relpath(f"/{path}", f"/{start}"))
 
 

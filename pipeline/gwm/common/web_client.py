@@ -188,7 +188,7 @@ async def _through_proxy(request: aiohttp.ClientRequest, send: Any) -> Any:
         raise ProxyError(f"Cannot reach the proxy: {advice}.") from None
     except aiohttp.ClientHttpProxyError as error:
         if error.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-            raise ProxyError(f"The proxy wants a user and a password: {advice}.") from None
+            raise ProxyError(f"The proxy requires a user and a password: {advice}.") from None
         raise
     if "Location" in response.headers and not route.is_public_only:
         route.has_reached(public=await _is_public_host(str(url.raw_host)))
@@ -220,7 +220,7 @@ async def _with_pauses(request: aiohttp.ClientRequest, send: Any) -> Any:
     host = str(request.url.host_port_subcomponent).lower()
     while (pause := _pauses.get(host)) and (left_s := pause[1] - time.monotonic()) > 0:
         if pause[1] - pause[0] > LONGEST_PAUSE_S:
-            raise BadUrlError(f"The server of {_route.get().url} asks for a pause of {left_s:.0f} s more.")
+            raise BadUrlError(f"The server of {_route.get().url} asks gwm to wait another {left_s:.0f} s.")
         await without_deadline(asyncio.sleep(left_s))
     response, now_s = await send(request), time.monotonic()
     since_s, until_s = _pauses.get(host, (now_s, now_s))

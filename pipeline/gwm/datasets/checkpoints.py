@@ -116,7 +116,7 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
         segmenter.residual_head.add_probe()
     if missing := trained_weights(segmenter).keys() - weights.keys():
         raise GwmError(
-            f"The checkpoint {checkpoint.name} in {output} is of another network: it lacks {min(missing)}."
+            f"The checkpoint {checkpoint.name} in {output} belongs to another network: it lacks {min(missing)}."
         )
     segmenter.load_state_dict(weights, strict=False)  # without the validation probes
     return segmenter.eval()
@@ -149,7 +149,9 @@ def from_bytes(content: bytes, segmenter: Segmenter, optimizer: torch.optim.Opti
             parameter, _, key = rest.partition(".")
             moments.setdefault(int(parameter), {})[key] = tensor
     if differing := weights.keys() ^ trained_weights(segmenter).keys():
-        raise GwmError(f"The checkpoint is of another network: only one of the two has {min(differing)}.")
+        raise GwmError(
+            f"The checkpoint belongs to another network: only one of the two has {min(differing)}."
+        )
     segmenter.load_state_dict(weights, strict=False)  # a frozen backbone is not in it
     optimizer.load_state_dict({"state": moments, "param_groups": optimizer.state_dict()["param_groups"]})
     return TrainingState(**json.loads(_header(content)["__metadata__"]["state"]))

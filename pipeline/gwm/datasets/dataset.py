@@ -105,8 +105,8 @@ class Dataset:
         found.check_same(new, url)
         if found.method != new.method:
             say_once(
-                f"gwm: {url} was begun by an earlier version, whose masks are less exact than new ones: for masks of "
-                "one kind, choose a new output."
+                f"gwm: {url} was started by an earlier version of gwm, whose masks are less accurate. New masks use "
+                "the current method; to get consistent masks, choose a new output."
             )
         return _recorded(url, found)
 
@@ -341,8 +341,8 @@ def check_writable(url: str) -> None:
     """GwmError for a place that cannot hold a dataset."""
     if url.startswith("hf://") and not url.startswith("hf://buckets/"):
         raise GwmError(
-            f"{url} cannot be an output, as a repository takes some hundred files an hour: choose a folder or a "
-            "bucket."
+            f"{url} cannot be an output, because a repository accepts only a few hundred files an hour: choose a "
+            "folder or a bucket."
         )
 
 

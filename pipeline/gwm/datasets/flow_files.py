@@ -48,7 +48,7 @@ def decode_flo(encoded: bytes) -> FlowPx:
     if magic != FLO_MAGIC or min(width_px, height_px) < 1:
         raise ValueError("its header is wrong")
     if len(encoded) != FLO_HEADER.size + 8 * width_px * height_px:
-        raise ValueError(f"it has not {width_px} x {height_px} pixels as it says")
+        raise ValueError(f"it does not have the {width_px} x {height_px} pixels that its header states")
     pixels = np.frombuffer(encoded, "<f4", offset=FLO_HEADER.size).reshape(height_px, width_px, 2)
     flow = pixels.transpose(2, 0, 1).astype(np.float32)
     return np.where(np.abs(flow) > FLO_UNKNOWN_PX, np.float32(np.nan), flow)
@@ -68,7 +68,7 @@ def decode_kitti(encoded: bytes) -> FlowPx:
     """The flow of a KITTI PNG; ValueError where it is none."""
     bgr = cv2.imdecode(np.frombuffer(encoded, np.uint8), cv2.IMREAD_UNCHANGED) if encoded else None
     if bgr is None or bgr.dtype != np.uint16 or bgr.ndim != 3 or bgr.shape[2] != 3:
-        raise ValueError("it is no PNG with three channels of 16 bits")
+        raise ValueError("it is not a PNG with three channels of 16 bits")
     flow = (bgr[..., :0:-1].transpose(2, 0, 1).astype(np.float32) - KITTI_ZERO) / FLOW_SCALE
     return np.where(bgr[..., 0] > 0, flow, np.float32(np.nan))
 

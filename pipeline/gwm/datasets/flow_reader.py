@@ -191,7 +191,7 @@ def open_flow_dataset(url: str, *, compact: bool = False) -> FlowDataset:
     if not (gaps := dataset.record.flow_gaps):
         raise GwmError(f"The flow dataset {url} has a damaged dataset.json.")
     if not shards:
-        raise GwmError(f"The flow dataset {url} is empty: gwm prepare fills it.")
+        raise GwmError(f"The flow dataset {url} is empty: run gwm prepare first.")
     return FlowDataset(shards, gaps, dataset)
 
 
@@ -248,7 +248,7 @@ def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
     refuse_other_flow(output, own)
     if added := flow.num_frames - own.num_frames:
         say(
-            f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to learn from "
+            f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to train on "
             f"them too, train into another output with initial_model={output}."
         )
     return own

@@ -318,7 +318,7 @@ class Inputs:
         for url, row in zip(self.frame_list(rows).urls, rows, strict=True):
             jpeg, size = sandboxed(self._limits, read_jpeg, url)
             if size != (row.height_px, row.width_px):
-                raise UnitError(f"{shown(url)} is not of its mask's size")
+                raise UnitError(f"{shown(url)} is not the size of its mask")
             yield jpeg
 
     def _video_frames(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:

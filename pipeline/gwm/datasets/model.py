@@ -94,8 +94,8 @@ class Model:
             segmenter, sha256 = _load(self.url)
             if self.sha256 and sha256 != self.sha256:
                 raise GwmError(
-                    f"The model in {self.url} was replaced while this job ran, and no output mixes two models: run "
-                    "the job again into another output."
+                    f"The model in {self.url} was replaced while this job ran, and an output cannot mix the masks of "
+                    "two models: run the job again into another output."
                 )
             self._opened = segmenter
         return self._opened
@@ -194,12 +194,15 @@ def expectation(examples: Mapping[str, Any]) -> str:
     """What to expect of a model that has seen examples, in words; `examples` are the fields of its `Supervision`."""
     count, before = examples["num_examples"], round(100 * examples["j_before"])
     if examples["j_expected"] is None:
-        return f"The model has J {before} on the one example, and stays as it was: it takes two to check a change."
+        return (
+            f"The model has J {before} on the one example and is unchanged: gwm needs at least two examples to "
+            "validate a change."
+        )
     mean, spread = 100 * examples["j_expected"], 100 * examples["j_spread"]
     expected = f"expect J {mean:.0f} ± {spread / count**0.5:.0f} on other images (single ones differ by {spread:.0f})"
     if examples["is_fitted"]:
         return f"With {count} examples, {expected}; without them it was {before}."
-    return f"The {count} examples show no clear gain, so the model stays as it was: {expected}."
+    return f"The {count} examples show no clear gain, so the model is unchanged: {expected}."
 
 
 def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:

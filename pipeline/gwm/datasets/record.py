@@ -121,7 +121,7 @@ class DatasetRecord:
         differences = _differences(_without(self.values, ignored), _without(expected, ignored))
         if self.fingerprint != new.fingerprint and differences:
             made = " and ".join(differences[:MAX_DIFFERENCES])
-            raise GwmError(f"{url} was made {made}: choose another output, or the same as then.")
+            raise GwmError(f"{url} was made {made}: choose another output, or use the original options.")
 
 
 def encode_record(

@@ -105,4 +105,4 @@ def keep_videos(url: str, stays: Callable[[str], bool]) -> None:
         {name: each for name, each in checks.doubts.items() if stays(name)},
     )
     if kept != checks:
-        kept.write(url, "look at them, and correct a few with gwm review")
+        kept.write(url, "inspect them, and correct a few with gwm review")

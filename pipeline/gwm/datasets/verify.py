@@ -85,7 +85,7 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
         state = "all well" if not problems else f"{len(problems)} files that are not gwm's left alone"
         print_result(f"{url}: {counts}, {state}\n")
         if repair:
-            print_result(f"The same `{COMMANDS[kind]}` makes again what is missing.\n")
+            print_result(f"Run the same `{COMMANDS[kind]}` again to recompute what is missing.\n")
     return [f"{problem.url}: {problem.reason}" for problem in problems]
 
 
@@ -162,16 +162,16 @@ def _shard_problem(shard_url: str, listed: Sequence[ShardEntry], found: ShardEnt
 def _difference(listed: ShardEntry, found: ShardEntry) -> str:
     """What differs from the ledger."""
     if listed.num_bytes != found.num_bytes:
-        return f"has {found.num_bytes} bytes, the ledger says {listed.num_bytes}"
+        return f"has {found.num_bytes} bytes, the manifest says {listed.num_bytes}"
     if listed.num_rows != found.num_rows:
-        return f"has {found.num_rows} rows, the ledger says {listed.num_rows}"
+        return f"has {found.num_rows} rows, the manifest says {listed.num_rows}"
     if listed.source != found.source:
-        return f"is of {found.source}, the ledger says {listed.source}"
-    return "its content changed: the SHA-256 is not the ledger's"
+        return f"belongs to {found.source}, the manifest says {listed.source}"
+    return "its content changed: the SHA-256 differs from the manifest's"
 
 
 def _missing(shard_url: str) -> Problem:
-    return Problem(shard_url, "missing, though the ledger lists it", "rewrite the ledger")
+    return Problem(shard_url, "missing, though the manifest lists it", "rewrite the ledger")
 
 
 def _bad_records(dataset: Dataset) -> Iterator[Problem]:

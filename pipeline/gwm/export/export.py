@@ -103,6 +103,6 @@ def _writer(config: ExportConfig) -> Writer:
     for name in FORMATS:
         if (getattr(config, name) is None) == (name == source):
             raise GwmError(
-                f"format={config.format} is made of {source}: give {source}= and none of the others."
+                f"format={config.format} is exported from {source}: give {source}= and no other source."
             )
     return FORMATS[source][config.format]

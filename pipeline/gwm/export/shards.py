@@ -76,8 +76,8 @@ def each_shard_with_images(
             left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
     for name in filter(outdated.get, outdated):
         say_once(
-            f"gwm: {printable(name)} is left out, as an earlier version numbered its frames wrongly: run the command "
-            "again that made its masks."
+            f"gwm: {printable(name)} is left out, because an earlier version numbered its frames wrongly: rerun the "
+            "gwm segment command that made its masks."
         )
     return each_shard(
         dataset, lambda shard: Counter(errors=left_out[shard]) if shard in left_out else write(shard)
@@ -105,8 +105,8 @@ class FileNames:
                 if self._config.images is not None:
                     raise
                 say_once(
-                    "gwm: folders of frames are no longer where they were read, so their frames are named by "
-                    "numbers: images= gives their path."
+                    "gwm: some folders of frames have moved, so the export numbers their frames instead of naming "
+                    "them: give their new path with images=."
                 )
         return [*map(frame_path, rows)]
 
@@ -151,8 +151,8 @@ def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
     """Whether a mask has `min_quality`; GwmError if it is too old to say."""
     if config.min_quality and quality is None:
         raise GwmError(
-            f"min_quality={config.min_quality:g} needs masks that say their quality, and an earlier version of gwm "
-            f"made those of {config.masks}: make them again, or leave it out."
+            f"min_quality={config.min_quality:g} needs the column quality, which the earlier version of gwm that made "
+            f"{config.masks} did not write: segment into a new output, or leave the option out."
         )
     return (quality or 0.0) >= config.min_quality
 
@@ -171,7 +171,7 @@ def shows_object(object_score: object, config: ExportConfig) -> bool:
 
 def without_tracks(video: str, config: ExportConfig) -> GwmError:
     """The error for a video whose masks are there, and whose objects have no numbers yet."""
-    return GwmError(f"{video} has no tracks yet: run the command again that made {config.masks}.")
+    return GwmError(f"{video} has no tracks yet: rerun the gwm segment command that made {config.masks}.")
 
 
 def by_source(rows: Sequence[MaskRow]) -> list[list[MaskRow]]:
@@ -189,5 +189,5 @@ def folder_of(source: str, name: str, sources: dict[str, str]) -> str:
     """The name of a source's folder, made safe for file systems; GwmError where one of `sources` has it already."""
     folder = safe_key(name, is_folder=True)
     if sources.setdefault(folder, source) != source:
-        raise GwmError(f"{sources[folder]} and {source} would lie in one folder, {folder}.")
+        raise GwmError(f"{sources[folder]} and {source} would both be exported to the folder {folder}.")
     return folder

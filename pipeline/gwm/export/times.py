@@ -36,7 +36,7 @@ class Recordings:
         if not shards and not (known.names and config.format == "videos"):
             untrusted = untrusted_in_words(known.incomplete)
             raise GwmError(
-                f"format={config.format} is made of videos, and {config.masks} has no masks of any"
+                f"format={config.format} needs masks of videos, and {config.masks} has none"
                 + (f"; {untrusted}" if untrusted else ".")
             )
         self._zones = Zones.read(config.zones, config.decode, known.names) if config.zones else None
@@ -74,8 +74,8 @@ class Recordings:
         if zones and (watched := self._roi.watched(video.name, video.size_px)) is not None:
             for name in (name for name, zone in zones.items() if not (zone & watched).any()):
                 say_once(
-                    f"gwm: the zone {printable(name)} lies where decode.roi or decode.ignore kept gwm from looking, "
-                    "so nothing is found in it."
+                    f"gwm: the zone {printable(name)} lies in an area that decode.roi or decode.ignore excludes, so "
+                    "nothing is found in it."
                 )
 
 

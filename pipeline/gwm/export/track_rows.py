@@ -31,7 +31,8 @@ def track_rows(
     """A row for each object in each frame, by frame and number; with `hidden`, also where it may be hidden."""
     if not (columns := object_columns(mask_dataset(config))):
         say_once(
-            "gwm: all that a mask shows is object 1; gwm segment with write_objects=true tells objects apart."
+            "gwm: these masks have no separate objects, so each whole mask is exported as object 1; gwm segment with "
+            "write_objects=true tells objects apart."
         )
     returns = _returns(video, columns, config) if hidden and columns else {}
     last_seen, numbers, frames_with = dict[int, Row](), set[int](), Counter[int]()

@@ -97,7 +97,7 @@ class EstimateFlow(Stage[Clip, Clip]):
         }
         if unit.video_units == 1 and not any(each.any() for each in exists.values()):
             raise UnitError(
-                f"{unit.source} has a cut between all its frames, so there is no motion to learn from"
+                f"{unit.source} has a cut between all its frames, so there is no motion to train on"
             )
         found: dict[int, Tensor] | dict[int, FlowPx]
         if isinstance(self._source, FlowFiles):

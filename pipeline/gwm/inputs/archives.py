@@ -317,7 +317,7 @@ class TarReader:
 
 def _open_in_tar(tar: tarfile.TarFile, member: tarfile.TarInfo) -> IO[bytes]:
     if not member.isreg():
-        raise UnitError("it is a link or a device, and no file")
+        raise UnitError("it is a link or a device, not a file")
     return cast("IO[bytes]", tar.extractfile(member))
 
 

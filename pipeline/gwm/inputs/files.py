@@ -67,7 +67,7 @@ def present(url: str) -> Iterator[None]:
     Every error of a server that is no storage counts as such, because a list may name files of many servers.
     """
     if "\0" in url:
-        raise UnitError(f"{without_secrets(url)} is no name of a file")
+        raise UnitError(f"{without_secrets(url)} is not a valid file name")
     is_foreign = not storage.is_local(url) and url.partition("://")[0] not in STORAGES
     try:
         yield
@@ -293,7 +293,9 @@ def _join_frames(index: Index, is_told: bool | None) -> None:
         index.notes = (
             []
             if is_told
-            else ["gwm: numbered images in archives are taken for videos; frames=false changes that."]
+            else [
+                "gwm: numbered images in archives are treated as videos; frames=false reads them as still images."
+            ]
         )
         index.notes += ["gwm: the annotations (masks) beside the frames in archives are left out."] * bool(
             annotations
@@ -360,7 +362,7 @@ def _beside(member: Member, path: str) -> str:
     folder = _folder_of(member.archive)
     url, is_relative = located(path, folder)
     if (other := member_at(url)) and suffix_of(other.archive) == PARQUET:
-        raise UnitError(f"{shown(member.url)} cannot be read: its path names a row, and no file")
+        raise UnitError(f"{shown(member.url)} cannot be read: its path names a row, not a file")
     return Reach(folder, json.loads(os.environ.get(TRUST_VARIABLE, "null"))).marked(url, is_relative)
 
 

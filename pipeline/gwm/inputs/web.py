@@ -326,7 +326,7 @@ def _reason(url: str, error: Exception, timeout_s: float) -> str:
     if isinstance(error, TimeoutError):
         return f"{url} took longer than decode.url_timeout_s ({timeout_s:g} s)"
     if type(error.__cause__).__name__ == "HttpProcessingError":  # aiohttp calls that a status of 400
-        return f"the answer of the server of {url} cannot be understood"
+        return f"the response of the server of {url} cannot be parsed"
     if status and status >= HTTPStatus.BAD_REQUEST:
         phrase = next((f" {each.phrase}" for each in HTTPStatus if each == status), "")
         return f"the server of {url} answers {status}{phrase}"
@@ -336,4 +336,4 @@ def _reason(url: str, error: Exception, timeout_s: float) -> str:
         return f"{url} is not a valid address"
     if isinstance(error, OSError):
         return f"cannot reach the server of {url}"
-    return f"the server of {url} gave no whole answer ({type(error).__name__})"
+    return f"the server of {url} sent an incomplete response ({type(error).__name__})"

@@ -246,7 +246,7 @@ class ExampleSearch:
             raise GwmError(
                 "No example fits its image: Roboflow has cropped, padded or flipped them. Export them without that."
                 if any(mask.drawn_on for mask in self._masks)
-                else f"The examples are photographs, like those in {images}, and no masks of them."
+                else f"The examples are ordinary images, like those in {images}, not masks."
             )
         return chosen
 
@@ -255,7 +255,7 @@ class ExampleSearch:
         pictures = [picture for _, picture in self._found[mask]] if mask.may_be_photograph else []
         is_copy = any(_likeness(mask.url, picture, self._limits) > SAME_PICTURE for picture in pictures)
         if is_copy:
-            say_once("gwm: some of the images among the examples are inputs, and no masks.")
+            say_once("gwm: some files among the examples are input images, not masks, and are left out.")
         return is_copy
 
     def _one_of(self, claims: list[tuple[int, ExampleMask]], picture: Picture) -> ExampleMask | None:

@@ -59,7 +59,7 @@ def example_learner(
         with suppress(UnitError):
             unlabelled.append(picture.read(limits)[0])
     if not unlabelled:
-        raise GwmError("None of the photographs and videos can be read.")
+        raise GwmError("None of the images and videos can be read.")
     with as_gwm_error(ValueError):
         return ExampleLearner(start.to(device), unlabelled, precision)
 

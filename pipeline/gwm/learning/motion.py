@@ -81,8 +81,9 @@ def input_scale(plan: LearningPlan) -> float:
     if not has_small_objects(plan.videos, fresh_segmenter(config.segmenter), config.decode):
         return 1.0
     inform(
-        f"gwm: what moves is small, so the network's input is {LARGER_SCALE:g} times as large. Learning and the full "
-        "model then take about three times as long; gwm adapt with segmenter.architecture=residual keeps the size."
+        f"gwm: the moving objects are small, so the network's input is enlarged {LARGER_SCALE:g} times. Training and "
+        "inference then take about three times as long; gwm adapt with segmenter.architecture=residual keeps the "
+        "usual size."
     )
     return LARGER_SCALE
 

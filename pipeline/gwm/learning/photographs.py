@@ -93,5 +93,5 @@ def seen_photographs(
         run.progress.advance(len(seen.photographs.urls))
         done[seen.photographs.first] = seen.readable
     if not any(done.values()):
-        raise GwmError(f"None of the photographs in {run.job.config.images} can be read.")
+        raise GwmError(f"None of the images in {run.job.config.images} can be read.")
     return [each for first in sorted(done) for each in done[first]]

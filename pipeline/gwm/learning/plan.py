@@ -104,7 +104,7 @@ def open_job(
         objective = objective_of(start.url)
         if start.segmenter().supervision is not None and not masks:
             raise GwmError(
-                f"model={start.url} was fitted to examples, which learning without them would undo: add examples=."
+                f"model={start.url} was fitted to examples, which training without them would undo: add examples=."
             )
     contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
     contents["model_sha256"] = None if start is None else start.sha256
@@ -134,8 +134,8 @@ def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence
         check_precision(job.config.precision, fresh, torch_device(job.config.placement.see_photographs))
     elif photographs and job.model.segmenter().backbone is None:
         raise GwmError(
-            f"model={job.model.url} is a U-Net, which cannot learn from photographs: leave model= out, and gwm learns "
-            "one that can."
+            f"model={job.model.url} is a U-Net, which cannot be trained on still images: leave model= out, and gwm "
+            "trains a model that can."
         )
     if videos:
         RegionsOfInterest.given(job.config.decode).check_frames(videos, job.config.decode, job.output.url)
@@ -162,13 +162,13 @@ def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
         num_photographs * photograph_s + num_frames * frame_s + min(num_videos, 1) * config.num_steps * step_s
     )
     if num_photographs:
-        parts.append(f"{num_photographs:,} photograph{'s' * (num_photographs > 1)}")
+        parts.append(f"{num_photographs:,} image{'s' * (num_photographs > 1)}")
     if num_videos:
         parts.append(f"{num_videos:,} video{'s' * (num_videos > 1)}")
     minutes = 1 + round(seconds / (60 * (1 if on_gpu else num_cpus_at(config.placement))))
     takes = f"{minutes} minutes" if minutes > 1 else "a minute"
     at_most = "up to" if num_videos else "about"
-    return f"learning from {' and '.join(parts)}, without labels; this takes {at_most} {takes}."
+    return f"training on {' and '.join(parts)}, without labels; this takes {at_most} {takes}."
 
 
 def objective_of(model: str) -> ObjectiveConfig:

@@ -14,7 +14,7 @@ class MaskRuns:
 
     def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
         """UnitError if the runs do not cover this size."""
-        damaged = "one of its masks is damaged, which gwm verify --repair removes"
+        damaged = "one of its masks is damaged; gwm verify --repair removes the shard"
         try:
             counts = run_lengths(rle)
         except ValueError as error:

@@ -14,7 +14,15 @@ from gwm.datasets.side_files import SideFiles
 from gwm.datasets.to_do import JobInputs
 from gwm.inputs.kinds import Member, Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
-from gwm.masks.write_overlay import DrawParts, Overlay, PlanParts, WriteOverlay, read_masks, small_mark
+from gwm.masks.write_overlay import (
+    IN_QUARANTINE,
+    DrawParts,
+    Overlay,
+    PlanParts,
+    WriteOverlay,
+    read_masks,
+    small_mark,
+)
 from gwm.media.runs import RUN_FRAMES
 from gwm.runtime.job_run import JobRun
 
@@ -27,6 +35,7 @@ def write_overlays(
 ) -> dict[str, Any]:
     """Writes the overlays that are not there yet; returns how many were `written`, `skipped` and have `failed`.
 
+    `quarantined` counts those failed ones that the job has counted as failures already.
     `look_at` says where they are. A failure has no other consequence than the `reason` of one of them; a rerun tries
     again. Unless `is_asked` for them, they are small, and those of many hours of video are not drawn. With `cut_out`,
     it writes videos with the object cut out.
@@ -54,9 +63,7 @@ def write_overlays(
     outcomes["skipped"] = len(videos) - len(missing)
     total = _num_frames(missing, job.output.table()) if missing else 0
     if not is_asked and total > MAX_FRAMES:
-        say(
-            f"gwm: {len(missing):,} videos are not drawn with their objects marked: write_files=true does so."
-        )
+        say(f"gwm: {len(missing):,} videos have no overlay video; write_files=true renders them.")
         missing = []
     if missing and not cut_out:
         _draw_parts(run, missing, side_files, is_small=not is_asked)
@@ -65,6 +72,7 @@ def write_overlays(
         num_frames += overlay.num_frames
         run.progress.advance(0, frames_drawn=num_frames)
         outcomes[overlay.status] += 1
+        outcomes.update(["quarantined"] * (overlay.reason == IN_QUARANTINE))
         for loss in overlay.losses:
             say(f"gwm: {overlay.source}: {loss}.")
         run.totals.seconds.update(overlay.seconds)

@@ -142,7 +142,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         if config.frames is None and frames_by_video(names, is_told=False):
             whole.notes = [
                 *whole.notes,
-                "gwm: numbered images in archives are segmented one by one; frames=true takes them for videos.",
+                "gwm: numbered images in archives are segmented one by one; frames=true treats them as videos.",
             ]
         has_stacks = any(each.kind == "video" and suffix_of(each.url) in TIFF_SUFFIXES for each in members)
         for chunk in chunks:  # earlier versions had their first pages among the photographs

@@ -126,8 +126,8 @@ class VideoMasks:
                     f"({str(error).rstrip('.')}): images= gives the path of the videos."
                 ) from error
             say_once(
-                f"gwm: the times of {printable(self.name)} are an earlier version's and may be wrong, and the video "
-                "cannot be read to correct them: images= gives the path of the videos."
+                f"gwm: the times of {printable(self.name)} come from an earlier version and may be wrong, and the "
+                "video cannot be read to correct them: give the path of the videos with images=."
             )
             self.clock = self.clock._replace(length_s=self._time_s(last, *last.last) + self.clock.step_s)
             return
@@ -137,8 +137,8 @@ class VideoMasks:
         self.clock = index.clock(kept)
         if len(kept) < len(index.pts) and len(np.setdiff1d(index.selected(decode), kept)):
             say_once(
-                f"gwm: an earlier version chose the frames of {printable(self.name)} by wrong times: a new output "
-                "has those that were asked for."
+                f"gwm: an earlier version selected the frames of {printable(self.name)} by wrong time stamps: segment "
+                "into a new output to get the frames that you asked for."
             )
 
     def _index(self, images: str | None) -> VideoIndex:

@@ -108,7 +108,7 @@ class PhotographFiles:
             try:
                 png = cutout_file(*read_with_mask(mask, url, self._config.decode))
             except UnitError as error:  # the photograph has gone or changed since it got its mask
-                say(f"gwm: {printable(mask.source)} is not cut out: {printable(str(error))}.")
+                say(f"gwm: no cut-out was written for {printable(mask.source)}: {printable(str(error))}.")
             else:
                 write_png(mask.source, png, storage.join(self._output.url, CUTOUTS), naming)
 
@@ -142,5 +142,5 @@ def read_with_mask(mask: MaskRow, url: str, limits: DecodeLimits) -> tuple[Origi
     original = sandboxed(limits, read_original, url)
     height_px, width_px = original.pixels.shape[:2]
     if (height_px, width_px) != (mask.height_px, mask.width_px):
-        raise UnitError("it is not of its mask's size any more")
+        raise UnitError("it is no longer the size of its mask")
     return original, decode_mask(mask.mask_rle or b"", height_px, width_px)

@@ -84,6 +84,10 @@ class Overlay(Timed):
     """As in `VideoRenderer`."""
 
 
+IN_QUARANTINE = "it is in quarantine"
+"""The reason of a failed overlay whose video has failed before."""
+
+
 @dataclass(frozen=True, slots=True)
 class Part:
     """The part of an overlay that shows one shard."""
@@ -153,7 +157,7 @@ class _OverlayStage(Stage[Source, Made]):
         """The video's index, and the frames that each of its shards spans."""
         video = input_unit([with_size(source)], self._fingerprint)
         if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
-            raise UnitError("it is in quarantine")
+            raise UnitError(IN_QUARANTINE)
         index = index_of(self._job, source)
         num_frames = len(kept := index.selected(self._config.decode))
         if not num_frames:
@@ -277,7 +281,7 @@ class VideoRenderer:
         """What the rendered video lacks of its video, in words."""
         if self._size != own:
             limit = f"H.264 has even sides of up to {MAX_SIDE_PX}"
-            self.losses.append(f"{limit}, so its marked video has {self._size[1]} x {self._size[0]} pixels")
+            self.losses.append(f"{limit}, so its overlay video has {self._size[1]} x {self._size[0]} pixels")
 
     def write(self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]) -> Iterator[int]:
         """Draws the frames of these masks, some at a time; yields their numbers. UnitError if there is none.
@@ -327,7 +331,7 @@ class VideoRenderer:
                 raise UnitError("none of its frames has a mask")
             self.began_s = writer.began_s
         if writer.has_left_out_time:
-            self.losses.append("its clock jumps by hours, which its rendered video leaves out")
+            self.losses.append("its time stamps jump by hours, and its rendered video leaves that gap out")
         if self._frames.kind == "video" and self._index.has_sound:
             self._add_sound()
 
@@ -355,7 +359,8 @@ class VideoRenderer:
                 shutil.copyfile(whole, self._path)
         except UnitError as error:
             self.losses.append(
-                f"its rendered video is silent, for its sound cannot be read: {printable(without_secrets(str(error)))}"
+                "its rendered video is silent, because its sound cannot be read: "
+                f"{printable(without_secrets(str(error)))}"
             )
         finally:
             whole.unlink(missing_ok=True)

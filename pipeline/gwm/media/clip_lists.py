@@ -69,8 +69,8 @@ def _spans(cells: Mapping[str, object], column: str, *, takes_pairs: bool) -> li
 
 def _say_used(which: str) -> None:
     say_once(
-        f"gwm: in the list, {which} the clips that are read, in seconds; decode.clip_column={WHOLE_VIDEOS} reads whole "
-        "videos."
+        f"gwm: in the list, {which} the start and end of the clips to read, in seconds; "
+        f"decode.clip_column={WHOLE_VIDEOS} reads whole videos instead."
     )
 
 

@@ -67,7 +67,9 @@ def cutout_file(original: Original, mask: Mask, suffix: str = ".png", **options:
         return with_chunks(encode_cutout(finished(original, mask, **options), suffix), _png_chunks(original))
     picture, encoded = cutout_picture(original, mask, **options), io.BytesIO()
     if max(picture.size) > WEBP_SIDE_PX:
-        raise UnitError(f"WebP holds no side above {WEBP_SIDE_PX:,} pixels, and format=cutouts writes a PNG")
+        raise UnitError(
+            f"WebP allows no side above {WEBP_SIDE_PX:,} pixels; format=cutouts writes a PNG instead"
+        )
     picture.save(encoded, "WEBP", quality=90)
     return encoded.getvalue()
 

@@ -132,7 +132,7 @@ class FrameList:
         """What the user should know of the frames of this video that were just read; mostly nothing."""
         if self.kind == "video" and sandboxed(limits, changes_size, self.urls[0]):
             return [
-                f"gwm: {printable(name)} changes its size: all its frames are scaled to that of the first."
+                f"gwm: {printable(name)} changes its size, so all its frames are scaled to the size of the first."
             ]
         return []
 

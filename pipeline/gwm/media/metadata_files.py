@@ -42,7 +42,7 @@ class MetadataFiles:
         files = [url for name in NAMES if storage.exists(url := storage.join(folder, name))]
         if files[1:]:
             say_once(
-                f"gwm: {printable(files[0])} gives the keep_columns, and not {posixpath.basename(files[1])}."
+                f"gwm: keep_columns are read from {printable(files[0])}, and not from {posixpath.basename(files[1])}."
             )
         rows: dict[str, Columns] = {}
         for entry, row in read_rows(files[0], self._limits, self._keep) if files else ():

@@ -147,7 +147,7 @@ def read_background(named: str, limits: DecodeLimits) -> UInt8[np.ndarray, "H W 
     except ValueError:
         if not storage.exists(named):
             raise GwmError(
-                f"background={named} is no colour, as white or #ffd700, and no picture's file."
+                f"background={named} is neither a colour, such as white or #ffd700, nor an image file."
             ) from None
     with as_gwm_error(UnitError, f"background={named} cannot be read"):
         return sandboxed(limits, read_image, storage.absolute(named))

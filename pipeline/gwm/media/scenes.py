@@ -5,7 +5,7 @@ Pixel centres lie at whole numbers, x to the right, y down.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from pathlib import Path
 
@@ -52,13 +52,28 @@ class Layer:
     """Layer coordinates to pixel coordinates, for each frame."""
     outline_px: Float64[np.ndarray, " A"] | None = None
     """Distance of the outline from the layer's origin, by angle; None for the background."""
+    is_scenery: bool = False
+    """Whether it belongs to the background although it has an outline."""
 
 
 def render_scene(
-    seed: int, *, num_frames: int = 24, height_px: int = 120, width_px: int = 216, num_objects: int = 1
+    seed: int,
+    *,
+    num_frames: int = 24,
+    height_px: int = 120,
+    width_px: int = 216,
+    num_objects: int = 1,
+    fish: bool = False,
 ) -> Scene:
-    """A scene that depends on the arguments only."""
-    layers = _draw_layers(np.random.default_rng(seed), num_frames, height_px, width_px, num_objects)
+    """A scene that depends on the arguments only.
+
+    With `fish`, the objects of all scenes are of one species, and a rock that is part of the scenery stands out too.
+    """
+    rng = np.random.default_rng(seed)
+    layers = _draw_layers(rng, num_frames, height_px, width_px, num_objects)
+    if fish:
+        scenery = layers[0]
+        layers = [scenery, _draw_rock(rng, scenery, height_px, width_px), *map(_as_fish, layers[1:])]
     return _render(layers, height_px, width_px)
 
 
@@ -155,6 +170,32 @@ def _draw_object(
         texture=_draw_texture(rng, palette),
         poses=_similarities(angle, scale, centre_px),
         outline_px=_draw_outline(rng) * radius_px,
+    )
+
+
+def _draw_rock(rng: np.random.Generator, scenery: Layer, height_px: int, width_px: int) -> Layer:
+    """A shape that moves with the background."""
+    place_px = rng.uniform(-0.3, 0.3, (1, 2)) * (width_px, height_px)
+    return Layer(
+        texture=_draw_texture(rng, _draw_palette(rng, hue=rng.uniform())),
+        poses=scenery.poses @ _similarities(np.zeros(1), np.ones(1), place_px),
+        outline_px=_draw_outline(rng) * 0.22 * height_px,
+        is_scenery=True,
+    )
+
+
+def _as_fish(layer: Layer) -> Layer:
+    """The object at its place, as a small fish with dark stripes."""
+    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
+    body = 1 / np.hypot(np.cos(angles), np.sin(angles) / 0.5)
+    tail = np.where(abs(angles - np.pi) < 0.35, 1.25 / np.maximum(-np.cos(angles), 0.1), 0)
+    stripes = 0.5 + 0.5 * np.tanh(3 * np.sin(np.arange(TEXTURE_SIZE) * (2 * np.pi * 64 / TEXTURE_SIZE)))
+    colours = np.outer(stripes, (150, 140, 110)) + np.outer(1 - stripes, (70, 65, 55))
+    size_px = float(np.mean(layer.outline_px if layer.outline_px is not None else 1))
+    return replace(
+        layer,
+        texture=np.tile(colours.astype(np.float32), (TEXTURE_SIZE, 1, 1)),
+        outline_px=np.maximum(body, tail) * 0.9 * size_px,
     )
 
 
@@ -262,7 +303,7 @@ def _render_frame(
         column, row = (np.asarray(c * texture_scale % TEXTURE_SIZE, np.float32) for c in (u, v))
         colour = cv2.remap(layer.texture, column, row, cv2.INTER_LINEAR, borderMode=cv2.BORDER_WRAP)
         image[covered] = colour[covered]
-        ids[covered] = number
+        ids[covered] = number * (not layer.is_scenery)
     picture = cv2.resize(image, (width_px, height_px), interpolation=cv2.INTER_AREA)
     middle = SUPERSAMPLING // 2
     return np.rint(picture).astype(np.uint8), ids[middle::SUPERSAMPLING, middle::SUPERSAMPLING]

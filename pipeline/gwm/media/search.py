@@ -196,7 +196,7 @@ class Search:
         if missing and len(missing) < len(named):
             first = printable(next(iter(missing)))
             say_once(
-                f"gwm: {len(missing):,} of the {len(named):,} files that the braces name are missing, as {first}."
+                f"gwm: {len(missing):,} of the {len(named):,} files that the braces name are missing, such as {first}."
             )
 
     def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
@@ -324,8 +324,8 @@ class Search:
         )
         reasons = {
             f"that gwm does not read ({formats})": self.unread.total(),
-            "hidden or in folders of thumbnails or waste": self.side_files,
-            "with a single picture, not a video": self.photographs,
+            "hidden or in folders of thumbnails or trash": self.side_files,
+            "with a single image, not a video": self.photographs,
         }
         parts = [f"{count:,} file{'s' * (count > 1)} {why}" for why, count in reasons.items() if count]
         return f"left out {' and '.join(parts)}" if parts else ""

@@ -121,7 +121,7 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
         hint = (
             ""
             if images or search.frames is True
-            else " (frames=true takes folders of numbered pictures for videos)"
+            else " (frames=true treats folders of numbered images as videos)"
         )
         raise GwmError(f"There is no {what} in {without_secrets(spec)}{hint}{left_out and f': {left_out}'}.")
     if left_out:
@@ -129,8 +129,8 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
     if search.guessed:
         others = f" and {len(search.guessed) - 1:,} other folders" if search.guessed[1:] else ""
         say_once(
-            f"gwm: the numbered pictures in {search.guessed[0]}{others} are taken for videos; frames=false makes them "
-            "photographs."
+            f"gwm: the numbered images in {search.guessed[0]}{others} are treated as videos; frames=false reads them "
+            "as still images."
         )
     if folders := [*search.annotations.found]:
         others = f" and {len(folders) - 1:,} other folders" if folders[1:] else ""
@@ -143,7 +143,10 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
             "gwm: the columns of the metadata file are not copied to the masks; keep_columns=[NAME] does that."
         )
     if search.unlike:
-        say_once(f"gwm: the pictures in {search.unlike} differ in names and sizes, so they stay photographs.")
+        say_once(
+            f"gwm: the images in {search.unlike} differ in names and sizes, so they are read as still images, not as "
+            "a video."
+        )
 
 
 def _named_from(root: str, source: Source) -> Source:

@@ -203,8 +203,8 @@ def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted:
         files = (row[other] for row in rows if len(row) > other and isinstance(row[other], str))
         if other != column and 2 * sum(suffix_of(str(each).strip()) in KINDS for each in files) > len(rows):
             say_once(
-                f"gwm: the list's column {printable(names[column])} names the inputs, and not {printable(name)}; "
-                "decode.url_column chooses another."
+                f"gwm: the inputs are read from the list's column {printable(names[column])}, and not from "
+                f"{printable(name)}; decode.url_column chooses another column."
             )
             break
     return column
@@ -249,7 +249,7 @@ def _parquet_rows(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Ite
         name, number = names[_said_column(names, first, limits.url_column)], 0
         while rows := sandboxed(limits, _rows_of_parquet, url, number, [*dict.fromkeys((name, *columns))]):
             if any(isinstance(row[name], dict | bytes) for row in rows):
-                raise UnitError(f"its column {name} has pictures, and no names of files")
+                raise UnitError(f"its column {name} holds images, not file names")
             if any(isinstance(row[name], list) for row in rows):
                 raise UnitError(f"its column {name} has a list in each row: give each image a row of its own")
             yield from ((row[name], row) for row in rows)

@@ -114,7 +114,7 @@ def _probe_folder(source: Source) -> VideoIndex:
         files = [*storage.list_folder(source.url)]
     if not (urls := frames_among(files)):
         raise UnitError(
-            f"{source.name} is no video or image that gwm reads, and no folder of numbered images"
+            f"{source.name} is neither a video or image that gwm reads, nor a folder of numbered images"
         )
     return replace(numbered(len(urls), *look_at_image(urls[0])[0]), is_revised=is_reordered(files))
 

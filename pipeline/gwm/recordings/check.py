@@ -58,8 +58,8 @@ SECONDS_BETWEEN_WRITES = 10.0
 
 _kept: list[Model] = []
 ADVICE_FOR_OTHER_VIDEOS = (
-    "look at them, and correct a few with gwm review; or leave model= out, so that gwm learns from these videos, or "
-    "teach them to the model with gwm adapt"
+    "inspect them, and correct a few with gwm review; or leave model= out, so that gwm trains on these videos; or "
+    "fine-tune the model on them with gwm adapt"
 )
 
 

@@ -70,8 +70,8 @@ def _marked_scenery(video: Samples, places: np.ndarray, masks: np.ndarray) -> st
     around = cv2.dilate(still.view(np.uint8), np.ones((11, 11), np.uint8)) > 0
     if is_wide or np.mean((masks[spans[best]] & ~around).sum((1, 2)) >= MIN_CELLS) >= 0.5:
         return (
-            f"around {timecode(times_s[spans[best]].mean())}, its masks mark something that never stirs: the scene may "
-            "have shifted, or a thing was put down"
+            f"around {timecode(times_s[spans[best]].mean())}, its masks mark something that never moves: the scene "
+            "may have shifted, or an object was put down"
         )
     return ""
 
@@ -88,5 +88,8 @@ def _lost_at_rest(video: Samples, places: np.ndarray, masks: np.ndarray) -> str:
         np.sum([vacated(each, np.ones(SIZE_PX, np.bool_), usual) for each in pictures], 0) >= FEWEST_VACATED
     )
     if is_left.sum() >= MIN_CELLS and np.mean(masks[:, is_left].any(1)) < 0.5:
-        return "something rests for most of the time and is marked only while it moves, so its masks lack it at rest"
+        return (
+            "an object is stationary for most of the time and is segmented only while it moves, so the masks miss it "
+            "at rest"
+        )
     return ""

@@ -19,7 +19,7 @@ from gwm.media.lists import name_today
 from gwm.media.sources import find_images
 from gwm.recordings.events import Activity, timecode
 
-AGAIN = "the same gwm segment goes on"
+AGAIN = "rerun the same gwm segment command"
 MOST_NAMED = 100
 
 
@@ -50,14 +50,14 @@ class Statuses:
         if has_events:
             return Status("doubtful", "its masks disagree with what moves") if disagrees else Status("events")
         if disagrees or self._checks.unscored.get(name):
-            return Status("doubtful", "it has no event, but something moves that its masks lack")
+            return Status("doubtful", "it has no event, but its masks miss something that moves")
         if activity.num_left_out:
             return Status("doubtful", f"min_quality leaves out {activity.num_left_out:,} of its masks")
         if name not in self._checks:
             return Status("unfinished", f"it has no event, and has not been checked: {AGAIN}")
         start_s, end_s = activity.span_s
         if self._has_range and end_s - start_s < activity.length_s - 0.1:
-            return Status("unfinished", f"only {timecode(start_s)} to {timecode(end_s)} was looked at")
+            return Status("unfinished", f"only {timecode(start_s)} to {timecode(end_s)} was segmented")
         return Status("empty")
 
 

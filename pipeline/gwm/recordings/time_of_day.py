@@ -30,24 +30,28 @@ FEWEST_COUNTED = 3
 MOST_NAMED = 3
 
 AMBIGUOUS = (
-    "day and month could be swapped in the name of {}: clock.pattern tells them apart, as %d-%m-%Y_%H%M%S"
+    "day and month could be swapped in the name of {}: state their order, as in clock.pattern=%d-%m-%Y_%H%M%S"
 )
 TWO_TIMES = (
-    "clock.pattern finds two times in the name of {}, and the first is taken for the start; a * skips one"
+    "clock.pattern finds two times in the name of {}, and the first is used as the start; a * in the pattern skips "
+    "one"
 )
 UNMATCHED = "clock.pattern finds no time in the path of {}"
 DISAGREEING = (
-    "name and container state different times for {}: the name's is taken, unless clock.from_names=false"
+    "name and container state different times for {}: the name's time is used, unless clock.from_names=false"
 )
-SAME_TIME = "the time of day may be wrong for {}: another file of the camera states the same"
+SAME_TIME = "the time of day may be wrong for {}: another file of the camera states the same time"
 LONE_CHAPTER = (
-    "there is no time of day for {}: a chapter states that of the first, and one before it is missing"
+    "there is no time of day for {}: it is a chapter that only states the first chapter's time, and an earlier "
+    "chapter is missing"
 )
 CLOCK_CHANGE = "the offset from UTC is unknown for {}: the clocks were changed in that hour"
 MAY_BE_UTC = (
-    "the time stated in {} is taken for local time: if that camera writes UTC, give clock.time_zone=UTC"
+    "the time stated in {} is read as local time: if that camera writes UTC, give clock.time_zone=UTC"
 )
-NO_STAMPS = "there are no time stamps in {}: if the seconds are wrong, gwm segment takes decode.frame_rate"
+NO_STAMPS = (
+    "there are no time stamps in {}: if the times are wrong, give gwm segment the true decode.frame_rate"
+)
 
 
 class Recording(Protocol):

@@ -49,13 +49,16 @@ def write_adaptation_report(
     num_frames = max(FRAMES_OF_A_VIDEO, config.report.num_samples // len(chosen))
     training = storage.join(config.output, "work", "model")
     report = Report(
-        title="What gwm has learned",
+        title="Masks of the trained model",
         lead=expectation(asdict(learned.supervision))
         if learned.supervision
-        else "The model has learned from these photographs and videos alone, without any label. Each mask is made from "
-        "its image alone. Photographs teach by what they have in common, and videos by what moves in them.",
+        else (
+            "The model was trained on these images and videos alone, without labels. Each mask is predicted from a "
+            "single image. For still images, training uses what their objects have in common; for videos, it uses "
+            "motion."
+        ),
         facts={
-            "learned from": config.images,
+            "trained on": config.images,
             "started from": config.model or "a pretrained backbone",
             **{name.replace("_", " "): _change(values) for name, values in measured.items() if values},
         },

@@ -104,11 +104,12 @@ def _segment_report(
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     return Report(
         title="Masks",
-        lead="Each mask is made from its image alone, or in a video from its frame and the object that the whole video "
-        "decides on. Where there are more masks than samples, a half of these is spread evenly over all inputs, and "
-        "the others are the most doubtful masks around them; in large videos, the keyframes before these. "
-        "Sharpness, the column quality, is 0 for an empty mask. "
-        "It does not say that the object is the right one. "
+        lead=(
+            "Each mask is predicted from a single image or frame. If there are more masks than samples, half of the "
+            "samples are spread evenly over all inputs, and the others are the least confident masks near them; for "
+            "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
+            "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
+        )
         + (expectation(summary["examples"]) if "examples" in summary else "No ground truth was used."),
         facts={
             "images": config.images,

@@ -147,7 +147,7 @@ def _read_record(url: str) -> Failure:
         record = json.loads(storage.read_bytes(url))
         return Failure(**{name: str(record[name]) for name in ("source", "stage", "reason")})
     except (ValueError, KeyError, TypeError, RecursionError):
-        return Failure(source=url, stage="", reason="this record of quarantine is damaged")
+        return Failure(source=url, stage="", reason="this quarantine record is damaged")
 
 
 def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:

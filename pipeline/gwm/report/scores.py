@@ -53,9 +53,9 @@ def evaluation_report(
     protocol, missing = summary["protocol"], summary["missing_sequences"]
     return Report(
         title=f"Scores on {summary['dataset']}",
-        lead="J is the intersection of the mask and the ground truth over their union. The samples are the frames "
-        f"with the lowest and the highest J under the protocol {protocol}, of as many sequences as possible; their "
-        "masks are the ones found without ground truth.",
+        lead="J is the intersection over union of the mask and the ground truth. The samples are the frames with the "
+        f"lowest and the highest J under the protocol {protocol}, from as many sequences as possible. The masks "
+        "shown were predicted without ground truth.",
         facts={
             "scored": f"masks of {config.model}" if config.masks is None else config.masks,
             "ground truth": config.data,

@@ -89,8 +89,8 @@ def _blocks(
     if comparison is not None and (frames := read_held_out_frames(config.output)):
         yield Block(
             title="Held-out frames",
-            text="From the worst trained mask to the best, without postprocessing. If the pseudo-labels mark the wrong "
-            "thing, the videos are the cause, and more steps will not help.",
+            text="The frames are sorted from the worst trained mask to the best, and shown without postprocessing. If "
+            "the pseudo-labels mark the wrong thing, the videos are the cause, and more steps will not help.",
             samples=[
                 Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
                 for video, index, pictures in frames
@@ -108,18 +108,19 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
         measure = f"overlap with pseudo-labels in {counted(len(comparison.videos), 'held-out video')}"
         rows.append((measure, *_figures(comparison.builtin, comparison.trained)))
         notes.append(
-            "There are few videos, so the model was trained on all. The figure is cross-validated: it is that of "
-            "linear probes which each left some of the videos out."
+            "There are few videos, so the model was trained on all of them. The figure comes from cross-validation: "
+            "linear probes were trained beside the model, each without some of the videos, and scored on those."
             if comparison.is_cross_validated
             else "The held-out videos never entered training."
         )
         notes.append(
-            "Pseudo-labels mark what moves, so the overlap tells a large gain from a small one, and is not J."
+            "Pseudo-labels mark what moves, so this overlap can tell a large gain from a small one, but it is not an "
+            "estimate of J (IoU with true masks)."
         )
     else:
         notes.append(
-            "No video could be held out. That takes two videos in which something moves with the default model, and 64 "
-            "with MaskFormer on the default backbone."
+            "No video could be held out. The default model needs two videos with motion for that, and MaskFormer on "
+            "the default backbone needs 64."
         )
     if validation is None:
         notes.append(
@@ -132,11 +133,9 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
 def _more_videos_block(comparison: Comparison) -> Block:
     (_, quarter), (_, half), (num_videos, whole) = comparison.by_num_videos
     if num_videos < FEW_VIDEOS:
-        verdict = (
-            "These videos are too few to tell. Gains usually go on up to about 30 videos of different scenes."
-        )
+        verdict = "These videos are too few to tell. Gains usually continue up to about 30 videos of different scenes."
     elif whole - half >= LEAST_GAIN:
-        verdict = "Half of the videos would have done worse, so the flow of more videos is likely to pay."
+        verdict = "Half of the videos would have done worse, so more videos are likely to help."
     else:
         share = "A quarter" if whole - quarter < LEAST_GAIN else "Half"
         verdict = (
@@ -163,7 +162,7 @@ def _worst_videos_block(comparison: Comparison | None, agreements: Mapping[str, 
         worst = sorted(comparison.videos.items(), key=lambda video: video[1][1])[:VIDEOS_LISTED]
         yield Block(
             title=title,
-            text="The held-out videos with the lowest overlap. Look at whether your object is what moves in them.",
+            text="These held-out videos have the lowest overlap. Check whether your object is what moves in them.",
             header=("video", "built-in model", "trained model", "gain"),
             rows=[(name, *_figures(*values)) for name, values in worst],
         )

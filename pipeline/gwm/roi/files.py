@@ -45,7 +45,9 @@ def files_of(spec: str) -> dict[str, str]:
     if POLYGONS.fullmatch(spec) and len(re.findall(r"[\d.]+", spec)) > 2 and re.search(r"[,\s]", spec):
         return {}
     if not storage.exists(spec):
-        raise UnitError("there is no such file or folder, and it is no polygon, as 10,20,300,20,300,200")
+        raise UnitError(
+            "there is no such file or folder, and it is not a polygon such as 10,20,300,20,300,200"
+        )
     if not storage.is_folder(root := storage.absolute(spec)):
         return {EVERY_INPUT: root}
     paths = (storage.relative(url, root) for url in storage.list_files(root) if suffix_of(url) in SUFFIXES)
@@ -54,7 +56,9 @@ def files_of(spec: str) -> dict[str, str]:
     for path in sorted((p for p in paths if not SIDE_FILES.search(p)), key=lambda p: suffix_of(p) == ".json"):
         key, url = posixpath.splitext(path)[0], storage.join(root, path)
         if key in files and (suffix_of(url) != ".json" or suffix_of(files[key]) == ".txt"):
-            say_once(f"gwm: {printable(files[key])} is not used, because {printable(path)} has its name.")
+            say_once(
+                f"gwm: {printable(files[key])} is not used, because {printable(path)} has the same name."
+            )
         files[key] = url
     if not files:
         raise UnitError("it has no mask image and no file of polygons")
@@ -97,8 +101,8 @@ def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:
             if each in keys and f"/{each}/" not in f"/{key}/" and each != stem_of(key)
         ]:
             say_once(
-                f"gwm: {option} has two files that fit {printable(name)}: that for {printable(key)} is used, and "
-                f"not that for {printable(rivals[0])}. A file with the input's whole path decides."
+                f"gwm: {option} has two files that fit {printable(name)}: the file for {printable(key)} is used, and "
+                f"not the file for {printable(rivals[0])}. To decide, name a file with the input's whole path."
             )
             return
         if key.isdecimal():
@@ -118,8 +122,8 @@ def say_other_camera(option: str, url: str, names: Sequence[str]) -> None:
     others = [name for name in names if stem_of(url) not in keys_of(name)]
     if 0 < len(others) < len(names):
         say_once(
-            f"gwm: {option} is named like {printable(stem_of(url))}, and is used for {printable(others[0])} too: "
-            "in a folder, each file is only for the videos of its name."
+            f"gwm: {option} is named like {printable(stem_of(url))}, but is used for {printable(others[0])} too. To "
+            "give each video its own region, name a folder with one file for each video."
         )
 
 
@@ -195,5 +199,5 @@ def _polygon(line: str, name: str, *, in_percent: bool) -> list[float]:
     numbers = [float(word.rstrip("%")) / (100 if in_percent else 1) for word in words]
     left, top, right, bottom, *others = numbers
     if not others and (right <= left or bottom <= top):
-        say_once(f"gwm: {printable(shown)}, which is taken for two corners, not for x, y, width and height.")
+        say_once(f"gwm: {printable(shown)}, which is read as two corners, not as x, y, width and height.")
     return numbers if others else [left, top, right, top, right, bottom, left, bottom]

@@ -24,7 +24,9 @@ SLACK = 0.03
 PERCENT_SIDE_PX = 200
 """In a frame with a longer side than this, corners that all stay within 100 look like percent."""
 MOST_TYPED_CORNERS = 100
-STATE_SIZE = "if it was drawn at another size, put that before its corners, as 1920x1080:10,20,300,200"
+STATE_SIZE = (
+    "if it was drawn at another size, put that size before its corners, as in 1920x1080:10,20,300,200"
+)
 
 
 class Misfit(NamedTuple):
@@ -65,7 +67,7 @@ def misfits(region: Roi, size_px: Size, look: Look) -> Iterator[Misfit]:
     elif is_empty:
         yield Misfit(f"covers no pixel of {frame}", is_certain=True)
     elif corners and is_in_pixels(region) and reach.max() <= 100 and max(size_px) > PERCENT_SIDE_PX:
-        yield Misfit(f"is taken in pixels, at the top left of {frame}: write percent as 10%,20%,90%,80%")
+        yield Misfit(f"is read as pixels, at the top left of {frame}: write percent as 10%,20%,90%,80%")
     if has_shape:
         yield from _other_shape(region["size"], size_px, look, frame)
     elif is_in_pixels(region) and abs(look.pixel_aspect - 1) > SLACK:
@@ -85,7 +87,7 @@ def _other_shape(drawn_px: Size, size_px: Size, look: Look, frame: str) -> Itera
     shapes, origin = (stored, stored + math.log(look.pixel_aspect)), f"{drawn_px[1]} x {drawn_px[0]} pixels"
     if all(abs(own - shape) > SLACK for shape in shapes):
         if any(abs(own + shape) <= SLACK for shape in shapes):
-            reason = f"was drawn on {origin}, which is {frame} on its side: draw it as players show the video"
+            reason = f"was drawn on {origin}, which is {frame} rotated by 90 degrees: draw it as players show the video"
             yield Misfit(reason, is_certain=True)
         else:
             yield Misfit(

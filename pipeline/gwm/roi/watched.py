@@ -54,7 +54,7 @@ class RegionsOfInterest:
         try:
             return RegionsOfInterest(json.loads(storage.read_bytes(url)) if output.record.has_roi else {})
         except ValueError as error:
-            raise GwmError(f"{url} is damaged: delete it, and run the command again that made it.") from error
+            raise GwmError(f"{url} is damaged: delete it, and rerun the command that made it.") from error
 
     def keep_in(self, output: Dataset) -> None:
         """Writes them into a begun output; GwmError if they differ for an input that it has, or may have."""
@@ -64,15 +64,16 @@ class RegionsOfInterest:
         if (before := RegionsOfInterest.of(output))._by_option != self._by_option:
             if output.record.has_old_times and before._by_option == self._without_units():
                 say_once(
-                    f"gwm: {printable(output.url)} goes on with decode.roi or decode.ignore in the wrong units, as an "
-                    "earlier version began it: use a new output."
+                    f"gwm: {printable(output.url)} keeps reading decode.roi or decode.ignore in the wrong units, "
+                    "because an earlier version started it so: use a new output."
                 )
                 return
             done = sorted({EVERY_INPUT, *(entry.source for entry in output.table())})
             if changed := [name for name in done if before._of_input(name) != self._of_input(name)]:
                 raise GwmError(
-                    f"{output.url} was made with another decode.roi or decode.ignore"
-                    f"{changed[0] and f' for {changed[0]}'}: choose another output, or the same as then."
+                    f"{output.url} was made with another decode.roi or "
+                    f"decode.ignore{changed[0] and f' for {changed[0]}'}: choose another output, or use the original "
+                    "regions."
                 )
             storage.write_json(url, self._by_option)
 
@@ -135,7 +136,7 @@ class RegionsOfInterest:
             for name in names if regions and EVERY_INPUT not in regions else ():
                 users[key_for(name, regions)].append(name)
             if unused := sorted(regions.keys() - {EVERY_INPUT, *users}):
-                say_once(f"gwm: decode.{option} has a file for {_some(unused)}, and no video is called so.")
+                say_once(f"gwm: decode.{option} has a file for {_some(unused)}, but no video has that name.")
             if without := users.pop(EVERY_INPUT, None):
                 say_once(f"gwm: decode.{option} has no file for {_some(without)}.")
             for key, own in users.items():
@@ -196,7 +197,7 @@ def _misfits(regions: str, titles: tuple[str, ...], size_px: Size, look: Look) -
     ]
     if not any(each.is_certain for each in found) and not _watched(regions, size_px, size_px).any():
         within = f" of {titles[0]}" if json.loads(regions)[0] else ""
-        found.append(Misfit(f"{titles[1]} leaves nothing{within} to look at, so no mask shows anything"))
+        found.append(Misfit(f"{titles[1]} leaves nothing{within} to segment, so all masks are empty"))
     return found
 
 

@@ -88,5 +88,5 @@ def _by_key(
         if key in known or key == EVERY_INPUT:
             by_key[key] += regions.items()
         else:
-            say_once(f"gwm: zones has a file for {printable(key)}, and no video is called so.")
+            say_once(f"gwm: zones has a file for {printable(key)}, but no video has that name.")
     return dict(by_key)

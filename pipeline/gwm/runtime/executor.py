@@ -28,7 +28,7 @@ Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
 Pending = Iterable[Any] | Callable[[], Iterable[Any]]
 """The units to do, or a function that lists those that are still to do. Only a function allows retries."""
 
-UNITS_COUNTED = 10_000
+UNITS_COUNTED = 2_500
 """Without Ray, this many units are listed before the first one runs, so that progress knows the total."""
 MAX_ROUNDS_WITHOUT_PROGRESS = 5
 """A healthy worker that starts late may get no unit in the first rounds."""

@@ -92,9 +92,9 @@ def failure_sentence(error: BaseException) -> GwmError | None:
         return GwmError(_no_progress(str(error)))
     if isinstance(error, OutOfMemoryError):
         return GwmError(
-            "A worker was stopped because its machine ran out of memory, again and again. What is finished stays, "
-            "and a rerun goes on with less: fewer workers (num_actors in placement, or num_workers of gwm train), or "
-            "in gwm segment a lower batch_size or chunk_images."
+            "Workers were repeatedly killed because their machine ran out of memory. Completed shards are saved. "
+            "Rerun the command with fewer workers (num_actors in placement, or num_workers of gwm train), or for gwm "
+            "segment with a lower batch_size or chunk_images."
         )
     if said := re.findall(r"GwmError: (.+)", str(error)):  # in the text of an actor that could not start
         return GwmError(said[-1])
@@ -108,9 +108,9 @@ def failure_sentence(error: BaseException) -> GwmError | None:
         return GwmError(f"{_workers(str(error))} could not start: {raised.rstrip('.')}.")
     if isinstance(error, RayActorError | WorkerCrashedError):
         return GwmError(
-            f"{_workers(str(error))} died, and died again when the work was repeated: the memory of the machine or a "
-            "crash in a library are the usual causes, and Ray's logs have the details. What is finished stays, and "
-            "a rerun goes on."
+            f"{_workers(str(error))} died, and died again when the work was repeated. The usual causes are too little "
+            "memory or a crash in a library; Ray's logs have the details. Completed shards are saved. Rerun the "
+            "command to resume."
         )
     return None
 
@@ -123,8 +123,8 @@ def _no_progress(message: str) -> str:
     seconds = re.search(r"timeout: (\d+)s", message)
     what = f"{busy[0]} hangs" if busy else f"{waiting[0]} gets no worker" if waiting else "the cluster hangs"
     return (
-        f"Nothing moved for {seconds[1] if seconds else '?'} s (placement.no_progress_timeout_s): {what}. "
-        "What is finished stays, and a rerun goes on."
+        f"The job made no progress for {seconds[1] if seconds else '?'} s (placement.no_progress_timeout_s): {what}. "
+        "Completed shards are saved. Rerun the command to resume."
     )
 
 

@@ -188,7 +188,9 @@ class JobRun:
                     ledger.add(outcome.entry)
                     self.progress.forget(outcome.entry.unit)
                 elif outcome.reason:
-                    say(f"gwm: {outcome.source} is left for the next run: {outcome.reason}.")
+                    say(
+                        f"gwm: {outcome.source} is skipped, and the next run tries it again: {outcome.reason}."
+                    )
                 for note in outcome.notes:
                     say_once(note)
                 self.totals.add(outcome)

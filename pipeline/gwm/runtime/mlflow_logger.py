@@ -97,7 +97,10 @@ class MlflowLogger:
             return MlflowLogger(None)
         if not uri:
             if not storage.is_local(output):
-                say("gwm: not tracked: output is not on this machine; tracking.uri= names an MLflow server.")
+                say(
+                    "gwm: not tracked: the output is not on this machine, so name an MLflow server "
+                    "with tracking.uri=."
+                )
                 return MlflowLogger(None)
             os.makedirs(output, exist_ok=True)  # noqa: PTH103
             uri = f"sqlite:///{output}/{OWN_STORE}"
@@ -197,7 +200,7 @@ class MlflowLogger:
                     step=step,
                     is_new=is_new,
                 )
-                inform(f"gwm: MLflow has the segmenter as models:/{log_segmenter(run, files)}")
+                inform(f"gwm: the model is stored in MLflow as models:/{log_segmenter(run, files)}")
             is_stored.set()
 
         self._put(log)
@@ -205,7 +208,7 @@ class MlflowLogger:
         if is_stored.is_set():
             return None
         reason = self._last_error or f"MLflow took longer than {MODEL_TIMEOUT_S:.0f} s"
-        say(f"gwm: the segmenter was not stored in MLflow ({reason}); the same command tries again.")
+        say(f"gwm: the model was not stored in MLflow ({reason}); rerun the command to try again.")
         return reason
 
     def set_tags(self, tags: Mapping[str, object]) -> None:
@@ -302,7 +305,7 @@ class MlflowLogger:
             try:
                 request()
             except Exception as error:
-                reason = missing_package(error) or f"{type(error).__name__}: {first_line(error)}"
+                reason = missing_package(error) or _cause(error)
                 self._last_error = without_secrets(reason)
                 if is_refusal(error):
                     return False
@@ -348,3 +351,13 @@ def link_scored(logger: MlflowLogger, job: Job[EvaluateConfig]) -> None:
     elif masks_url is not None and (masks := Dataset.found(masks_url)):
         logger.log_dataset(masks.url, masks.table(), context="evaluation")
         logger.use_model(str(masks.record.text("model_sha256")))
+
+
+def _cause(error: BaseException) -> str:
+    """The system's own words for a failed connection, which MLflow wraps several times; else the error's first line."""
+    inner: BaseException | None = error
+    while inner is not None:
+        if isinstance(inner, OSError) and isinstance(inner.strerror, str):
+            return f"{inner.strerror}: {inner.filename}" if inner.filename else inner.strerror
+        inner = inner.__cause__ or inner.__context__
+    return f"{type(error).__name__}: {first_line(error)}"

@@ -119,7 +119,7 @@ COUNTERS = {
     "gwm_stage_seconds": "Time that workers spent in a stage.",
 }
 GAUGES = {
-    "gwm_progress": "Units of work that the running command has behind it.",
+    "gwm_progress": "Units of work that the running command has finished.",
     "gwm_progress_total": "Units of work that the running command has in all, where that is known.",
     "gwm_loss": "Training loss of the latest logged step.",
 }
@@ -277,7 +277,8 @@ class JobProgress(Progress):
             if folder and not self.frames_were_asked:
                 count = "a folder" if kinds["frames"] == 1 else f"{kinds['frames']:,} folders"
                 say_once(
-                    f"gwm: {count} of numbered pictures counted as a video ({folder}); frames=false changes that."
+                    f"gwm: {count} of numbered images counted as a video ({folder}); frames=false reads them as still "
+                    "images."
                 )
 
     def _counted_as(self) -> tuple[float, str] | None:

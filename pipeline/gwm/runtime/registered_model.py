@@ -143,7 +143,8 @@ def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
     server = tracking_uri(tracking)
     if server in (None, "", "none"):
         raise GwmError(
-            f"{model} is a name in an MLflow server: tracking.uri= or MLFLOW_TRACKING_URI says in which."
+            f"{model} is a name in MLflow's model registry: give the server's address with tracking.uri= or "
+            "MLFLOW_TRACKING_URI."
         )
     with _explained(model, server):
         return find_model(model, server), server

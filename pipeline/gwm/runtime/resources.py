@@ -78,9 +78,9 @@ def say_device(config: Any) -> None:
     machines = machines_at(ClusterPlacement(address=config.placement.address))
     resource = "GPU" if place.num_gpus else "CPU"
     number, has_gpus = _sum(machines, resource), _sum(machines, "GPU") > 0
-    hint = " (device=cpu takes the CPUs)" if place.num_gpus else ""
+    hint = " (device=cpu uses the CPUs)" if place.num_gpus else ""
     if not has_gpus:
-        hint = "; no GPU was found (device=cuda insists on one)"
+        hint = "; no GPU was found (device=cuda requires one)"
     if not number:
         say_once(f"gwm: computing on {resource}s, once the Ray cluster has any.", logging.INFO)
         return

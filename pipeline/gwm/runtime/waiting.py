@@ -49,7 +49,7 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
     Meanwhile a pending task tells the cluster's autoscaler, if it has one, which machine to start.
     """
     wanted = {"cuda": ["GPU"], "cpu": ["CPU"], "auto": ["GPU", "CPU"]}[device]
-    advice = " device=cpu asks for CPUs at once." * (device == "auto")
+    advice = " With device=cpu, gwm does not wait for a GPU." * (device == "auto")
     what = f"a machine with a {' or else a '.join(wanted)}"
     demands: list[Any] = []
     began_s = said_s = time.monotonic()

@@ -118,7 +118,7 @@ def _errors_of(url: str) -> Iterator[None]:
         OSError,
     ) as error:
         reason = f"it lacks {error}" if isinstance(error, KeyError) else first_line(error)
-        raise UnitError(f"{url} is no file of COCO, LabelMe or YOLO that can be read: {reason}") from error
+        raise UnitError(f"{url} is not a readable COCO, LabelMe or YOLO file: {reason}") from error
 
 
 def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
@@ -209,7 +209,7 @@ def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
     if any(len(outline) < 6 for outline in outlines):
         raise UnitError(f"{path} {ONLY_A_BOX}")
     if any(np.abs(outline).max() > 2 for outline in outlines):
-        raise ValueError("its corners are no fractions of the image's sides")
+        raise ValueError("its corners are not fractions of the image's sides")
     # An odd last number is a confidence.
     polygons = [(each[: len(each) // 2 * 2] * YOLO_SIZE_PX[0]).tolist() for each in outlines]
     rle = encode_mask(_filled(polygons, YOLO_SIZE_PX)) if polygons else _nothing(YOLO_SIZE_PX)
@@ -220,7 +220,7 @@ def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
 def _check_finite(corners: Any) -> None:
     values = np.asarray(corners, np.float64)
     if len(wrong := values[~(np.abs(values) < FARTHEST_PX)]):
-        raise ValueError(f"a corner is at {wrong[0]:g}, which is no place in an image")
+        raise ValueError(f"a corner is at {wrong[0]:g}, which is not a position in an image")
 
 
 def _beside(path: str, name: str) -> str:

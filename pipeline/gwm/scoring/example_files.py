@@ -120,7 +120,9 @@ def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
         if mask.is_used and not (mask.may_be_photograph and _stem(mask.path) in have_masks)
     )
     if masks and (count := len(images) - len(masks)):
-        say_once(f"gwm: {count:,} of the images among the examples are photographs, and no masks.")
+        say_once(
+            f"gwm: {count:,} of the files among the examples are ordinary images, not masks, and are left out."
+        )
     return masks
 
 
@@ -164,11 +166,14 @@ def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
     are_unlabelled = len(used) > MOST_EXAMPLES or (used[0].is_annotation and 2 * count > len(used))
     if are_unlabelled:
         say_once(
-            f"gwm: {count:,} of the {len(used):,} images of the examples have no annotation: so many count as not "
-            "labelled, and are left out."
+            f"gwm: {count:,} of the {len(used):,} images of the examples have no annotation. Because they are so "
+            "many, they count as not labelled, and are left out."
         )
     elif count:
-        say_once(f"gwm: {count} of the {len(used)} examples are empty, and so teach that nothing is there.")
+        say_once(
+            f"gwm: {count} of the {len(used)} examples are empty, so they train the model to find nothing in such "
+            "images."
+        )
     return (mask._replace(is_used=False) if are_unlabelled and is_empty(mask) else mask for mask in masks)
 
 

@@ -147,8 +147,8 @@ def _found_layout(data: str) -> str:
     fitting = _fitting(data)
     if not fitting:
         raise GwmError(
-            f"There is no ground truth in {data} as gwm knows it: photographs in {data}/images and their masks in "
-            f"{data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or tracks in VIDEO.txt."
+            f"There is no ground truth in {data} in a layout that gwm knows: images in {data}/images and their masks "
+            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or tracks in VIDEO.txt."
         )
     if len(fitting) == 1 or fitting[0] == "davis2016":
         return fitting[0]
@@ -157,8 +157,8 @@ def _found_layout(data: str) -> str:
         if videos & set(LAYOUTS[name].official):
             return name
     raise GwmError(
-        f"{data} may be two things: add dataset=segtrackv2 where every frame has ground truth, or dataset=fbms59 where "
-        "only some have."
+        f"{data} fits two layouts: add dataset=segtrackv2 if every frame has ground truth, or dataset=fbms59 if only "
+        "some have."
     )
 
 

@@ -36,7 +36,9 @@ def check_inputs(config: EvaluateConfig) -> None:
     if config.model is None and (config.images or config.flow):
         raise GwmError("images= and flow= name the frames that model= segments: give model= too.")
     if config.refine.use_flow and not (config.model and config.flow):
-        raise GwmError("refine.use_flow=true refines the masks of model= by the flow of flow=: give both.")
+        raise GwmError(
+            "refine.use_flow=true refines a model's masks with optical flow: give both model= and flow=."
+        )
     if config.images and config.flow and not config.refine.use_flow:
         raise GwmError("Give either images= or flow= as the frames to segment, not both.")
 

@@ -31,7 +31,10 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
     given.pop("backbone.weights", None)
     if differing := [key for key in given if key not in MAY_DIFFER]:
         values = "; ".join(f"{key}: there {found[key]}, here {wanted[key]}" for key in differing)
-        raise GwmError(f"initial_model={model.url} is another segmenter ({values}): leave these options out.")
+        raise GwmError(
+            f"initial_model={model.url} is a different network from the one that the options describe ({values}): "
+            "leave these options out."
+        )
     if not given:
         return copy.deepcopy(segmenter)
     of_backbone = {key.partition(".")[2]: given.pop(key) for key in [*given] if "." in key}

@@ -156,8 +156,8 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
     if training.fraction_read < 1:
         say(
             f"gwm: training reads {100 * training.fraction_read:.3g} % of the {flow.num_frames:,} frames: "
-            f"{job.config.num_steps:,} steps (num_steps) of {job.config.batch_size} (batch_size). gwm prepare "
-            "max_frames=N computes less flow."
+            f"{job.config.num_steps:,} steps (num_steps) of {job.config.batch_size} frames (batch_size). To compute "
+            "less flow next time, give gwm prepare max_frames=N."
         )
     with run.start(job, training.workload, unit="steps", total=job.config.num_steps) as running:
         if running.is_main:

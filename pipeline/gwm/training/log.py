@@ -67,7 +67,7 @@ class TrainingLog:
         if "state" in event:
             self._follow(event["state"])
             if event.get("begins") and self.state.step:
-                inform(f"gwm: training goes on from step {self.state.step}.")
+                inform(f"gwm: training resumes from step {self.state.step}.")
         elif "prepared" in event:
             self._prepare(event["prepared"], event["total"])
         elif "reached" in event:
@@ -76,7 +76,7 @@ class TrainingLog:
         elif "values" in event:
             self._log(event["values"])
         elif event.get("saved"):
-            inform(f"gwm: a checkpoint of step {event['saved']} is saved.")
+            inform(f"gwm: saved a checkpoint at step {event['saved']}.")
         elif "picture" in event:
             name = f"pictures/step_{event['step']:06d}.jpg"
             storage.write_bytes(storage.join(self.output, name), event["picture"])

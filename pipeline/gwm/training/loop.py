@@ -237,7 +237,7 @@ class Rank:
             now = (
                 f"fell back to step {state.step}"
                 if checkpoint
-                else "no other is whole, so it starts at step 0"
+                else "no other checkpoint is intact, so training starts at step 0"
             )
             state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
         return state

@@ -72,8 +72,10 @@ def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]
     """The result of a validation, from the agreement of each video in which something moves."""
     if not scores:
         return {
-            "warning": "No moving object was seen in the frames that were checked, so the masks may show anything: "
-            "look at them, and for very slow objects run gwm prepare with decode.stride=5, then gwm train."
+            "warning": (
+                "No moving object was seen in the frames that were checked, so the masks may show anything: inspect "
+                "them, and for very slow objects run gwm prepare with decode.stride=5, then gwm train."
+            )
         }
     return judged(scores, advice_for(is_residual=is_residual))
 
@@ -81,8 +83,8 @@ def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]
 def advice_for(*, is_residual: bool) -> str:
     """What to try where a segmenter fails on videos that it has learned from."""
     if not is_residual:
-        return "learn anew with the default segmenter, and without a model to start from"
+        return "train again with the default architecture, and without a model to start from"
     return (
-        "look at them, and correct a few with gwm review; or learn longer and from better flow (gwm adapt into a new "
+        "inspect them, and correct a few with gwm review; or train longer and on better flow (gwm adapt into a new "
         "output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
     )

@@ -270,21 +270,21 @@ def test_the_torchvision_names_of_a_princeton_file_carry_its_values() -> None:
         assert torch.equal(state[ours], stored[f"module.{theirs}"].float())
 
 
-def test_weights_by_name_are_torchvisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    torch.manual_seed(1)
-    state = raft_small(weights=None).state_dict()
+def test_weights_by_name_are_torchvisions(
+    tmp_path: Path, random_weights: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = []
 
-    def get_state_dict(
-        weights: Raft_Small_Weights, *args: object, **kwargs: object
-    ) -> dict[str, torch.Tensor]:
-        asked.append(weights)
-        return state
+    def download(url: str, destination: str, hash_prefix: str, **_: object) -> None:
+        asked.append(url)
+        assert hash_prefix in url
+        Path(destination).write_bytes(Path(random_weights["raft_small"]).read_bytes())
 
-    monkeypatch.setattr(Raft_Small_Weights, "get_state_dict", get_state_dict)
-    for weights in ("pretrained", "C_T_V1", "Raft_Small_Weights.C_T_V2"):
+    monkeypatch.setattr(torch.hub, "get_dir", tmp_path.as_posix)
+    monkeypatch.setattr(torch.hub, "download_url_to_file", download)
+    for weights in ("pretrained", "C_T_V1", "Raft_Small_Weights.C_T_V2"):  # the last is the first
         load_flow_estimator("raft_small", weights)
-    assert asked == [Raft_Small_Weights.DEFAULT, Raft_Small_Weights.C_T_V1, Raft_Small_Weights.C_T_V2]
+    assert asked == [Raft_Small_Weights.DEFAULT.url, Raft_Small_Weights.C_T_V1.url]
 
 
 def test_weights_by_url_are_fetched_once(

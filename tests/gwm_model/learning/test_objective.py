@@ -123,7 +123,7 @@ def test_shapes_names_and_values_are_checked() -> None:
     with pytest.raises(ValueError, match="No such objective"):
         motion_loss(masks, masks, objective="mixed")  # type: ignore[arg-type]
     for values in ({"height_px": 480}, {"width_px": 854}, {"motion_weight": -1.0}):
-        with pytest.raises(ValueError, match=r"height_px and width_px|motion_weight"):
+        with pytest.raises(ValueError, match=r"height_px and objective.width_px|motion_weight"):
             ObjectiveConfig(**values)
 
 

@@ -87,33 +87,48 @@ def test_words_without_a_key_are_places(typed: Any, line: str, values: dict[str,
 @pytest.mark.parametrize(
     ("line", "sentence"),
     [
-        ("segment", "IN is missing: it is gwm segment IN OUT, and gwm segment --help has examples."),
-        ("segment masks photos", "The input comes first, and that is photos: gwm segment photos masks."),
-        ("segment old photos", "The input comes first, and that is photos: gwm segment photos old."),
-        ("train model flow", "The input comes first, and that is flow: gwm train flow model."),
-        ("evaluate photos old", "The input comes first, and that is old: gwm evaluate old photos."),
-        ("segment old out", "old was made by gwm: give the photographs or videos themselves."),
+        ("segment", "IN is missing: the usage is gwm segment IN OUT, and gwm segment --help has examples."),
+        (
+            "segment masks photos",
+            "The input comes first, so photos should be the first argument: gwm segment photos masks.",
+        ),
+        (
+            "segment old photos",
+            "The input comes first, so photos should be the first argument: gwm segment photos old.",
+        ),
+        (
+            "train model flow",
+            "The input comes first, so flow should be the first argument: gwm train flow model.",
+        ),
+        (
+            "evaluate photos old",
+            "The input comes first, so old should be the first argument: gwm evaluate old photos.",
+        ),
+        ("segment old out", "old was made by gwm and is an output, not an input"),
         (
             "segment notes.txt out",
-            "notes.txt is read as a list of photographs and videos, and there is no 'Dear diary,'.",
+            "notes.txt is read as a list of images and videos, and there is no 'Dear diary,'.",
         ),
-        ("segment photos photos/", "photos is both input and output: name a new folder, as photos-masks."),
+        (
+            "segment photos photos/",
+            "photos is both input and output: name a new folder, such as photos-masks.",
+        ),
         (
             "segment photos photos/masks",
-            "photos/masks lies in photos, where the next run would take results for inputs: ",
+            "photos/masks lies in photos, where the next run would read the results as inputs: ",
         ),
-        ("segment . masks", "name a folder beside it, as ../here-masks."),
+        ("segment . masks", "name a folder beside it, such as ../here-masks."),
         (
             "segment cat.mp4 .",
-            ". has files of yours, as cat.mp4, that results could replace: name a new folder, as cat-",
+            ". has files of yours, such as cat.mp4, that results could overwrite: name a new folder, such as cat-",
         ),
         (
             "segment photos/a.jpg mask.png",
-            "The output is a folder, and no file like mask.png: name one, as photos/a-masks.",
+            "The output must be a folder, not a file like mask.png: name a folder, such as photos/a-masks.",
         ),
         (
             "train flow notes.txt",
-            "The output is a folder, and no file like notes.txt: name one, as flow-model.",
+            "The output must be a folder, not a file like notes.txt: name a folder, such as flow-model.",
         ),
         (
             "segment photos masks model",
@@ -121,16 +136,16 @@ def test_words_without_a_key_are_places(typed: Any, line: str, values: dict[str,
         ),
         (
             "segment cat.mp4 notes.txt out",
-            "gwm segment takes one input: put a pattern in quotes, as 'photos/*.jpg', or",
+            "gwm segment takes one input: put a pattern in quotes, such as 'photos/*.jpg', or",
         ),
         ("segment photos masks modle=model", "Unknown key 'modle': did you mean 'model'?"),
         ("segment photos masks --model model", "Write model=…, not --model."),
         ("segmnet photos masks", "No such command 'segmnet'. Did you mean 'segment'?"),
         (
             "export old masks.tar",
-            "format= is missing, and masks.tar does not tell it: gwm export --help",
+            "format= is missing, and the name masks.tar does not imply a format",
         ),
-        ("segment s3://bucket", "Give an output too: there is no path beside s3://bucket."),
+        ("segment s3://bucket", "Name an output too: gwm cannot derive one from s3://bucket."),
     ],
 )
 def test_a_mistake_ends_in_one_sentence_and_nothing_is_written(typed: Any, line: str, sentence: str) -> None:

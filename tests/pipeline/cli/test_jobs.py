@@ -114,7 +114,7 @@ def test_what_only_the_cluster_can_refuse_is_one_sentence_and_1(cluster: Cluster
         refused = cluster.gwm(*cluster.submit, **environment)
         assert refused.returncode == 1
         (sentence,) = refused.stderr.splitlines()
-        assert "wants its token" in sentence
+        assert "requires a token" in sentence
         assert cluster.running.environment["RAY_AUTH_TOKEN"] not in sentence
 
 
@@ -133,7 +133,7 @@ def test_a_stopped_training_goes_on_where_it_was(cluster: Cluster, rendered_flow
     subprocess.run([ray, "job", "stop", job.stdout.strip()], check=True, env=environment)
     resumed = cluster.gwm("submit", *words, "--follow")
     assert resumed.returncode == 0, resumed.stdout
-    assert re.search(r"training goes on from step [1-9]\d*\.", resumed.stdout + resumed.stderr)
+    assert re.search(r"training resumes from step [1-9]\d*\.", resumed.stdout + resumed.stderr)
 
 
 PLACES = ["prepare", "videos=s3://b/v", "output=s3://b/f"]

@@ -48,7 +48,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             "flow",
             "model",
             (
-                "A model that has learned from flow, in 4 min.",
+                "Trained a model on flow, in 4 min.",
                 "Nothing failed; the results are in model.",
                 "Next: gwm segment 'my videos' 'my videos-masks' model=model",
             ),
@@ -58,7 +58,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             "photos",
             "masks",
             (
-                "Masks of 998 photographs, in 4 min.",
+                "Masks of 998 images, in 4 min.",
                 "2 failures: masks/report.html says why.",
                 "Open masks/report.html",
             ),
@@ -69,7 +69,8 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             "masks.json",
             (
                 "masks as coco, in 4 min.",
-                "Left out: 1 image without a mask and 3 images below min_quality.",
+                "Left out: 1 image without a mask and 3 images below min_quality. The column error of the mask "
+                "shards says why.",
                 "Open masks.json",
             ),
         ),

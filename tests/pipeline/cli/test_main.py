@@ -184,4 +184,4 @@ def test_an_interrupted_command_says_that_a_rerun_continues(number: signal.Signa
     os.kill(process.pid, number)
     _, told = process.communicate(timeout=60)
     assert process.returncode == 130
-    assert told == "gwm: interrupted; the same command goes on where this one stopped.\n"
+    assert told == "gwm: interrupted. Rerun the same command to resume.\n"

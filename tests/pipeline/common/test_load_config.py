@@ -53,7 +53,7 @@ def test_texts_stay_as_they_are_and_numbers_are_numbers(text: str, tmp_path: Pat
     [
         ("estimate_flow.gap=[1]", "Unknown key 'estimate_flow.gap': did you mean 'estimate_flow.gaps'?"),
         ("outptu=x", "Unknown key 'outptu': did you mean 'output'?"),
-        ("decode.zzz=1", "Unknown key 'decode.zzz': choose clip_frames, end_s, fps,"),
+        ("decode.zzz=1", "Unknown key 'decode.zzz': choose clip_column, clip_frames, end_s, fps,"),
         ("decode=1", "'decode' is a section"),
         ("decode.stride=fast", "Wrong value for 'decode.stride': Input should be a valid integer"),
         (

@@ -116,7 +116,7 @@ def test_an_outage_is_waited_for_and_said(
         assert len(list(storage.list_files(f"{bucket}/outage"))) == 5
     assert proxy.counts["outage"] == 1
     (said,) = capsys.readouterr().err.splitlines()
-    assert f"{proxy.endpoint} is out (" in said
+    assert f"{proxy.endpoint} is unavailable (" in said
 
 
 def test_an_upload_that_the_server_forgot_begins_anew(through: Through, bucket: str) -> None:

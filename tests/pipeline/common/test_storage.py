@@ -219,12 +219,8 @@ def test_storage_that_does_not_let_us_in(
 @pytest.mark.usefixtures("s3_server")
 def test_a_missing_bucket_is_named() -> None:
     url = "s3://no-such-bucket-here/x"
-    for attempt in (
-        lambda: storage.write_bytes(url, b""),
-        lambda: storage.create_bytes(url, b""),
-        lambda: list(storage.list_files(url)),
-        lambda: storage.read_bytes(url),
-    ):
+    # Writing is left out: some versions of SeaweedFS create the bucket then.
+    for attempt in (lambda: list(storage.list_files(url)), lambda: storage.read_bytes(url)):
         with pytest.raises(GwmError, match=f"There is no bucket for {url}"):
             attempt()
 

@@ -49,7 +49,7 @@ def test_a_ledger_that_lies_or_is_damaged_is_rewritten_and_the_shards_stay(datas
     entries, shards = dataset.entries(), set(dataset.shards())
     (part,) = ledger.part_urls(dataset.url)
     for lie, said in (
-        ([replace(entries[0], num_rows=99), *entries[1:]], "has 100 rows, the ledger says 99"),
+        ([replace(entries[0], num_rows=99), *entries[1:]], "has 100 rows, the manifest says 99"),
         (None, "parquet: damaged"),
     ):
         if lie is None:

@@ -171,7 +171,7 @@ def test_masks_of_an_earlier_version_have_no_quality(tmp_path: Path) -> None:
     names = [name.replace("quality", "foreground_score") for name in table.schema.names]
     masks = written_masks(tmp_path / "masks", table.rename_columns(names))
     assert exported("png", tmp_path / "png", masks=masks)["images"] == 1
-    with pytest.raises(GwmError, match=r"min_quality=0\.5 needs masks that say their quality"):
+    with pytest.raises(GwmError, match=r"min_quality=0\.5 needs the column quality"):
         exported("png", tmp_path / "none", masks=masks, min_quality=0.5)
     assert not (tmp_path / "none").exists()
 
@@ -270,8 +270,8 @@ def test_a_bucket_in_and_a_bucket_out(s3: Any, inputs: Path, tiny_model: str) ->
     ("values", "said"),
     [
         ({"format": "cocoa", "masks": "m"}, r"format=cocoa is not known: it is one of cutouts, .* onnx\."),
-        ({"format": "coco"}, r"format=coco is made of masks: give masks= and none of the others\."),
-        ({"format": "flo", "masks": "m"}, r"format=flo is made of flow"),
+        ({"format": "coco"}, r"format=coco is exported from masks: give masks= and no other source\."),
+        ({"format": "flo", "masks": "m"}, r"format=flo is exported from flow"),
         ({"format": "coco", "masks": "/none"}, r"There is no mask in /none: gwm segment makes it"),
         ({"format": "onnx", "model": "/none"}, r"There is no folder /none"),
     ],
@@ -292,5 +292,5 @@ def test_masks_that_do_not_fit_a_format_or_the_images_are_refused(
         exported("davis", tmp_path / "davis", masks=video_masks.url, images=str(tmp_path / "videos"))
     make_frame_folder("other/horse")
     twins = Masks(tmp_path / "videos", tmp_path / "masks", tiny_model)
-    with pytest.raises(GwmError, match=r"horse and .*horse would lie in one folder, horse"):
+    with pytest.raises(GwmError, match=r"horse and .*horse would both be exported to the folder horse"):
         exported("davis", tmp_path / "davis", masks=twins.url, images=twins.images)

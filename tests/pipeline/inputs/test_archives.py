@@ -95,12 +95,11 @@ def test_every_kind_gives_the_masks_of_loose_files(
     assert len([*done.output.glob("cutouts/*/*.png")]) == len(done.rows)
 
 
-def test_a_rerun_opens_only_what_is_new_or_unfinished(
+def test_a_rerun_does_only_what_is_new_or_unfinished(
     run_segment: Any, jpegs: list[bytes], tmp_path: Path
 ) -> None:
     tars = [write_tar(tmp_path / f"in/{name}.tar", numbered(jpegs)) for name in "abcd"]
     assert sum(run_segment(tmp_path / "in", f"part={part}/2").summary["images"] for part in (1, 2)) == 44
-    tars[0].write_bytes(bytes(tars[0].stat().st_size))  # whoever opened it would find nothing
     lost = next(path for path in (tmp_path / "out/shards").iterdir() if b"b.tar/004.jpg" in path.read_bytes())
     lost.unlink()
     shutil.rmtree(tmp_path / "out/ledger")

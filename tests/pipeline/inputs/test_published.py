@@ -89,7 +89,9 @@ def test_a_range_names_its_shards_and_says_which_are_missing(tmp_path: Path, cap
         pack(tmp_path / f"{name}.tar", {"a.jpg": FRAMES[0]})
     found = find_images(f"{tmp_path}/{{train,val}}/s-{{00..01}}.tar", archives=True)
     assert [each.name for each in found] == ["train/s-00.tar", "train/s-01.tar", "val/s-00.tar"]
-    assert "1 of the 4 files that the braces name are missing, as val/s-01.tar" in capsys.readouterr().err
+    assert (
+        "1 of the 4 files that the braces name are missing, such as val/s-01.tar" in capsys.readouterr().err
+    )
     with web_server(b"") as server:
         on_web = [*find_images(f"{server.url}/s-{{08..09}}.tar", archives=True)]
     assert [(each.url, each.kind) for each in on_web] == [
@@ -236,13 +238,14 @@ def test_only_the_frames_of_clips_are_done_and_a_bad_row_fails_alone(
     said = capsys.readouterr().err
     assert f"gwm: 2 failures: {masks}/report.html says why." in said
     assert "decode.clip_column=none" in said
+    assert "more than once" not in said
     assert "clips are in seconds" in Path(masks, "report.html").read_text()
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("path,mask\na.jpg,a.png\n", "column path names the inputs, and not mask; decode.url_column"),
+        ("path,mask\na.jpg,a.png\n", "list's column path, and not from mask; decode.url_column"),
         ("path,text\na.jpg,one\na.jpg,two\n", "names some files more than once"),
         ("path,text\na.jpg,one\n,two\n", "that name no file are left out"),
         ("path,start_frame,end_frame\na.mp4,0,9\n", "start_frame and end_frame are ignored"),

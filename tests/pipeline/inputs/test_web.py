@@ -55,7 +55,7 @@ def test_no_entry_ends_the_job(run_segment: Any, jpegs: list[bytes], tmp_path: P
             f"{server.url}/busy.jpg": "answers 503",
             f"{server.url}/slow.jpg": "took longer than decode.url_timeout_s (2 s)",
             f"{server.url}/drips.jpg": "took longer than decode.url_timeout_s (2 s)",
-            f"{server.url}/dead.jpg": "gave no whole answer",
+            f"{server.url}/dead.jpg": "sent an incomplete response",
             f"{server.url}/page.jpg": "is not an image",
             f"{server.url}/huge.jpg": "has more than 33,554,432 bytes",
             "http://127.0.0.1:1/closed.jpg": "cannot reach the server",

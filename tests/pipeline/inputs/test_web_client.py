@@ -187,7 +187,7 @@ def test_proxies(
         headers["Proxy-Authorization"] and not headers["Authorization"] for _, headers in private.requests
     )
     private.answers["public.example:443"] = [(407, {})]
-    with pytest.raises(ProxyError, match="wants a user"):
+    with pytest.raises(ProxyError, match="requires a user"):
         read("https://public.example/a.mp4")
     with socket.socket() as deaf:
         deaf.bind((PRIVATE, 0))
@@ -204,7 +204,7 @@ def test_a_host_is_left_alone_for_as_long_as_it_asks(
     public.answers["/a.jpg"] = [(429, {"Retry-After": "1"})]
     public.answers["/c.jpg"] = [(503, {"Retry-After": "Fri, 01 Jan 2100 00:00:00 GMT"})]
     a, b, _, d = fetch_all([f"{public.url}/{name}.jpg" for name in "abcd"], timeout_s=0.9, max_bytes=100)
-    assert ("429" in str(a), b, "asks for a pause" in str(d)) == (True, b"public", True)
+    assert ("429" in str(a), b, "asks gwm to wait" in str(d)) == (True, b"public", True)
     assert public.requests[1][0] - public.requests[0][0] >= 1
     assert "/d.jpg" not in public.asked
 

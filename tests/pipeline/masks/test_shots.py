@@ -97,4 +97,4 @@ def test_a_video_of_single_frames_teaches_nothing(stages, tmp_path):
         cv2.imwrite(str(folder / f"{number}.png"), FRAMES[begin][..., ::-1])
     (outcome,) = stages.run(stages.config(frames=True))
     assert (outcome.status, outcome.num_pairs) == ("quarantined", 0)
-    assert outcome.reason == "slides has a cut between all its frames, so there is no motion to learn from"
+    assert outcome.reason == "slides has a cut between all its frames, so there is no motion to train on"

@@ -126,7 +126,7 @@ def test_lists_as_other_programs_save_them(tmp_path: Path, name: str) -> None:
     [
         ("a.txt", "a.jpg\ncafé.jpg\n".encode("cp1252"), "line 2 is not UTF-8. Save it as UTF-8"),
         ("a.csv", "path\na.jpg\n".encode("utf-16-le"), "line 1 is not UTF-8. Save it as UTF-8"),
-        ("a.parquet", {"image": [{"bytes": b"x", "path": "a.jpg"}]}, "its column image has pictures"),
+        ("a.parquet", {"image": [{"bytes": b"x", "path": "a.jpg"}]}, "its column image holds images"),
     ],
 )
 def test_lists_that_cannot_be_read_say_why(tmp_path: Path, name: str, content: object, reason: str) -> None:
@@ -162,7 +162,7 @@ def test_side_files_thumbnails_and_waste_are_no_inputs_unless_they_are_named(tmp
     touch(tmp_path, "IMG_1.jpg", "._IMG_1.jpg", ".DS_Store", "@eaDir/IMG_1.jpg/SYNOPHOTO_M.jpg")
     touch(tmp_path, ".Trash-1000/files/old.jpg", "__MACOSX/._IMG_1.jpg", "sub/.thumbnails/x.png")
     assert kinds(find_images(str(tmp_path))) == {"IMG_1.jpg": "image"}
-    assert "left out 5 files hidden or in folders of thumbnails or waste" in capfd.readouterr().err
+    assert "left out 5 files hidden or in folders of thumbnails or trash" in capfd.readouterr().err
     assert kinds(find_images(str(tmp_path / "sub/.thumbnails"))) == {"x.png": "image"}
     assert kinds(find_images(f"{tmp_path}/**/.thumbnails/*")) == {"sub/.thumbnails/x.png": "image"}
 
@@ -183,7 +183,7 @@ def test_numbered_pictures_of_different_things_are_photographs(tmp_path: Path, c
     film = tmp_path / "film"
     pictures(film, numbered("{}.png"))
     assert kinds(find_images(str(film))) == {"film": "frames"}
-    assert f"the numbered pictures in {film} are taken for videos; frames=false" in capfd.readouterr().err
+    assert f"the numbered images in {film} are treated as videos; frames=false" in capfd.readouterr().err
 
 
 def test_a_name_in_another_encoding_is_found(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from gwm.config import SegmentConfig
 from gwm.datasets import to_do
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Input
-from gwm.media.sources import Kind, Source
+from gwm.inputs.kinds import Kind, Source
 from gwm.run import uses_ray
 from gwm.runtime import feed, ray_start, workers
 from gwm.runtime.executor import Executor

@@ -75,8 +75,18 @@ def test_a_local_run_is_kept_beside_its_output_and_found_again(tmp_path: Path) -
     [
         ("s3://bucket/out", None, 0, "gwm: not tracked: "),
         ("out", "none", 0, ""),
-        ("out", "foo://user:secret@host", 2, "gwm: not tracked: foo://host does not answer"),
-        ("out", "http://user:secret@127.0.0.1:1", 2, "gwm: not tracked: http://127.0.0.1:1 does not answer"),
+        (
+            "out",
+            "foo://user:secret@host",
+            2,
+            "gwm: not tracked: MLflow at foo://host cannot be used (Unsupported",
+        ),
+        (
+            "out",
+            "http://user:secret@127.0.0.1:1",
+            2,
+            "gwm: not tracked: MLflow at http://127.0.0.1:1 cannot be used (Connection refused).",
+        ),
     ],
 )
 def test_no_place_or_no_server_never_stops_the_job(
@@ -137,4 +147,7 @@ def test_an_outage_in_the_middle_loses_entries_not_the_job(
     assert run.data.metrics["loss"] == 3.0
     assert run.info.status == "RUNNING"
     (line,) = capsys.readouterr().err.splitlines()
-    assert line == f"gwm: {lost} entries did not reach MLflow at {proxy.endpoint}; the job was not affected."
+    assert line.startswith(
+        f"gwm: {lost} entries did not reach MLflow at {proxy.endpoint} (Connection refused)"
+    )
+    assert line.endswith("; the job was not affected.")

@@ -70,7 +70,7 @@ def test_a_run_that_dies_does_not_say_that_it_finished(output: str) -> None:
 
 
 def test_no_output_and_a_damaged_file_are_sentences(output: str) -> None:
-    with pytest.raises(GwmError, match="no command has begun there"):
+    with pytest.raises(GwmError, match="no command has started there"):
         show_outputs([output])
     Path(output, "progress.json").write_text("[]")
     with pytest.raises(GwmError, match="is damaged"):

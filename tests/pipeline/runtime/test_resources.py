@@ -231,8 +231,8 @@ def test_training_workers_share_the_cpus(
 @pytest.mark.parametrize(
     ("resources", "chosen", "sentence"),
     [
-        (CPUS, "auto", "gwm: computing on 2 CPUs; no GPU was found (device=cuda insists on one).\n"),
-        (GPUS, "auto", "gwm: computing on 2 GPUs (device=cpu takes the CPUs).\n"),
+        (CPUS, "auto", "gwm: computing on 2 CPUs; no GPU was found (device=cuda requires one).\n"),
+        (GPUS, "auto", "gwm: computing on 2 GPUs (device=cpu uses the CPUs).\n"),
         (GPUS, "cpu", "gwm: computing on 20 CPUs.\n"),
     ],
 )

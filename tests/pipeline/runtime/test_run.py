@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -60,7 +61,7 @@ class Seen:
         self.run = JobRun(job=job, executor=Executor(config.placement), **parts)
 
     def units(self) -> Iterator[Outcome]:
-        inputs: Any = SimpleNamespace(to_do=lambda *_, **__: iter(()))
+        inputs: Any = Mock(to_do=lambda *_, **__: iter(()))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Executor, "run_once", lambda *_, **__: iter(self.rounds.pop(0)))
             yield from self.run.units([], inputs)

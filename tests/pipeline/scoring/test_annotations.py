@@ -201,7 +201,7 @@ def test_a_photograph_is_never_a_mask(is_dark: bool, tmp_path: Path) -> None:
     shown = photograph() * BOX[::-1, :, None] if is_dark else photograph()
     photos = write(tmp_path / "in", {"a.jpg": shown, "b.png": shown})
     for examples in (photos, write(tmp_path / "copies", {"a.png": shown})):
-        with pytest.raises(GwmError, match="photographs"):
+        with pytest.raises(GwmError, match=r"photographs|ordinary images"):
             assert_examples(examples, photos, {})
     write(photos, {"a.png": BOX, "b_mask.jpg": BOX.astype(np.uint8) * 255})
     assert_examples(photos, photos, {"a.jpg": BOX, "b.png": BOX})
@@ -226,5 +226,5 @@ def test_soft_masks_twice_the_same_and_masks_beside_other_files_stay_masks(tmp_p
 )
 def test_a_broken_annotation_is_named(content: bytes, tmp_path: Path) -> None:
     storage.write_bytes(f"{tmp_path}/a.json", content)
-    with pytest.raises(GwmError, match=r"a\.json is no file of COCO, LabelMe or YOLO that can be read"):
+    with pytest.raises(GwmError, match=r"a\.json is not a readable COCO, LabelMe or YOLO file"):
         read_example_masks(str(tmp_path), LIMITS)

@@ -88,7 +88,7 @@ def test_masks_of_gwm_are_ground_truth_under_their_own_names(tmp_path):
 def test_what_does_not_fit_is_named(tmp_path):
     with pytest.raises(GwmError, match=r"no images under .*Annotations/480p"):
         read_layout("davis2016", str(tmp_path))
-    with pytest.raises(GwmError, match=r"photographs in .*/images and their masks in .*/masks"):
+    with pytest.raises(GwmError, match=r"images in .*/images and their masks in .*/masks"):
         read_layout("auto", str(tmp_path))
     with pytest.raises(
         GwmError, match="dataset=davis is not known: it is one of auto, davis2016, segtrackv2"

@@ -90,7 +90,10 @@ def test_without_a_whole_checkpoint_a_run_starts_anew_and_says_so(
     assert next(event for event in events if "values" in event)["values"]["step"] == 1
     sentences = events[-1]["state"].fallbacks
     assert len(sentences) == 2
-    assert all(sentence.endswith("no other is whole, so it starts at step 0") for sentence in sentences)
+    assert all(
+        sentence.endswith("no other checkpoint is intact, so training starts at step 0")
+        for sentence in sentences
+    )
 
 
 class Exploit:

@@ -97,7 +97,7 @@ def test_sigterm_to_the_driver_lets_two_ranks_save_their_step(config: TrainConfi
         said = run.communicate(timeout=120)[1]
     (step,) = steps_saved(config)
     assert (run.returncode, step >= 5) == (130, True), said
-    assert f"a checkpoint of step {step} is saved" in said
+    assert f"saved a checkpoint at step {step}" in said
 
 
 def test_more_steps_continue_a_finished_training_and_keep_its_model(config: TrainConfig) -> None:

@@ -57,7 +57,7 @@ def test_each_step_and_each_sentence_is_recorded_once(
     assert logger.steps == [1, 2, 3, 4, 5]
     said = capsys.readouterr().err
     assert said.count(f"gwm: {sentence}.\n") == 1
-    assert said.count("goes on from step") == said.count("gwm: training goes on from step 2.\n") == 2
+    assert said.count("resumes from step") == said.count("gwm: training resumes from step 2.\n") == 2
     assert logger.tags == [{"gwm.fallback": sentence}]
     assert (tmp_path / "pictures" / "step_000004.jpg").read_bytes() == b"jpeg"
     assert logger.pictures == [("regions", b"jpeg", 4)]

@@ -223,7 +223,7 @@ def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -
 @pytest.mark.parametrize(
     ("overlaps", "verdict"),
     [
-        ((0.3, 0.4, 0.5), "the flow of more videos is likely to pay"),
+        ((0.3, 0.4, 0.5), "more videos are likely to help"),
         ((0.3, 0.5, 0.5), "Half of the videos would have done as well"),
         ((0.5, 0.5, 0.5), "A quarter of the videos would have done as well"),
     ],

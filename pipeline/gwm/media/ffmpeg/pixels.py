@@ -54,8 +54,8 @@ def _in_8_bits(frame: VideoFrame, black: float, white: float) -> VideoFrame:
     values = deep_values(frame)
     if values.min() - black > FAR_BEYOND * max(white - black, 1):
         raise UnitError(
-            f"it has other values than the inputs beside it ({values.min():g} to {values.max():g}): do it apart, or "
-            "say with decode.value_range=[BLACK,WHITE] what is black and white in all, in another output"
+            f"it has another range of values than the other inputs ({values.min():g} to {values.max():g}): process it "
+            "separately, or set black and white for all inputs with decode.value_range=[BLACK,WHITE] in a new output"
         )
     return VideoFrame.from_ndarray(
         np.dstack([between(values, black, white)] * (1 if values.ndim == 3 else 3))

@@ -32,7 +32,7 @@ def with_recordings(report: Report, timelines: Sequence[Timeline], output: str) 
     first = Recordings(doubts=doubts[:MOST_DOUBTS], days=_latest(days), timelines=paged.get("", ()))
     if doubts[MOST_DOUBTS:]:
         first = replace(first, all_doubts=f"{PAGES}/doubts.html")
-        pages[first.all_doubts] = _page("All videos in doubt", Recordings(doubts=doubts))
+        pages[first.all_doubts] = _page("All doubtful videos", Recordings(doubts=doubts))
     if first.days != days:
         first = replace(first, all_days=f"{PAGES}/days.html")
         pages[first.all_days] = _page("All days", Recordings(days=days))

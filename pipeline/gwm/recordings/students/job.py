@@ -143,7 +143,8 @@ class Students:
         for reason, number in Counter(reasons.values()).items():
             first = printable(next(name for name in reasons if reasons[name] == reason))
             say(
-                f"gwm: the full method is needed for {first}{f' and {number - 1:,} more' * (number > 1)}: {reason}."
+                f"gwm: {first}{f' and {number - 1:,} more' * (number > 1)} will be segmented by the full model, not "
+                f"by a per-camera network: {reason}."
             )
         return not reasons
 

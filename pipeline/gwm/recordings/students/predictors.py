@@ -44,8 +44,8 @@ from gwm.recordings.students.records import (
 from gwm.roi import RegionsOfInterest
 
 QUICK_MODEL_USED = (
-    "gwm: some inputs get their masks from a quick model, which was learned in seconds from fixed cameras. gwm adapt "
-    "learns a better one from them: give it as model=, with a new output."
+    "gwm: some inputs get their masks from a fallback model, which was trained in seconds on the static cameras. For "
+    "better masks, train a model on these inputs with gwm adapt, and give it as model= with a new output."
 )
 DECODING_SHARE = 1 / 3
 """Beside so small a network, decoding is a third of the work."""

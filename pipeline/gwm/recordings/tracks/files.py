@@ -163,7 +163,7 @@ def _intact(url: str) -> Iterator[bytes]:
         raise
     except (pa.ArrowException, SafetensorError, OSError, KeyError, ValueError) as error:
         storage.delete(url)
-        raise UnitError(f"{url} was damaged, and the same command makes it anew") from error
+        raise UnitError(f"{url} was damaged; rerun the command to write it again") from error
 
 
 def merged(parts: Iterable[tuple[int, bytes]], size_px: Sequence[int]) -> dict[int, bytes]:

@@ -45,7 +45,7 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
                 if tracked.entry is not None:
                     ledger.add(tracked.entry)
                 if tracked.reason and tracked.video not in reasons:
-                    say(f"gwm: no tracks of {tracked.reason}.")
+                    say(f"gwm: no tracks could be made for {tracked.reason}.")
                     reasons[tracked.video] = tracked.reason
         ledger.write()
         videos[:] = [video for video in videos if video.source.name not in reasons]

@@ -282,5 +282,5 @@ def _runs(row: Mapping[str, Any]) -> MaskRuns:
 
 def _picked(frames: FrameList, rows: Sequence[Mapping[str, Any]]) -> FrameList:
     if rows and rows[-1]["frame_index"] >= len(frames):
-        raise UnitError("it has fewer frames than masks by now")
+        raise UnitError("it now has fewer frames than masks")
     return frames.pick([row["frame_index"] for row in rows])
