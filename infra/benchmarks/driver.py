@@ -3,6 +3,7 @@
     python infra/benchmarks/driver.py WORK images 200000 2000000     gwm segment and its rerun, at each size
     python infra/benchmarks/driver.py WORK videos 30 120             gwm prepare of videos with 47 clips each
     python infra/benchmarks/driver.py WORK ledger 10000 100000       only the ledger of so many such videos
+    python infra/benchmarks/driver.py WORK keys 100000000            only the ledger of so many images
 
 The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
 place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout. With
@@ -33,7 +34,8 @@ from gwm.stage import LastStage, Stage
 
 VIDEO_CLIPS = 47
 """Of a minute at 25 frames a second."""
-FULL_SIZE = {"images": 100_000_000, "videos": 100_000, "ledger": 100_000}
+CHUNK_IMAGES = 256
+FULL_SIZE = {"images": 100_000_000, "keys": 100_000_000, "videos": 100_000, "ledger": 100_000}
 
 
 class Keys(Sequence[str]):
@@ -192,13 +194,12 @@ def run_command(kind: str, output: str, model: str) -> None:
     )
 
 
-def read_ledger(count: int, output: str) -> None:
-    """Reads the ledger of so many videos as a rerun and a summary do; its shards are only listed."""
+def read_ledger(count: int, output: str, *, of_images: bool) -> None:
+    """Reads the ledger of so many videos or images as a rerun and a summary do; its shards are only listed."""
+    num_units, inputs_each = (count // CHUNK_IMAGES, CHUNK_IMAGES) if of_images else (count * VIDEO_CLIPS, 1)
 
     def units() -> Iterator[tuple[int, str]]:
-        return (
-            (number, f"{number:08x}-0000-5000-8000-000000000000") for number in range(count * VIDEO_CLIPS)
-        )
+        return ((number, f"{number:08x}-0000-5000-8000-000000000000") for number in range(num_units))
 
     if not Path(output).exists():
         entries, random = [], np.random.default_rng(0)
@@ -206,15 +207,12 @@ def read_ledger(count: int, output: str) -> None:
             name = Keys(count, ".mp4")[number // VIDEO_CLIPS]
             own: dict[str, Any] = {
                 "sha256": random.bytes(32).hex(),
-                "keys": ledger.input_key(name, 1),
-                "versions": bytes(8),
+                "keys": random.bytes(12 * inputs_each) if of_images else ledger.input_key(name, 1),
+                "versions": bytes(8 * inputs_each),
+                "video_units": 0 if of_images else VIDEO_CLIPS,
             }
-            entries.append(
-                ledger.ShardEntry(
-                    unit=unit, source=name, num_rows=32, num_bytes=9, video_units=VIDEO_CLIPS, **own
-                )
-            )
-            if len(entries) == count or number + 1 == count * VIDEO_CLIPS:
+            entries.append(ledger.ShardEntry(unit=unit, source=name, num_rows=32, num_bytes=9, **own))
+            if len(entries) == num_units // 40 or number + 1 == num_units:
                 ledger.write_part(output, entries)
                 entries = []
         return
@@ -223,7 +221,8 @@ def read_ledger(count: int, output: str) -> None:
         def shard_sizes(self, folder: str = "shards") -> Iterator[tuple[str, int]]:
             return ((self.shard_url(unit), 9) for _, unit in (units() if folder == "shards" else ()))
 
-    assert len(Listed(url=output).take_up()) == len(Listed(url=output).table()) == count * VIDEO_CLIPS
+    assert len(Listed(url=output).take_up()) == num_units * inputs_each
+    assert len(Listed(url=output).table()) == num_units
 
 
 def measured(*words: object, checkout: str | None = None, endpoint: str = "") -> dict[str, float]:
@@ -246,8 +245,8 @@ def measured(*words: object, checkout: str | None = None, endpoint: str = "") ->
 def child() -> None:
     """Does what its arguments say, and prints what that took."""
     kind, count, output, model = sys.argv[1:]
-    if kind == "ledger":
-        read_ledger(int(count), output)
+    if kind in ("ledger", "keys"):
+        read_ledger(int(count), output, of_images=kind == "keys")
     else:
         run_command(kind, output, model)
     peak = next(
@@ -275,7 +274,7 @@ def main() -> None:
                 f"{name}, {count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s",
                 flush=True,
             )
-    for run in ("first run", "rerun")[kind == "ledger" :] if sizes[1:] else ():
+    for run in ("first run", "rerun")[kind in ("ledger", "keys") :] if sizes[1:] else ():
         line = np.polyfit(sizes, [results["this", count, run]["gb"] for count in sizes], 1)
         print(f"extrapolated to {FULL_SIZE[kind]:,}, {run}: {np.polyval(line, FULL_SIZE[kind]):.2f} GB")
 

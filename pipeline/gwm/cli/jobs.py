@@ -4,12 +4,14 @@ A job's name is made of what it computes and where it writes, and of the number 
 accepts each name once, so two simultaneous submissions start one job.
 """
 
+import json
 import logging
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,9 +23,10 @@ from requests import RequestException
 import gwm
 import gwm_model
 from gwm.cli.command_line import read_command_line
+from gwm.cli.last_words import result_lines
 from gwm.cli.places import PATHS, RESULTS
 from gwm.common import storage
-from gwm.common.console import inform, print_result, say, say_once, version, without_secrets
+from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
@@ -75,7 +78,7 @@ def submit(
             f"gwm: submitted {job_id} to {address}. gwm status shows the job, and ray job stop {job_id} stops it."
         )
         if wait:
-            return _follow(client, job_id)
+            return _follow(client, job_id, config)
     print_result(f"{job_id}\n")
     return DONE
 
@@ -187,7 +190,7 @@ def _send(
         )
 
 
-def _follow(client: JobSubmissionClient, job_id: str) -> int:
+def _follow(client: JobSubmissionClient, job_id: str, config: Any = None) -> int:
     """Shows a job's log on stdout until it ends; returns the exit code of its command."""
     shown, began_s = 0, time.monotonic()
     while True:
@@ -203,8 +206,24 @@ def _follow(client: JobSubmissionClient, job_id: str) -> int:
         print_result(log[shown:])
         shown = max(shown, len(log))
         if job.status.is_terminal():
+            if config is not None and sys.stdout.isatty():
+                print_result(result_in_words(log, config, time.monotonic() - began_s))
             return _exit_code(job)
         time.sleep(SECONDS_BETWEEN_LOOKS)
+
+
+def result_in_words(log: str, config: Any, seconds: float) -> str:
+    """The lines that the job would have printed on a terminal; empty if its log has no summary."""
+    source = next(
+        filter(None, (getattr(config, name, None) for name in ("videos", "images", "flow", "masks", "model")))
+    )
+    for line in reversed(log.splitlines()):
+        if line.startswith('{"command": '):
+            with suppress(ValueError, GwmError):  # this machine may have no access to the bucket
+                lines = result_lines(json.loads(line), source, config.output, seconds)
+                return "".join(f"{printable(without_secrets(each))}\n" for each in lines)
+            break
+    return ""
 
 
 def _exit_code(job: JobDetails) -> int:

@@ -340,6 +340,10 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
         if isinstance(known, GwmError):
             say(f"gwm: {known}", logging.ERROR)
         else:
+            while isinstance(
+                cause := getattr(known, "cause", None), Exception
+            ):  # as Ray wraps a worker's error
+                known = cause
             hint = "" if debug else "; run again with --debug for the traceback"
             say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
         return FAILED

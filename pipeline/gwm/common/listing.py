@@ -18,8 +18,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 LISTERS = 16
-PAGES_AHEAD = 16
-"""Each thread lists at most this many pages of 1,000 keys before they are needed."""
+PREFIXES_AT_ONCE, PAGES_AHEAD = 6, 16
+"""So many threads each list at most so many pages of 1,000 keys ahead. More would only wait for the parser."""
 
 
 class File(NamedTuple):
@@ -98,7 +98,7 @@ class S3Listing:
             return
         yield from self._files_of([first])
         done = {*keys}
-        for found in in_order(self._begun, self._level(prefix, depth)):
+        for found in in_order(self._begun, self._level(prefix, depth), PREFIXES_AT_ONCE):
             yield from (file for file in found if file.url[len(self._bucket) + 1 :] not in done)
 
     def _level(self, prefix: str, depth: int) -> Iterator[str | list[File]]:

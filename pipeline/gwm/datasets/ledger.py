@@ -47,8 +47,9 @@ HAS_ERROR = 2**31
 """Added to the size of an image that has no mask."""
 VERSION = np.dtype([("checksum", "<u4"), ("stamp", "<u4")])
 """What tells two files of one name and size apart; see `inputs/checksums.py`. Shards hold only the checksums."""
-ROWS_AT_ONCE = 2**12
-SMALL_PART_BYTES = 2**23
+ROWS_AT_ONCE, BYTES_AT_ONCE = 2**12, 2**20
+"""Limits of a batch: the row of a chunk has 20 bytes for each image, and a batch is copied several times."""
+SMALL_PART_BYTES = 2**20
 """Smaller parts are read whole and several at a time, and larger ones as a stream."""
 
 
@@ -305,7 +306,9 @@ def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
     """The rows of a part, which is given by its content or its URL."""
     with pa.BufferReader(part) if isinstance(part, bytes) else storage.open_read(part) as source:
         file = pq.ParquetFile(source, buffer_size=2**20, pre_buffer=False)
-        for batch in file.iter_batches(ROWS_AT_ONCE, use_threads=False):
+        groups = map(file.metadata.row_group, range(file.num_row_groups))
+        row_bytes = max((each.total_byte_size // max(1, each.num_rows) for each in groups), default=0)
+        for batch in file.iter_batches(_rows_at_once(row_bytes), use_threads=False):
             columns = {
                 "versions": pa.repeat(b"", len(batch)),
                 **dict(zip(batch.schema.names, batch.columns, strict=True)),
@@ -329,10 +332,15 @@ def entries_of(batch: pa.RecordBatch) -> list[ShardEntry]:
 def batches_of(entries: Iterable[ShardEntry]) -> Iterator[pa.RecordBatch]:
     """Entries as rows of the ledger, a few at a time."""
     entries = iter(entries)
-    while some := [*islice(entries, ROWS_AT_ONCE)]:
+    for first in entries:
+        some = [first, *islice(entries, _rows_at_once(len(first.keys) + len(first.versions)) - 1)]
         yield pa.record_batch(
             [[getattr(entry, name) for entry in some] for name in SCHEMA.names], schema=SCHEMA
         )
+
+
+def _rows_at_once(row_bytes: int) -> int:
+    return max(1, min(ROWS_AT_ONCE, BYTES_AT_ONCE // max(1, row_bytes)))
 
 
 def parquet_bytes(table: pa.Table, **options: Any) -> bytes:

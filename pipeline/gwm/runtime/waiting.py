@@ -14,7 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.runtime.ray_start import machines
 
 SECONDS_BETWEEN_LOOKS = 1.0
-PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 30.0, 300.0
+PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 60.0, 300.0
 """Workers may take the first time to start, before a job says that others hold what it needs."""
 GPU_HEAD_START_S = 300.0
 """With device=auto, an empty cluster is asked for a GPU for this long before it is asked for a CPU too."""

@@ -71,6 +71,8 @@ def run_on_ray(
         has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
         for first in datasets:
             dataset = first
+            if feed is not None and stages[0][0].has_network:  # a pool takes one unit at a time
+                dataset = dataset.flat_map(split_page, num_cpus=0, **task_options())
             for stage, place in stages:
                 dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
             for row in dataset.iter_rows():
@@ -80,6 +82,11 @@ def run_on_ray(
                 if row["has_reported"]:
                     receive()
                 yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+
+
+def split_page(row: Row) -> list[Row]:
+    """A row for each unit of a page."""
+    return [_row(unit, row) for unit in pickle.loads(row["units"])]  # noqa: S301
 
 
 def _saying_what_is_missing(
@@ -148,9 +155,9 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
     """Keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
 
     A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster, and grows
-    with the cluster. On CPUs the
-    workers reserve a little less than they use: an eighth of the CPUs, and at least one, stays for the other stages,
-    which mostly wait. Unless it `is_shared`, a GPU has one worker: what a device has failed at may have lacked memory.
+    with the cluster. On CPUs the workers reserve a little less than they use: an eighth of the CPUs, and at least one,
+    stays for the other stages, which mostly wait. Unless it `is_shared`, a GPU has one worker: what a device has failed
+    at may have lacked memory.
     """
     place = place if is_shared else _alone_on_gpus(place)
     num_actors, num_cpus = place.num_actors, cpus_of(place)

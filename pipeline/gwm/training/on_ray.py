@@ -104,13 +104,19 @@ def train_rank(job: "TrainJob | ray.ObjectRef[TrainJob]") -> None:
     train_worker(own, RayRanks(own.events))
 
 
+def _placement_groups() -> set[str]:
+    """Those that hold their resources. A new one is probably this training's, whose workers are still starting."""
+    return {name for name, group in ray.util.placement_group_table().items() if group["state"] == "CREATED"}
+
+
 def train_on_ray(job: TrainJob) -> None:
     """Runs the workers' loops on Ray, and passes their events on. An interrupt first lets them write a checkpoint."""
     events, config, place = ClusterMailbox(), job.config, job.config.placement.train_worker
     need = Need("training", config.num_workers, place.num_cpus or 1.0, place.num_gpus or 0.0)
+    others = _placement_groups()
     fit, is_stepping = in_background(trainer(replace(job, events=events))), False
     try:
-        with saying_what_is_missing(lambda: [need]) as has_begun:
+        with saying_what_is_missing(lambda: [] if _placement_groups() - others else [need]) as has_begun:
             for event in news(events, fit):
                 has_begun.set()
                 is_stepping |= "reached" in event or "values" in event

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from gwm.cli.jobs import result_in_words
 from gwm.cli.last_words import result_lines
 from gwm.common.fingerprint import result_values
 from gwm.config import PrepareConfig
@@ -107,3 +108,11 @@ def test_a_terminal_gets_the_lines_and_a_program_json() -> None:
     ]
     piped = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
     assert json.loads(piped.stdout) == summary | {"next": "open [x].json"}
+
+
+def test_a_followed_job_ends_in_the_same_words() -> None:
+    summary = {"command": "prepare", "units": DONE, "dataset": VIDEO}
+    config = PrepareConfig(videos="videos", output="flow")
+    said = result_in_words(f"gwm: computing on 2 CPUs\n{json.dumps(summary)}\n", config, 240.0)
+    assert said.splitlines() == [*result_lines(summary, "videos", "flow", 240.0)]
+    assert result_in_words("gwm: There is no video in videos.\n", config, 1.0) == ""

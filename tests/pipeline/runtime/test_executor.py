@@ -31,7 +31,7 @@ from gwm.runtime.feed import Feed
 from gwm.runtime.progress_relay import SECONDS_BETWEEN_REPORTS
 from gwm.runtime.ray_start import start_ray
 from gwm.runtime.resources import with_devices
-from gwm.runtime.workers import actor_pool
+from gwm.runtime.workers import actor_pool, run_on_ray
 from gwm.runtime.workload import Workload
 from gwm.stage import Stage
 
@@ -225,6 +225,16 @@ def listing_that_fails(error: Exception) -> Iterator[int]:
 class Passes(Stage[int, int]):
     def work(self, unit: int) -> Iterator[int]:
         yield unit
+
+
+class PassesInPool(Passes):
+    has_network = True
+
+
+def test_a_pool_may_be_the_first_stage_of_a_stream() -> None:
+    """A stream arrives in pages of several units, as the frames to label do."""
+    stages = [(PassesInPool(), StagePlacement(num_cpus=0.25, num_actors=1))]
+    assert sorted(run_on_ray(stages, iter(range(12)), {})) == [*range(12)]
 
 
 class Refuses(Stage[int, int]):
