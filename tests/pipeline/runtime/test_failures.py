@@ -132,7 +132,9 @@ def test_a_stage_that_hangs_is_named(tmp_path: Path) -> None:
         sentence = sentence_of(HangOnThree(released))
     finally:
         released.touch()
-    assert sentence.startswith("no progress for 5 s (placement.no_progress_timeout_s): hang_on_three hangs.")
+    assert sentence.startswith(
+        "The job made no progress for 5 s (placement.no_progress_timeout_s): hang_on_three hangs."
+    )
 
 
 def test_a_stage_without_a_worker_is_named() -> None:

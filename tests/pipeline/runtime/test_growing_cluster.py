@@ -49,7 +49,8 @@ with saying_what_is_missing(lambda: [Need("training", 3, 1, 1)]):
 def add_node():
     cluster.add_node(num_cpus=2, num_gpus=1, **memory)
 
-Thread(target=lambda: (time.sleep(2), add_node())).start()
+# The thread stays, because a node ends with the thread that has started it.
+Thread(target=lambda: (time.sleep(2), add_node(), time.sleep(999)), daemon=True).start()
 config, seen = with_devices(SegmentConfig(images="i", output="o")), set()
 
 def units():
