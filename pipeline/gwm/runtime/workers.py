@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 import ray
 import ray.data
-from ray.data import ActorPoolStrategy
+from ray.data import ActorPoolStrategy, TaskPoolStrategy
 
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
@@ -72,7 +72,9 @@ def run_on_ray(
         for first in datasets:
             dataset = first
             if feed is not None and stages[0][0].has_network:  # a pool takes one unit at a time
-                dataset = dataset.flat_map(split_page, num_cpus=0, **task_options())
+                dataset = dataset.flat_map(
+                    split_page, compute=TaskPoolStrategy(size=1), num_cpus=0, **task_options()
+                )
             for stage, place in stages:
                 dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
             for row in dataset.iter_rows():

@@ -12,8 +12,7 @@ from gwm.runtime.waiting import Need
 
 GROWS = """
 import json, sys, time
-from pathlib import Path
-from threading import Thread
+from concurrent.futures import ThreadPoolExecutor
 import ray
 from ray.cluster_utils import Cluster
 from gwm.common.errors import GwmError
@@ -49,17 +48,14 @@ with saying_what_is_missing(lambda: [Need("training", 3, 1, 1)]):
 def add_node():
     cluster.add_node(num_cpus=2, num_gpus=1, **memory)
 
-# The thread stays, because a node ends with the thread that has started it.
-Thread(target=lambda: (time.sleep(2), add_node(), time.sleep(999)), daemon=True).start()
-config, seen = with_devices(SegmentConfig(images="i", output="o")), set()
-
-def units():
-    for number in range(2000):
-        if len(seen) < 2:
-            yield number
+with ThreadPoolExecutor() as threads:  # only the main thread can add a node
+    waiting = threads.submit(with_devices, SegmentConfig(images="i", output="o"))
+    time.sleep(2)
+    add_node()
+    config, seen = waiting.result(), set()
 
 with using_ray(ClusterPlacement()):
-    results = Executor(config.placement, on_ray=True).run([SegmentImages()], units())
+    results = Executor(config.placement, on_ray=True).run([SegmentImages()], iter(range(2000)))
     seen.add(next(results))
     add_node()
     for result in results:
