@@ -112,7 +112,7 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
         inform("4. gwm evaluate: masks and truth -> J")
         words = [f"data={below('truth')}", f"masks={below('masks')}", f"output={below('scores')}"]
         summaries["evaluate"] = evaluate(load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", words))
-    recording, new_scenes, blocks = {}, {}, []
+    recording, new_scenes, blocks = dict[str, float](), dict[str, float](), list[Block]()
     if videos is not None:
         blocks = held_out_blocks(below("model"), summaries["train"])
     elif training.segmenter.architecture == "residual":  # the labeller and the built-in model need DINOv2 too

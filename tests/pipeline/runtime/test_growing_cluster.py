@@ -62,6 +62,9 @@ with using_ray(ClusterPlacement()):
         seen.add(result)
         if len(seen) == 2:
             break
+    results.close()
+ray.shutdown()
+cluster.shutdown()
 print(json.dumps([*seen]))
 """
 
