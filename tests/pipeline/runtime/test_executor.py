@@ -24,7 +24,7 @@ from gwm.datasets.dataset import Dataset
 from gwm.datasets.units import Input
 from gwm.inputs.kinds import Kind, Source
 from gwm.run import uses_ray
-from gwm.runtime import feed, ray_start, workers
+from gwm.runtime import feed, ray_start
 from gwm.runtime.executor import Executor
 from gwm.runtime.failures import unwrap
 from gwm.runtime.feed import Feed
@@ -149,7 +149,8 @@ def some_inputs() -> list[Input]:
     return [one_input(*each) for each in given]
 
 
-def test_large_videos_are_planned_side_by_side() -> None:
+def test_large_videos_are_planned_side_by_side(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feed, "PAGE_S", float("inf"))  # or a slow start of Ray would end a page
     pages = []
     with Feed.of(iter(some_inputs())) as given:
         for row in (row for dataset in given.datasets() for row in dataset.iter_rows()):
@@ -411,7 +412,7 @@ def test_a_slow_listing_of_finished_photographs_is_no_hang(
     config = segment_stages.config(chunk_images=2)
     segment_stages.run(config)
     monkeypatch.setattr(to_do, "LOOKED_UP_AT_ONCE", 2)
-    monkeypatch.setattr(workers, "PAGE_S", 0.0)
+    monkeypatch.setattr(feed, "PAGE_S", 0.0)
     heard, listed = Semaphore(12), to_do.JobInputs._listed
 
     def slowly(inputs: to_do.JobInputs) -> Iterator[Source]:
