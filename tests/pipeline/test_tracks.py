@@ -164,6 +164,9 @@ def test_mot_files_have_hidden_objects_and_are_scored():
         "14,1,13,13,15,15,1,1,1",  # CVAT counts pixels from 0
         "15,1,13,13,15,15,1,1,0",
     ]
+    truth = np.loadtxt("truth/cam/gt/gt.txt", delimiter=",", dtype=int)
+    truth[:, 2:4] += 1  # as MOTChallenge counts
+    np.savetxt("truth/cam/gt/gt.txt", truth, "%d", ",")
     assert segment(OBJECTS, "tracks.max_hidden_s=0") == DONE
     halves = (28 / 37 * 14 / 37) ** 0.5, 28 / 65
     for *given, scores in (
