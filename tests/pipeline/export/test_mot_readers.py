@@ -57,6 +57,9 @@ def test_their_own_tools_read_mot_files_and_score_them_alike(python):  # noqa: F
     for name in ("mot", "cvat_mot"):
         assert main(["export", "masks", name, f"format={name}"]) == DONE
     shutil.unpack_archive("cvat_mot/cam.zip", "truth/cam")
+    truth = np.loadtxt("truth/cam/gt/gt.txt", delimiter=",", dtype=int)
+    truth[:, 2:4] += 1  # CVAT counts pixels from 0, and MOTChallenge from 1
+    np.savetxt("truth/cam/gt/gt.txt", truth, "%d", ",")
     write_crowd()
     theirs = json.loads(subprocess.check_output([python, "-E", "-c", READ]).splitlines()[-1])
     assert main(["evaluate", "mot", "truth", "output=scores"]) == DONE
