@@ -24,7 +24,7 @@ import gwm
 import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.last_words import result_lines
-from gwm.cli.places import PATHS, RESULTS
+from gwm.cli.places import PATHS, RESULTS, input_of
 from gwm.common import storage
 from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
@@ -190,7 +190,7 @@ def _send(
         )
 
 
-def _follow(client: JobSubmissionClient, job_id: str, config: Any = None) -> int:
+def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:
     """Shows a job's log on stdout until it ends; returns the exit code of its command."""
     shown, began_s = 0, time.monotonic()
     while True:
@@ -206,7 +206,7 @@ def _follow(client: JobSubmissionClient, job_id: str, config: Any = None) -> int
         print_result(log[shown:])
         shown = max(shown, len(log))
         if job.status.is_terminal():
-            if config is not None and sys.stdout.isatty():
+            if sys.stdout.isatty():
                 print_result(result_in_words(log, config, time.monotonic() - began_s))
             return _exit_code(job)
         time.sleep(SECONDS_BETWEEN_LOOKS)
@@ -214,13 +214,11 @@ def _follow(client: JobSubmissionClient, job_id: str, config: Any = None) -> int
 
 def result_in_words(log: str, config: Any, seconds: float) -> str:
     """The lines that the job would have printed on a terminal; empty if its log has no summary."""
-    source = next(
-        filter(None, (getattr(config, name, None) for name in ("videos", "images", "flow", "masks", "model")))
-    )
     for line in reversed(log.splitlines()):
         if line.startswith('{"command": '):
             with suppress(ValueError, GwmError):  # this machine may have no access to the bucket
-                lines = result_lines(json.loads(line), source, config.output, seconds)
+                summary = json.loads(line)
+                lines = result_lines(summary, input_of(summary["command"], config), config.output, seconds)
                 return "".join(f"{printable(without_secrets(each))}\n" for each in lines)
             break
     return ""

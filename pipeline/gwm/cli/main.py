@@ -340,9 +340,8 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
         if isinstance(known, GwmError):
             say(f"gwm: {known}", logging.ERROR)
         else:
-            while isinstance(
-                cause := getattr(known, "cause", None), Exception
-            ):  # as Ray wraps a worker's error
+            # Ray wraps a worker's error in its own.
+            while isinstance(cause := getattr(known, "cause", None), Exception):
                 known = cause
             hint = "" if debug else "; run again with --debug for the traceback"
             say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)

@@ -36,7 +36,6 @@ from gwm.config import (
     SegmentConfig,
     TrainConfig,
 )
-from gwm.datasets.comparison import MASKS, read_held_out_frames
 from gwm.datasets.dataset import Dataset
 from gwm.datasets.masks import Inputs
 from gwm.datasets.model import fresh_segmenter
@@ -51,6 +50,7 @@ from gwm.report.masks import RANKED_BY, overlay_links
 from gwm.report.page import NAME, Block, Report, write_report
 from gwm.report.samples import chosen_masks, mask_to_draw, quarantined_units
 from gwm.report.scores import frame_scores, read_score_table, score_tables
+from gwm.report.training import held_out_samples
 from gwm.runtime.resources import flow_network
 from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE, BackboneConfig, SegmenterConfig
 from gwm_model.errors import first_line
@@ -161,11 +161,7 @@ def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Bl
 
 def held_out_blocks(model: str, training: Mapping[str, Any]) -> list[Block]:
     """The frames on which training compared its model with the built-in one; none if no video was held out."""
-    frames = read_held_out_frames(model) if training.get("held_out") else []
-    samples = [
-        Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
-        for video, index, pictures in frames
-    ]
+    samples = held_out_samples(model) if training.get("held_out") else []
     text = "Each trained mask comes from a model that was trained without that video. model/report.html has the scores."
     return [Block(title="Videos that training did not see", text=text, samples=samples)] if samples else []
 

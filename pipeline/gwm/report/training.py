@@ -86,17 +86,22 @@ def _blocks(
     }
     if drawn := {title: curve for title, curve in curves.items() if curve}:
         yield Block(title="Curves", curves=drawn)
-    if comparison is not None and (frames := read_held_out_frames(config.output)):
+    if comparison is not None and (samples := held_out_samples(config.output)):
         yield Block(
             title="Held-out frames",
             text="The frames are sorted from the worst trained mask to the best, and shown without postprocessing. If "
             "the pseudo-labels mark the wrong thing, the videos are the cause, and more steps will not help.",
-            samples=[
-                Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
-                for video, index, pictures in frames
-            ],
+            samples=samples,
         )
     yield from _worst_videos_block(comparison, summary.get("video_agreements", {}))
+
+
+def held_out_samples(model: str) -> list[Sample]:
+    """The held-out frames that a training has stored, each with its pseudo-label and both masks."""
+    return [
+        Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
+        for video, index, pictures in read_held_out_frames(model)
+    ]
 
 
 def _comparison_block(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> Block:
