@@ -260,6 +260,8 @@ def s3_server(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -> 
         *(f"-{flag}" for flag in newer if flag.partition("=")[0] in usage.stdout + usage.stderr),
         *("-master.volumeSizeLimitMB=64", "-volume.max=4000", "-volume.preStopSeconds=0"),
         *(f"-{server}.port={_free_port()}" for server in ("master", "filer", "volume")),
+        # With its default gRPC port, the master of 4.18 makes its clients reconnect, and may then spin on a whole core.
+        f"-master.port.grpc={_free_port()}",
     ]
     with _server(command, folder / "weed.log", lambda: _takes_objects(s3_environment)):
         yield s3_environment
