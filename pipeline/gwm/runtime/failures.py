@@ -38,6 +38,8 @@ LOCAL_ENVIRONMENT = {
     "RAY_task_oom_retries": str(MAX_TASK_RETRIES),
     # Nobody announces the loss of this machine, and the watcher takes seconds to start.
     "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",
+    # By default, Ray ends a surplus worker after one idle second, and the next one takes seconds to import gwm again.
+    "RAY_idle_worker_killing_time_threshold_ms": "30000",
 }
 """For the Ray that a command starts itself; a cluster's own settings are its operator's."""
 
