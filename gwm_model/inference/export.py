@@ -66,6 +66,8 @@ def export_onnx(segmenter: Segmenter) -> bytes:
 
     Raises ImportError without the packages onnx and onnxscript.
     """
+    from onnxscript import optimizer
+
     program = torch.onnx.export(
         export_program(segmenter),
         dynamo=True,
@@ -73,9 +75,12 @@ def export_onnx(segmenter: Segmenter) -> bytes:
         output_names=list(OUTPUTS),
         opset_version=OPSET,
         verbose=False,
+        optimize=False,  # its rewrite rules compare all pairs of slices, which takes many minutes
     )
     if program is None:
         raise RuntimeError("torch.onnx returned no model")
+    optimizer.fold_constants(program.model, onnx_shape_inference=True)
+    optimizer.remove_unused_nodes(program.model)
     for node in program.model.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the paths of this machine
     return bytes(program.model_proto.SerializeToString())
