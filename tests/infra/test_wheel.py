@@ -60,7 +60,7 @@ def test_the_wheel_holds_the_packages_their_values_and_the_licence_and_nothing_e
     assert inside == {".py", ".yaml", ".typed", ".html", ".css", ".js", ".md", ".safetensors"}
     metadata = message_from_string(ZipFile(wheel).read(f"{about}/METADATA").decode())
     described = [metadata[key] for key in ("Version", "License-Expression", "Requires-Python")]
-    assert described == [VERSION, "Apache-2.0", ">=3.11"]
+    assert described == [VERSION, "Apache-2.0", "!=3.14.1,<3.15,>=3.11"]
 
 
 def test_the_installed_commands_need_no_checkout(wheel: Path, tmp_path: Path) -> None:
