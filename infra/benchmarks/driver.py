@@ -172,7 +172,10 @@ def run_command(kind: str, output: str, model: str) -> None:
             f"model={model}",
             "write_files=false",
             "report.num_samples=0",
-            "placement.segment_images.num_actors=1",
+            "placement.segment_images.num_actors=2",
+            # Or two cores would run one task of each stage at a time, and the driver would mostly wait.
+            "placement.load_chunk.num_cpus=0.1",
+            "placement.write_mask_shard.num_cpus=0.1",
         ]
     else:
         stand_ins = {
@@ -190,7 +193,7 @@ def run_command(kind: str, output: str, model: str) -> None:
         ]
     stage = "segment_images" if kind == "images" else "estimate_flow"
     assert (
-        main([*words, "s3://bucket/in", output, f"placement.{stage}.num_cpus=0.5", "tracking.uri=none"]) == 0
+        main([*words, "s3://bucket/in", output, f"placement.{stage}.num_cpus=0.2", "tracking.uri=none"]) == 0
     )
 
 

@@ -37,6 +37,11 @@ SECONDS_BETWEEN_LOOKS = 0.1
 LONGEST_REST_S = 60.0
 UNITS_AHEAD_OF_A_CPU, MIN_UNITS_AHEAD, MIN_INPUTS_AHEAD = 8, 256, 16
 """How far planning may be ahead of the results. A waiting chunk of 256 images takes 60 kB of the driver."""
+FAR_AHEAD, REST_FACTOR = 512, 4.0
+"""A listing that is so many units beyond the limit rests so many times as long as it works.
+
+It shares the interpreter with Ray's scheduler, which hardly gets to hand out work while a listing runs at full speed.
+"""
 RESULTS_OF_A_DATASET = 100_000
 """Ray keeps 1 kB for each of these in each stage. A new dataset starts the pool's workers again."""
 SECONDS_BETWEEN_COUNTS = 5.0
@@ -142,6 +147,8 @@ class Feed:
                     is_full = len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES
                     if is_full or time.monotonic() - written_s >= PAGE_S:
                         write(page)
+                        if number - self._limit > FAR_AHEAD:
+                            self._is_over.wait(REST_FACTOR * min(PAGE_S, time.monotonic() - written_s))
                         page, num_bytes, written_s = [], 0, time.monotonic()
                 write(page or None)
                 write(None)

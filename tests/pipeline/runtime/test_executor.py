@@ -218,6 +218,14 @@ def test_planning_stays_near_the_results_and_a_long_job_is_several_datasets(
     assert len(datasets) >= 3
 
 
+def test_a_listing_rests_only_when_it_is_far_ahead(tmp_path: Path) -> None:
+    paced, listed, rests = Feed(tmp_path), list[int](), list[int]()
+    paced._has_result.set()
+    paced._is_over = SimpleNamespace(is_set=lambda: False, wait=lambda _: rests.append(len(listed)))
+    paced.write_pages(listed.append(number) or number for number in range(2 * feed.FAR_AHEAD))
+    assert feed.FAR_AHEAD < rests[0] <= feed.FAR_AHEAD + feed.MAX_PAGE_INPUTS
+
+
 def listing_that_fails(error: Exception) -> Iterator[int]:
     yield 0
     raise error
