@@ -275,6 +275,19 @@ def read_bytes(url: str, start: int | None = None, end: int | None = None) -> by
         raise
 
 
+def read_if_present(url: str) -> bytes | None:
+    """A file, or None if there is none. On S3 it takes one request, where `exists` and `read_bytes` take two."""
+
+    def read(filesystem: Any, path: str) -> bytes | None:
+        with contextlib.suppress(FileNotFoundError):
+            return bytes(filesystem.cat_file(path))
+        return None
+
+    if url.startswith("s3://"):
+        return _ask(url, read)
+    return read_bytes(url) if exists(url) else None  # other clients have many errors for a missing file
+
+
 def open_read(url: str) -> BinaryIO:
     """A seekable file; an object is read in ranges, each tried again as a whole file is."""
     file = _ask(url, lambda filesystem, path: filesystem.open(path, "rb"))
@@ -339,8 +352,8 @@ def create_bytes(url: str, data: bytes) -> bool:
     first, as some ignore the condition of a put, and replace what is there.
     Arrow's own S3 client has no such operation; that is why buckets are opened through fsspec.
     """
-    if not is_local(url) and exists(url):
-        return read_bytes(url) == data
+    if not is_local(url) and (found := read_if_present(url)) is not None:
+        return found == data
     try:
         if is_local(url):
             with explained(url), _new_file(absolute(url), _publish_once) as file:

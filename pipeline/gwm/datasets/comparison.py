@@ -64,10 +64,10 @@ def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutF
 
 def read_comparison(url: str) -> Comparison | None:
     """The comparison beside a model; None if it has none, and GwmError if it is damaged."""
-    if not storage.exists(path := storage.join(url, FILE)):
+    if (encoded := storage.read_if_present(path := storage.join(url, FILE))) is None:
         return None
     try:
-        content = json.loads(storage.read_bytes(path))
+        content = json.loads(encoded)
         return Comparison(**{name: content[name] for name in Comparison.__slots__})
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise GwmError(f"{path} is damaged: delete it; the model works without it.") from error

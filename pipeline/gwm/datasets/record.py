@@ -189,7 +189,7 @@ def read_record(output: str) -> DatasetRecord | None:
     """That of an output; None if it has none, and GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
     try:
-        return parse_record(storage.read_bytes(url)) if storage.exists(url) else None
+        return None if (content := storage.read_if_present(url)) is None else parse_record(content)
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise GwmError(f"{url} is damaged.") from error
 

@@ -33,7 +33,7 @@ def read_validation(url: str) -> dict[str, Any]:
 def _content(url: str) -> dict[str, Any]:
     path = storage.join(url, VALIDATION)
     try:
-        found = dict(json.loads(storage.read_bytes(path))) if storage.exists(path) else {}
+        found = {} if (content := storage.read_if_present(path)) is None else dict(json.loads(content))
         for key, kind in (("video_agreements", float), ("unscored_videos", bool), ("doubtful_scenes", str)):
             if key in found:
                 found[key] = {name: kind(value) for name, value in {**found[key]}.items()}

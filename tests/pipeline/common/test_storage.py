@@ -34,9 +34,11 @@ def test_a_file_is_written_read_measured_and_deleted(place: str) -> None:
     url = storage.join(place, "a b", "ü#1%20.bin")
     with pytest.raises(GwmError, match=r"There is no .*20\.bin\."):
         storage.read_bytes(url)
-    storage.write_bytes(url, b"first")
+    assert storage.read_if_present(url) is None
+    storage.write_bytes(url, b"")
+    assert storage.read_if_present(url) == b""
     storage.write_bytes(url, b"hello")
-    assert storage.read_bytes(url) == b"hello"
+    assert storage.read_bytes(url) == storage.read_if_present(url) == b"hello"
     assert storage.size_bytes(url) == 5
     assert storage.exists(url)
     assert storage.exists(place)
