@@ -6,7 +6,6 @@ The usual mistakes with IN and OUT are found here, before anything is written.
 import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import islice
 from typing import Any
 
@@ -20,7 +19,6 @@ from gwm.config import DecodeLimits
 from gwm.datasets.dataset import kind_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
-from gwm.media.clip_lists import WHOLE_VIDEOS
 from gwm.media.sources import LIST_SUFFIXES, find_images, matched_by
 
 MEDIA_COMMANDS = ("prepare", "adapt", "segment")
@@ -114,16 +112,11 @@ def _refuse_input(source: str, limits: DecodeLimits) -> None:
             f"{source} was made by gwm and is an output, not an input: give the original images or videos."
         )
     if source.lower().endswith(tuple(LIST_SUFFIXES)) and (is_web(source) or storage.exists(source)):
-        listed = list(
-            islice(
-                find_images(source, archives=True, limits=replace(limits, clip_column=WHOLE_VIDEOS)),
-                LINES_TRIED,
-            )
-        )
+        listed = [*islice(find_images(source, archives=True, limits=limits), LINES_TRIED)]
         if not any(
             is_web(entry.url) or entry.url.startswith(REFUSED) or _is_there(entry.url) for entry in listed
         ):
-            name = printable(listed[0].name)
+            name = printable(posixpath.dirname(listed[0].name) if listed[0].span_s else listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
             raise GwmError(f"{source} is read as a list of images and videos, and there is no '{shown}'.")
 

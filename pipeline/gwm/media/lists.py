@@ -28,7 +28,7 @@ from gwm.inputs.kinds import (
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
 from gwm.inputs.web import fetch_all, public_url
-from gwm.media.clip_lists import WHOLE_VIDEOS, clips_of
+from gwm.media.clip_lists import clips_of
 
 ADDRESSES_TRIED = 8
 """Web addresses without a suffix that are looked into. If none is a surprise, no others are."""
@@ -88,7 +88,7 @@ class ListedSources:
                     else [source]
                 )
             places = self._new([source.name for source in sources])
-            if len(places) < len(sources) and reach and self._clip_column != WHOLE_VIDEOS:
+            if len(places) < len(sources) and reach:
                 say_once(REPEATED)
             yield from map(sources.__getitem__, places)
 

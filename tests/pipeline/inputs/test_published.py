@@ -257,6 +257,14 @@ def test_what_a_list_loses_is_said(content: str, message: str, tmp_path: Path, c
     assert capsys.readouterr().err.count(message) == 1
 
 
+def test_repeated_videos_are_reported_when_clips_are_turned_off(tmp_path: Path, capsys: Said) -> None:
+    put(tmp_path, {"list.csv": "path,start,end\na.mp4,0,1\na.mp4,1,2\n"})
+    assert len([*find_images(str(tmp_path / "list.csv"), limits=DecodeLimits(clip_column="none"))]) == 1
+    assert "more than once" in capsys.readouterr().err
+    with pytest.raises(GwmError, match=r"there is no 'a\.mp4'"):
+        read_command_line("segment", None, [str(tmp_path / "list.csv"), str(tmp_path / "out")], is_here=True)
+
+
 def test_another_column_can_name_the_inputs(tmp_path: Path) -> None:
     put(tmp_path, {"list.csv": "path,mask\na.jpg,a.png\n"})
     (found,) = find_images(str(tmp_path / "list.csv"), limits=DecodeLimits(url_column="Mask"))
