@@ -19,7 +19,7 @@ from gwm.datasets.record import DatasetRecord, read_record, update_record
 from gwm.job import Job
 from gwm.run import Run, SharedOptions, uses_ray
 from gwm.runtime.job_run import resolve
-from gwm.runtime.registered_model import copy_segmenter, is_builtin, model_folder
+from gwm.runtime.registered_model import copy_segmenter, is_builtin, is_named, model_folder
 from gwm.runtime.workload import Workload
 from gwm.training import label_store
 from gwm.training.initial import initial_segmenter
@@ -85,17 +85,18 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
 
 
 def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
-    """The number of steps without `num_steps`, as far as that is known without building the segmenter."""
-    segmenter = config.segmenter
-    is_default = (
-        segmenter.uses_general_model
-        and segmenter.suits_residual_head
-        and config.objective.suits_residual_head
-    )
-    has_probe = (
-        is_default and segmenter.backbone.name == BackboneConfig().name and (begun is None or begun.has_probe)
-    )
-    return steps_for(flow.num_frames, has_probe=has_probe)
+    """The number of steps without `num_steps`, as far as that is known without a download or a copy of a model."""
+    initial, segmenter = config.initial_model, config.segmenter
+    if initial and not is_named(initial) and storage.exists(storage.join(initial, CONFIG_FILE)):
+        is_residual = Model.open(initial).segmenter().residual_head is not None
+    else:
+        is_residual = (
+            segmenter.uses_general_model
+            and segmenter.suits_residual_head
+            and config.objective.suits_residual_head
+            and segmenter.backbone.name == BackboneConfig().name
+        )
+    return steps_for(flow.num_frames, has_probe=is_residual and (begun is None or begun.has_probe))
 
 
 def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDataset) -> bool:

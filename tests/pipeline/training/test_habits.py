@@ -15,6 +15,7 @@ import pytest
 import torch
 
 import gwm
+from gwm.cli.dry_run import describe
 from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
@@ -24,6 +25,7 @@ from gwm.datasets.flow_reader import FrameReader, open_training_flow
 from gwm.datasets.model import Model
 from gwm.media.scenes import render_scene, write_video
 from gwm.training import loop
+from gwm.training.job import begin_training
 from gwm.training.log import divergence_warning
 from gwm_model import load_segmenter
 from gwm_model.config import SegmenterConfig
@@ -138,6 +140,14 @@ def test_an_initial_model_brings_its_own_options(config: TrainConfig, tmp_path: 
         )
     with pytest.raises(GwmError, match="num_masks: there 2, here 5"):
         train(replace(start, output=str(tmp_path / "other"), segmenter=SegmenterConfig(num_masks=5)))
+
+
+def test_a_dry_run_counts_the_steps_of_the_initial_models_network(
+    config: TrainConfig, tmp_path: Path
+) -> None:
+    train(config)
+    again = TrainConfig(flow=config.flow, output=str(tmp_path / "again"), initial_model=config.output)
+    assert describe(again)["steps"]["left"] == begin_training(again).job.config.num_steps
 
 
 def test_one_training_takes_several_flows_that_may_move(
