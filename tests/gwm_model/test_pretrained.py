@@ -112,9 +112,10 @@ def test_models_and_backbones_come_from_the_hub_then_from_its_cache_and_else_are
     )
     assert "offline mode is enabled" in no_backbone
     assert no_backbone.endswith(
-        "model.safetensors where there is a network, and name the file in GWM_BACKBONE_WEIGHTS."
+        "model.safetensors where there is a network, and name the file in backbone.weights."
     )
     assert no_dinov2.startswith("The weights of vit_small_patch14_dinov2.lvd142m are not in the cache")
+    assert no_dinov2.endswith("name the file in GWM_BACKBONE_WEIGHTS.")
     pinned = "/facebook/dinov2-small/resolve/ed25f3a31f01632728cabb09d1542f84ab7b0056/model.safetensors"
     assert pinned in no_dinov2
     assert {path for path in asked if "dinov2" in path} == {pinned}

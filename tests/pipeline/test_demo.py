@@ -164,7 +164,7 @@ def test_demo_with_the_default_segmenter(
     report = (output / "report.html").read_text()
     assert report.count("<figure") == 20
     assert "the default one, a residual head" in report
-    assert "Training began with the built-in model" in report
+    assert "Training started from the built-in model" in report
     assert 'href="recording/found/report.html"' in report
     assert summary["new_scenes"].keys() == {"builtin", "trained"}
     assert report.count("<small>built-in model</small>") == report.count("<small>trained model</small>") == 6

@@ -73,7 +73,7 @@ def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
     short = ("num_steps=100", "batch_size=4", "optimizer.warmup_steps=20")
     summary = run("train", "flow", "model", *SMALL, *short)
     assert summary["motion_agreement"] > 0.5
-    assert "warning" not in summary
+    assert summary["disagreeing_videos"] == []
     assert json.loads(Path("model/metrics.json").read_text())[-1]["motion_agreement"] > 0.5
 
     trained = load_object_finder("model")
