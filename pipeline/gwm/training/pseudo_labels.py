@@ -3,9 +3,10 @@
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
-from threading import Lock
+from threading import Lock, Semaphore
 from typing import Generic, TypeVar
 
+import joblib
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -60,6 +61,8 @@ class PseudoLabels:
         self.of_video = Once(self._of_video, KNOWN_VIDEOS)
         self.of_sampled_clip = Once(self._of_sampled_clip, KNOWN_VIDEOS)
         self.of_clip = Once(self._of_clip, KNOWN_SHARDS)
+        self._cores = Semaphore(joblib.cpu_count())
+        """Many threads read at once, but those beyond the cores would only evict each other's arrays from the cache."""
 
     def label(
         self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, cues: Cues | None = None
@@ -80,11 +83,13 @@ class PseudoLabels:
             of_video, variation = self.of_sampled_clip(shard)
             nearby = [*map(self._decoded, self.reader.read_context(frame_id, NEARBY))]
             time = (nearby[0].time + nearby[-1].time) / 2
-            background = Background.around(NumberedFrame(frame, time), of_video, nearby)
+            with self._cores:
+                background = Background.around(NumberedFrame(frame, time), of_video, nearby)
         else:
             view, of_clip, variation = self.of_clip(shard)
             background = of_clip.moved(alignment(view, frame))
-        return motion_cues(frame, background, variation, flows)
+        with self._cores:
+            return motion_cues(frame, background, variation, flows)
 
     def _of_sampled_clip(self, shard: int) -> tuple[list[NumberedFrame], Map]:
         """The frames from all over its video that a shard of single frames has, and their `temporal_variation`."""
