@@ -242,7 +242,9 @@ def measured(*words: object, checkout: str | None = None, endpoint: str = "") ->
     }
     environment |= dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), "none")
     command = [sys.executable, "-P", "-c", "import driver; driver.child()", *map(str, words)]
-    return dict(json.loads(subprocess.check_output(command, env=os.environ | environment).splitlines()[-1]))
+    lines = subprocess.check_output(command, env=os.environ | environment, text=True).splitlines()
+    *_, result = (line for line in lines if line.startswith('{"gb"'))  # Ray may print more as it ends
+    return dict(json.loads(result))
 
 
 def child() -> None:
