@@ -151,8 +151,8 @@ def test_both_answers_to_a_conditional_put_are_understood(
     condition: str, through: Through, bucket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where another writer comes between the question whether the file exists, and the put."""
-    url, exists, is_asked = f"{bucket}/once{condition}", storage.exists, iter([False, False])
-    monkeypatch.setattr(storage, "exists", lambda url: next(is_asked, None) is None and exists(url))
+    url = f"{bucket}/once{condition}"
+    monkeypatch.setattr(storage, "read_if_present", lambda _: None)
     with through(Faults(condition=condition)) as proxy:
         assert storage.create_bytes(url, b"first")
         assert not storage.create_bytes(url, b"second")
