@@ -90,7 +90,7 @@ def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
     """The latest progress file of an output; empty where none can be read."""
     url = storage.join(output, name)
     try:
-        return dict(json.loads(storage.read_bytes(url))) if storage.exists(url) else {}
+        return {} if (content := storage.read_if_present(url)) is None else dict(json.loads(content))
     except (ValueError, TypeError):
         return {}
 

@@ -246,7 +246,7 @@ def read_cached_logits(url: str) -> "dict[str, Tensor]":
     from safetensors.torch import load
 
     path = storage.join(url, CACHED_LOGITS)
-    return load(storage.read_bytes(path)) if storage.exists(path) else {}
+    return {} if (content := storage.read_if_present(path)) is None else load(content)
 
 
 def write_segmenter(segmenter: "Segmenter", url: str) -> str:

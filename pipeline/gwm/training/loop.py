@@ -404,7 +404,9 @@ def published_state(output: str) -> TrainingState:
     """The state of a finished training, as far as `publish` has kept it; a fresh one if that cannot be read."""
     url = storage.join(output, METRICS_FILE)
     with suppress(ValueError, TypeError, LookupError, RecursionError):
-        history = [*map(dict, json.loads(storage.read_bytes(url)))] if storage.exists(url) else []
+        history = (
+            [] if (content := storage.read_if_present(url)) is None else [*map(dict, json.loads(content))]
+        )
         return TrainingState(history=history, bad_batches=int(history[-1]["bad_batches"]))
     return TrainingState()
 
