@@ -12,7 +12,9 @@ import torch
 
 from gwm.cli.last_words import result_lines
 from gwm.cli.main import main
+from gwm.datasets.comparison import read_comparison
 from gwm.media.scenes import render_scene, write_video
+from gwm.report.training import no_gain_warning
 from gwm.training.validation import summarised
 from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image
 from gwm_model.config import SegmenterConfig
@@ -74,6 +76,8 @@ def test_one_training_learns_fixed_and_moving_cameras_and_forgets_no_photograph(
     summary = run("train", "flow", "model", *SMALL, *short)
     assert summary["motion_agreement"] > 0.5
     assert summary["disagreeing_videos"] == []
+    # Two unrelated videos need not help with each other's scene. There is no other warning.
+    assert summary.get("warning", "") == no_gain_warning(read_comparison("model"), None)
     assert json.loads(Path("model/metrics.json").read_text())[-1]["motion_agreement"] > 0.5
 
     trained = load_object_finder("model")

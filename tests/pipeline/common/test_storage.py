@@ -37,6 +37,7 @@ def test_a_file_is_written_read_measured_and_deleted(place: str) -> None:
     assert storage.read_if_present(url) is None
     storage.write_bytes(url, b"")
     assert storage.read_if_present(url) == b""
+    storage.write_bytes(url, b"first")
     storage.write_bytes(url, b"hello")
     assert storage.read_bytes(url) == storage.read_if_present(url) == b"hello"
     assert storage.size_bytes(url) == 5
