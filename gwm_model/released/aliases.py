@@ -149,6 +149,11 @@ NAMES = {
         "write_lost_files": "gwm.masks.job:write_lost_files",
     },
     "gwm.commands.train": {"open_job": "gwm.training.job:open_job", "finished": "gwm.released:finished"},
+    "gwm.common.storage": {
+        "PLACES": "gwm.common.config_paths:PLACES",
+        "absolute_weights": "gwm.common.config_paths:absolute_weights",
+        "with_absolute_paths": "gwm.common.config_paths:with_absolute_paths",
+    },
     "gwm.common.local_ray": {"can_start": "gwm.released:can_start"},
     "gwm.datasets.dataset": {
         name: f"gwm.datasets.record:{name}"

@@ -25,7 +25,7 @@ import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.last_words import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
@@ -244,7 +244,7 @@ def _refuse_relative_places(config: Any) -> None:
             continue
         if not all(
             Path(each.removeprefix("file://")).is_absolute() or not storage.is_local(each)
-            for each in storage.listed_places(value)
+            for each in config_paths.listed_places(value)
         ):
             raise GwmError(
                 f"{name}={value} is a path on this machine: a cluster needs a URL, or an absolute path that all of "

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gwm.cli.schema import PLACES
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
 from gwm.datasets.dataset import kind_of
@@ -69,7 +69,7 @@ def beside(source: str, ending: str) -> str:
 
     The output of a pattern is named after its folder. Inputs that gwm only reads have their output in this folder.
     """
-    source = storage.listed_places(source)[0]
+    source = config_paths.listed_places(source)[0]
     while set("*?[{").intersection(posixpath.basename(source)):
         source = posixpath.dirname(source) or "."
     protocol, is_remote, rest = source.partition("://")
@@ -117,6 +117,6 @@ def _tidy(place: str) -> str:
     """The place without the slash that shells add at its end; Windows' paths with slashes of our kind."""
     return (
         place.rstrip("/")
-        if "://" in place or storage.listed_places(place) != [place]
+        if "://" in place or config_paths.listed_places(place) != [place]
         else posixpath.normpath(place.replace(os.sep, "/"))
     )

@@ -15,7 +15,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.console import say, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.datasets.dataset import Dataset, kind_of
@@ -201,7 +201,9 @@ def _is_sampled(dataset: Dataset) -> bool:
 
 def open_training_flow(spec: str) -> FlowDataset:
     """One flow dataset, or several as one: a list as [a,b], a pattern, or a folder that holds them."""
-    urls = [*dict.fromkeys(url for place in storage.listed_places(spec) for url in _flow_datasets_in(place))]
+    urls = [
+        *dict.fromkeys(url for place in config_paths.listed_places(spec) for url in _flow_datasets_in(place))
+    ]
     flows = [open_flow_dataset(url, compact=True) for url in urls]
     if other := next((each for each in flows if each.gaps != flows[0].gaps), None):
         raise GwmError(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.console import say, say_once
 from gwm.common.fingerprint import WORK_SIZES, Scalar, result_values
 from gwm.common.local_ray import is_one_machine
@@ -71,7 +71,11 @@ def resolve(
         check_precision(placed.precision, model, torch_device(network_stage(placed)[1]))
     output = Dataset(url=storage.absolute(config.output))
     return Job(
-        command=command, config=storage.with_absolute_paths(placed), output=output, values=values, model=model
+        command=command,
+        config=config_paths.with_absolute_paths(placed),
+        output=output,
+        values=values,
+        model=model,
     )
 
 

@@ -17,7 +17,7 @@ from ray.data import DataContext
 from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
-from gwm.common import local_ray, storage
+from gwm.common import config_paths, local_ray
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement
 from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
@@ -140,7 +140,7 @@ def _spin_waits() -> dict[str, str]:
 def _weights_for_workers() -> dict[str, str]:
     """The variables that name weights, with absolute paths: workers have folders of their own."""
     named = {name: os.environ.get(name) for name in (BACKBONE_VARIABLE, RAFT_VARIABLE)}
-    found = {name: storage.absolute_weights(weights) for name, weights in named.items() if weights}
+    found = {name: config_paths.absolute_weights(weights) for name, weights in named.items() if weights}
     os.environ.update(found)
     return found
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
@@ -130,7 +130,7 @@ def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
         config = replace(
             config, initial_model=None, segmenter=replace(config.segmenter, architecture="residual")
         )
-    config = storage.with_absolute_paths(config)
+    config = config_paths.with_absolute_paths(config)
     if config.initial_model is None:
         return resolve("train", config, has_network=has_network)
     url = model_folder(config.initial_model, config.tracking, config.output)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gwm.common import storage
+from gwm.common import config_paths, storage
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.s3 import PatientS3
@@ -185,9 +185,9 @@ def test_workers_get_absolute_paths_and_urls_stay(tmp_path: Path, monkeypatch: p
         given = replace(config, estimate_flow=replace(config.estimate_flow, weights=weights))
         flow = EstimateFlowConfig(files=f"{tmp_path}/gap{{gap}}", weights=expected)
         wanted = replace(config, videos=f"{tmp_path}/*.mp4", output=f"{tmp_path}/out", estimate_flow=flow)
-        assert storage.with_absolute_paths(given) == wanted
+        assert config_paths.with_absolute_paths(given) == wanted
     masks = SegmentConfig(images="in", model="model", output="s3://bucket/masks")
-    assert storage.with_absolute_paths(masks) == replace(
+    assert config_paths.with_absolute_paths(masks) == replace(
         masks, images=f"{tmp_path}/in", model=f"{tmp_path}/model"
     )
 
