@@ -2,8 +2,8 @@
 
     python infra/benchmarks/driver.py WORK images 200000 2000000     gwm segment and its rerun, at each size
     python infra/benchmarks/driver.py WORK videos 30 120             gwm prepare of videos with 47 clips each
-    python infra/benchmarks/driver.py WORK ledger 10000 100000       only the ledger of so many such videos
-    python infra/benchmarks/driver.py WORK keys 100000000            only the ledger of so many images
+    python infra/benchmarks/driver.py WORK resumed 100000            the same, where all but five videos are done
+    python infra/benchmarks/driver.py WORK keys 100000000            only the manifest of so many images
 
 The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
 place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout. With
@@ -19,6 +19,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
+from itertools import chain, islice
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -35,7 +36,10 @@ from gwm.stage import LastStage, Stage
 VIDEO_CLIPS = 47
 """Of a minute at 25 frames a second."""
 CHUNK_IMAGES = 256
-FULL_SIZE = {"images": 100_000_000, "keys": 100_000_000, "videos": 100_000, "ledger": 100_000}
+FILE_BYTES, SHARD_BYTES = 500_000, 9
+ROWS_OF_A_PART = 10_000
+FULL_SIZE = {"images": 100_000_000, "keys": 100_000_000, "videos": 100_000, "resumed": 100_000}
+NEW_VIDEOS = 5
 
 
 class Keys(Sequence[str]):
@@ -81,7 +85,7 @@ class Bucket(BaseHTTPRequestHandler):
                 continue
             entries.append(
                 f"<Contents><Key>{self.keys[at]}</Key><LastModified>2025-01-01T00:00:00.000Z</LastModified><ETag>"
-                f"&quot;{at:032x}&quot;</ETag><Size>500000</Size><StorageClass>STANDARD</StorageClass></Contents>"
+                f"&quot;{at:032x}&quot;</ETag><Size>{FILE_BYTES}</Size><StorageClass>STANDARD</StorageClass></Contents>"
             )
             at += 1
         return (
@@ -158,6 +162,8 @@ def run_command(kind: str, output: str, model: str) -> None:
     if os.environ.get("WITHOUT_RAY"):
         sys.modules["ray"] = None  # type: ignore[assignment]
         vars(import_module("gwm.runtime.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
+    elif hasattr(ledger, "input_versions"):  # as on a cluster, even a small rerun is connected to Ray
+        vars(import_module("gwm.run"))["uses_ray"] = lambda *_: True
     if kind == "images":
         job = import_module("gwm.masks.job" if hasattr(ledger, "input_versions") else "gwm.commands.segment")
         real = vars(job)["stages_of"]
@@ -197,35 +203,58 @@ def run_command(kind: str, output: str, model: str) -> None:
     )
 
 
-def read_ledger(count: int, output: str, *, of_images: bool) -> None:
-    """Reads the ledger of so many videos or images as a rerun and a summary do; its shards are only listed."""
-    num_units, inputs_each = (count // CHUNK_IMAGES, CHUNK_IMAGES) if of_images else (count * VIDEO_CLIPS, 1)
+def made_up_unit(number: int) -> str:
+    """The name of a shard that has no file; these names are as unordered as real ones."""
+    return f"{number * 0x9E3779B1 % 2**32:08x}-0000-5000-8000-000000000000"
 
-    def units() -> Iterator[tuple[int, str]]:
-        return ((number, f"{number:08x}-0000-5000-8000-000000000000") for number in range(num_units))
 
+def finished_clips(num_videos: int) -> Iterator[ledger.ShardEntry]:
+    """Manifest rows for all videos of the bucket but the first and the NEW_VIDEOS last."""
+    for video in range(num_videos - 1 - NEW_VIDEOS):
+        name = Keys(num_videos, ".mp4")[1 + video].removeprefix("in/")
+        own: dict[str, Any] = {"keys": ledger.input_key(name, FILE_BYTES), "versions": bytes(8)}
+        for number in range(video * VIDEO_CLIPS, (video + 1) * VIDEO_CLIPS):
+            yield made_up_entry(number, source=name, video_units=VIDEO_CLIPS, **own)
+
+
+def made_up_entry(number: int, **own: Any) -> ledger.ShardEntry:
+    """The manifest row of a shard that has no file."""
+    return ledger.ShardEntry(
+        unit=made_up_unit(number), num_rows=32, num_bytes=SHARD_BYTES, sha256=f"{number:064x}", **own
+    )
+
+
+def write_manifest(output: str, entries: Iterator[ledger.ShardEntry]) -> None:
+    """Adds these rows in many parts, as a long job does."""
+    while part := [*islice(entries, ROWS_OF_A_PART)]:
+        ledger.write_part(output, part)
+
+
+def list_made_up_shards(count: int) -> None:
+    """Lets every dataset of this process list so many shards besides its real ones."""
+    real = Dataset.shard_sizes
+
+    def shard_sizes(self: Dataset, folder: str = "shards") -> Iterator[tuple[str, int]]:
+        numbers = range(count if folder == "shards" else 0)
+        made_up = ((f"{self.url}/shards/{made_up_unit(number)}.parquet", SHARD_BYTES) for number in numbers)
+        return chain(real(self, folder), made_up)
+
+    Dataset.shard_sizes = shard_sizes  # type: ignore[method-assign]
+
+
+def read_keys(count: int, output: str) -> None:
+    """Writes a manifest of so many images, or if there is one, reads it as a rerun and a summary do."""
+    num_chunks, random = count // CHUNK_IMAGES, np.random.default_rng(0)
     if not Path(output).exists():
-        entries, random = [], np.random.default_rng(0)
-        for number, unit in units():
-            name = Keys(count, ".mp4")[number // VIDEO_CLIPS]
-            own: dict[str, Any] = {
-                "sha256": random.bytes(32).hex(),
-                "keys": random.bytes(12 * inputs_each) if of_images else ledger.input_key(name, 1),
-                "versions": bytes(8 * inputs_each),
-                "video_units": 0 if of_images else VIDEO_CLIPS,
-            }
-            entries.append(ledger.ShardEntry(unit=unit, source=name, num_rows=32, num_bytes=9, **own))
-            if len(entries) == num_units // 40 or number + 1 == num_units:
-                ledger.write_part(output, entries)
-                entries = []
+        own: dict[str, Any] = {"source": Keys(count, ".jpg")[0], "versions": bytes(8 * CHUNK_IMAGES)}
+        chunks = (
+            made_up_entry(number, keys=random.bytes(12 * CHUNK_IMAGES), **own) for number in range(num_chunks)
+        )
+        write_manifest(output, chunks)
         return
-
-    class Listed(Dataset):
-        def shard_sizes(self, folder: str = "shards") -> Iterator[tuple[str, int]]:
-            return ((self.shard_url(unit), 9) for _, unit in (units() if folder == "shards" else ()))
-
-    assert len(Listed(url=output).take_up()) == num_units * inputs_each
-    assert len(Listed(url=output).table()) == num_units
+    list_made_up_shards(num_chunks)
+    assert len(Dataset(url=output).take_up()) == num_chunks * CHUNK_IMAGES
+    assert len(Dataset(url=output).table()) == num_chunks
 
 
 def measured(*words: object, checkout: str | None = None, endpoint: str = "") -> dict[str, float]:
@@ -250,9 +279,11 @@ def measured(*words: object, checkout: str | None = None, endpoint: str = "") ->
 def child() -> None:
     """Does what its arguments say, and prints what that took."""
     kind, count, output, model = sys.argv[1:]
-    if kind in ("ledger", "keys"):
-        read_ledger(int(count), output, of_images=kind == "keys")
+    if kind == "keys":
+        read_keys(int(count), output)
     else:
+        if kind == "resumed":
+            list_made_up_shards(VIDEO_CLIPS * max(0, int(count) - 1 - NEW_VIDEOS))
         run_command(kind, output, model)
     peak = next(
         line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmHWM")
@@ -269,9 +300,14 @@ def main() -> None:
     endpoint, earlier = f"http://127.0.0.1:{server.server_port}", os.environ.get("GWM_EARLIER")
     results = {}
     for name, count in (*(("earlier", sizes[0]),) * bool(earlier), *(("this", count) for count in sizes)):
+        output = work / f"{kind}-{name}-{count}"
+        if kind == "resumed":
+            Bucket.keys = Keys(1, ".mp4")
+            measured(kind, 1, output, model, endpoint=endpoint)
+            write_manifest(str(output), finished_clips(count))
         Bucket.keys = Keys(count, ".jpg" if kind == "images" else ".mp4")
         for run in ("first run", "rerun"):
-            words = kind, count, work / f"{kind}-{name}-{count}", model
+            words = kind, count, output, model
             results[name, count, run] = found = measured(
                 *words, checkout=earlier if name == "earlier" else None, endpoint=endpoint
             )
@@ -279,7 +315,7 @@ def main() -> None:
                 f"{name}, {count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s",
                 flush=True,
             )
-    for run in ("first run", "rerun")[kind in ("ledger", "keys") :] if sizes[1:] else ():
+    for run in ("first run", "rerun")[kind == "keys" :] if sizes[1:] else ():
         line = np.polyfit(sizes, [results["this", count, run]["gb"] for count in sizes], 1)
         print(f"extrapolated to {FULL_SIZE[kind]:,}, {run}: {np.polyval(line, FULL_SIZE[kind]):.2f} GB")
 

@@ -67,11 +67,13 @@ class Ledger:
 
     def find(self, name: str, size_bytes: int | None) -> list[Held]:
         """The units that hold an input."""
-        found = []
-        for place in self._places(name):
-            _, holder, size, _, _ = self._records[place].item()
+        if not (places := self._places(name)):
+            return []
+        own = self._records[places.start : places.stop]
+        entries, found = self.entries.take(own["holder"].tolist()), []
+        for place, entry, size in zip(places, entries, own["size"].tolist(), strict=True):
             is_current = size_bytes is None or size % HAS_ERROR in (ANY_SIZE, size_bytes % ANY_SIZE)
-            found.append(Held(self.entries[holder], is_current, size >= HAS_ERROR, place))
+            found.append(Held(entry, is_current, size >= HAS_ERROR, place))
         return found
 
     def knows(self, name: str) -> bool:
@@ -120,7 +122,7 @@ class Ledger:
 
     def take_restamped(self) -> dict[str, int]:
         """The units with their sizes whose inputs have got new stamps since the last call."""
-        entries = [self.entries[holder] for holder in np.flatnonzero(self._is_restamped).tolist()]
+        entries = self.entries.take(np.flatnonzero(self._is_restamped).tolist())
         self._is_restamped[:] = False
         return {entry.unit: entry.num_bytes for entry in entries}
 
@@ -137,7 +139,7 @@ class Ledger:
 
     def units_at(self, places: Places) -> list[ShardEntry]:
         """The units that hold what lies at these places, each once."""
-        return [self.entries[holder] for holder in np.unique(self._records["holder"][places]).tolist()]
+        return self.entries.take(np.unique(self._records["holder"][places]).tolist())
 
     def not_found(self, was_found: npt.NDArray[np.bool_]) -> Iterator[tuple[ShardEntry, set[int]]]:
         """The units that hold inputs at other places than those marked, with the hashes of these inputs' names."""

@@ -5,7 +5,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from functools import cached_property
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain, groupby, islice
 from typing import overload
 
 import numpy as np
@@ -67,10 +67,18 @@ class ShardTable(Sequence[ShardEntry]):
     def __init__(self, batches: Iterable[pa.RecordBatch], *, by_unit: bool = False) -> None:
         self._batches, self._by_unit = [_light(batch) for batch in batches if len(batch)], by_unit
         if by_unit:
-            self._batches = (
-                pa.Table.from_batches(self._batches, SCHEMA).sort_by("unit").to_batches(ROWS_AT_ONCE)
-            )
+            self._sort()
         self._starts = [0, *accumulate(map(len, self._batches))]
+
+    def _sort(self) -> None:
+        """Sorts by unit, one column at a time: Arrow's `sort_by` would hold two whole tables."""
+        columns = pa.Table.from_batches(self._batches, SCHEMA).columns
+        self._batches = []
+        order = pc.sort_indices(columns[SCHEMA.get_field_index("unit")])
+        for number in range(len(columns)):
+            columns[number] = columns[number].take(order)
+            pa.default_memory_pool().release_unused()
+        self._batches = pa.table(columns, schema=SCHEMA).to_batches(ROWS_AT_ONCE)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -88,6 +96,14 @@ class ShardTable(Sequence[ShardEntry]):
         number = range(len(self))[number]
         place = bisect_right(self._starts, number) - 1
         return entries_of(self._batches[place].slice(number - self._starts[place], 1))[0]
+
+    def take(self, numbers: Iterable[int]) -> list[ShardEntry]:
+        """The entries with these numbers. Neighbours that lie in one batch are read together, which is much quicker."""
+        by_batch = groupby(numbers, lambda number: bisect_right(self._starts, number) - 1)
+        batches = (
+            self._batches[place].take([each - self._starts[place] for each in own]) for place, own in by_batch
+        )
+        return [*chain.from_iterable(map(entries_of, batches))]
 
     def has_source_in(self, folder: str) -> bool:
         """Whether the name of any entry's video, or of its first image, begins with this path."""

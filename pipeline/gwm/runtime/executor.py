@@ -82,9 +82,10 @@ class Executor:
         """One round of `run`, which yields `Postponed` for each unit whose device failed."""
         if isinstance(units, Sequence) and not units:
             return
-        if not self.on_ray:
+        if not (self.on_ray and isinstance(units, Sequence)):
+            # Until there is work, no stage is built and no worker asked for: a cluster would start machines for it.
             others = iter(units)
-            while first := [*islice(others, UNITS_COUNTED)]:
+            while first := [*islice(others, 1 if self.on_ray else UNITS_COUNTED)]:
                 if not all(isinstance(unit, Ended) for unit in first):
                     break
                 yield from first

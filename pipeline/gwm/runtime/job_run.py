@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TypeVar
 
+import pyarrow as pa
+
 from gwm.common import config_paths, storage
 from gwm.common.console import say, say_once
 from gwm.common.fingerprint import WORK_SIZES, Scalar, result_values
@@ -203,6 +205,8 @@ class JobRun:
                 self.progress.reach(reached, **self.totals.metrics())
                 if time.monotonic() - sent_s >= SECONDS_BETWEEN_SUMS:
                     self._send_sums()
+                    if self.executor.on_ray:  # glibc keeps what each of the driver's many threads has freed
+                        pa.system_memory_pool().release_unused()
                     sent_s = time.monotonic()
                 yield outcome
         finally:

@@ -4,6 +4,7 @@ import pickle
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from threading import Event, Semaphore
 from types import SimpleNamespace
@@ -21,7 +22,7 @@ from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacem
 from gwm.config import SegmentConfig
 from gwm.datasets import to_do
 from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Input
+from gwm.datasets.units import Input, Outcome
 from gwm.inputs.kinds import Kind, Source
 from gwm.run import uses_ray
 from gwm.runtime import feed, ray_start
@@ -430,12 +431,20 @@ def test_a_slow_listing_of_finished_photographs_is_no_hang(
 
     monkeypatch.setattr(to_do.JobInputs, "_listed", slowly)
     output, skipped = Dataset.read(config.output, kind="masks"), 0
-    for outcome in Executor(on_ray=True).run(
-        [Plan(tmp_path / "begun")], to_do.JobInputs(config).to_do(output, output.take_up())
-    ):
-        skipped += outcome.num_units
-        heard.release(2)
+    finished = to_do.JobInputs(config).to_do(output, output.take_up())
+    for outcome in Executor(on_ray=True).run([Passes()], chain([0], finished)):  # one unit sets Ray to work
+        if isinstance(outcome, Outcome):
+            skipped += outcome.num_units
+            heard.release(2)
     assert skipped == 12
+
+
+def test_a_rerun_with_nothing_to_do_asks_ray_for_no_worker() -> None:
+    """An autoscaling cluster would start a GPU machine for it."""
+    settled = [Outcome(status="skipped", num_units=count) for count in (3, 4)]
+    executor = Executor(on_ray=True)
+    assert [*executor.run(lambda: pytest.fail("the stages were built"), iter(settled))] == settled
+    assert [*executor.run([Passes()], iter([*settled, 7]))] == [*settled, 7]
 
 
 class Loaded(Stage[int, int]):
