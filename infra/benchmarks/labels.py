@@ -17,6 +17,7 @@ import cv2
 import numpy as np
 import torch
 
+from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
 from gwm.datasets.flow_reader import open_flow_dataset
 from gwm.datasets.model import fresh_segmenter
@@ -25,12 +26,14 @@ from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.learning.labeller import FrameLabel
 from gwm_model.learning.training import TrainBatch
 
-NUM_BATCHES = 8
+NUM_BATCHES, NUM_ROUNDS = 8, 3
+CORES = (["0"], ["0,1"], ["0", "1"])
+"""For each case, the cores of each of its processes."""
 
 
 def frames_per_s(flow: str) -> float:
     """The rate at which a loader gives labelled frames that it has not seen before."""
-    torch.set_num_threads(1)
+    set_up_torch(1)  # as a training worker does
     cv2.setNumThreads(1)
     config = TrainConfig(flow=flow, output="unused", num_steps=NUM_BATCHES)
     loader = BatchLoader(
@@ -82,7 +85,7 @@ if __name__ == "__main__":
         os.sched_setaffinity(0, map(int, sys.argv[2].split(",")))
         print(frames_per_s(sys.argv[1]))
     else:
-        one, two, apart = (summed_rate(sys.argv[1], *cores) for cores in (["0"], ["0,1"], ["0", "1"]))
-        print(
-            f"one core {one:.2f}, two {two:.2f} ({two / one:.2f} times); two processes {apart / one:.2f} times"
-        )
+        rounds = [[summed_rate(sys.argv[1], *cores) for cores in CORES] for _ in range(NUM_ROUNDS)]
+        for name, (one, two, apart) in (*enumerate(rounds, 1), ("median", np.median(rounds, 0).tolist())):
+            ratios = f"({two / one:.2f} times); two processes {apart / one:.2f} times"
+            print(f"{name}: one core {one:.2f}, two {two:.2f} {ratios}")
