@@ -8,9 +8,11 @@ Exit codes: 0 all done; 1 an error, one sentence on stderr; 2 done, but somethin
 import logging
 import os
 import signal
+import sys
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
 from functools import partial
 from importlib import import_module
 from types import FrameType
@@ -168,13 +170,9 @@ def demo(
 
     def run() -> int:
         keep_ray_to_this_machine(None)
-        from gwm.cli.last_words import show_result
-
-        began = time.monotonic()
-        with getting_ready():
-            summary = import_command("demo")(output=output, videos=videos)
-        show_result(summary, videos or "rendered videos", output, time.monotonic() - began)
-        return _exit_code(summary)
+        return _run_and_show(
+            lambda: import_command("demo")(output=output, videos=videos), videos or "rendered videos", output
+        )
 
     return _guarded(run, debug)
 
@@ -283,12 +281,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return FAILED
     finally:
         signal.signal(signal.SIGTERM, before)
+        if arguments is None:  # Ray repeats its warnings as the process ends
+            sys.stdout = sys.stderr
 
 
 def _run_command(name: str, words: list[str], path: str | None, print_config: bool, dry_run: bool) -> int:
     """Reads a command's config, runs the command, and shows its result; returns the exit code."""
     from gwm.cli.command_line import read_command_line
-    from gwm.cli.last_words import show_plan, show_result
+    from gwm.cli.last_words import show_plan
     from gwm.cli.places import input_of, with_keys
     from gwm.common.load_config import config_yaml
 
@@ -303,10 +303,20 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
         return DONE
     if name != "export":
         keep_ray_to_this_machine(config.placement.address)
+    return _run_and_show(lambda: import_command(name)(config), input_of(name, config), config.output)
+
+
+def _run_and_show(command: Callable[[], Mapping[str, Any]], source: str, output: str) -> int:
+    """Runs a command and shows its result; returns the exit code.
+
+    Only the result goes to stdout, where programs read it. Ray would print its warnings there.
+    """
+    from gwm.cli.last_words import show_result
+
     began = time.monotonic()
-    with getting_ready():
-        summary = import_command(name)(config)
-    show_result(summary, input_of(name, config), config.output, time.monotonic() - began)
+    with getting_ready(), redirect_stdout(sys.stderr):
+        summary = command()
+    show_result(summary, source, output, time.monotonic() - began)
     return _exit_code(summary)
 
 

@@ -1,3 +1,4 @@
+import json
 import os
 import signal
 import subprocess
@@ -58,6 +59,19 @@ def test_a_python_without_gwms_packages_is_one_sentence() -> None:
     assert done.returncode == 1
     (sentence,) = done.stderr.splitlines()
     assert sentence.startswith(f"gwm: {sys.executable} has no typer: put the environment")
+
+
+def test_what_libraries_print_stays_out_of_the_result() -> None:
+    """Ray prints warnings to stdout while a job runs, and again as its process ends."""
+    process = script(
+        "import atexit, sys; from gwm.cli import main as cli\n"
+        "atexit.register(print, 'at the end')\n"
+        f"cli.import_command = lambda _: lambda _: print('meanwhile') or {SUMMARY}\n"
+        f"sys.argv = ['gwm', 'prepare', *{WORDS}]; sys.exit(cli.main())"
+    )
+    out, err = process.communicate()
+    assert json.loads(out)["dataset"] == SUMMARY["dataset"]
+    assert err.splitlines()[-2:] == ["meanwhile", "at the end"]
 
 
 def test_commands_of_pages_have_the_same_options() -> None:
@@ -174,7 +188,7 @@ def test_an_interrupted_command_says_that_a_rerun_continues(number: signal.Signa
         "import signal, sys, time; from gwm.cli import main as cli\n"
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"  # which is off in a shell's background
         "def prepare(config):\n"
-        "    print('ready', flush=True)\n"
+        "    print('ready', file=sys.__stdout__, flush=True)\n"
         "    while True: time.sleep(0.1)\n"  # a pause would miss a signal that comes just before it
         "cli.import_command = lambda name: prepare\n"
         "sys.exit(cli.main(['prepare', 'videos=a', 'output=b']))"
