@@ -178,7 +178,7 @@ def run_command(kind: str, output: str, model: str) -> None:
             f"model={model}",
             "write_files=false",
             "report.num_samples=0",
-            "placement.segment_images.num_actors=2",
+            "placement.segment_images.num_actors=4",
             # Or two cores would run one task of each stage at a time, and the driver would mostly wait.
             "placement.load_chunk.num_cpus=0.1",
             "placement.write_mask_shard.num_cpus=0.1",

@@ -41,7 +41,7 @@ from gwm.media.sources import find_images, find_videos, frame_urls, input_root, 
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
 MOST_KEPT = 200_000
-"""Sources that are kept in memory; whoever asks again for more has them listed again."""
+"""So many sources are kept in memory. A larger job keeps none, because it has to list them again anyway."""
 MOST_KEPT_ROWS = 50_000
 """The same of lists, which are soon read again."""
 FETCHED_AHEAD = 512
@@ -81,17 +81,22 @@ class JobInputs:
 
     def __iter__(self) -> Iterator[Source]:
         """All of them; GwmError where there are none."""
-        yield from self._kept
+        num_given = 0
+        for source in self._kept:
+            num_given += 1
+            yield source
         if self._others is None or self._is_full:
             mine = (
                 source
                 for source in self._listed()
                 if self.config.part is None or self.is_mine(name_hash(source.name))
             )
-            self._others = islice(mine, len(self._kept), None)
+            self._others = islice(mine, num_given, None)
         for source in self._others:
             self._kinds_seen.add(source.kind)
-            if not self._is_full:
+            if self._is_full:
+                self._kept = []
+            else:
                 self._kept.append(source)
                 self._is_full = len(self._kept) >= (
                     MOST_KEPT_ROWS if source.size_bytes is None else MOST_KEPT
