@@ -11,7 +11,7 @@ import socket
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import wraps
 from threading import Event
@@ -20,6 +20,7 @@ from typing import Any, ClassVar
 import ray
 import ray.data
 from ray.data import ActorPoolStrategy, TaskPoolStrategy
+from ray.data._internal.block_batching.iter_batches import BatchIterator
 
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
@@ -67,6 +68,7 @@ def run_on_ray(
         else:
             feed = stack.enter_context(Feed.of(units))
             datasets = feed.datasets()
+        stack.enter_context(_without_iteration_metrics())
         receive = stack.enter_context(relay.receiving())
         has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
         for first in datasets:
@@ -84,6 +86,20 @@ def run_on_ray(
                 if row["has_reported"]:
                     receive()
                 yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+
+
+@contextmanager
+def _without_iteration_metrics() -> Iterator[None]:
+    """Keeps Ray's iterator from sending its statistics to the dashboard before a dataset has ended.
+
+    It would pickle those of every block so far, every five seconds: a third of a core after 7,000 units, and more with
+    each one. The metrics of the stages are not affected. Ray has no public setting for this, so a test checks it.
+    """
+    interval_s, BatchIterator.UPDATE_METRICS_INTERVAL_S = BatchIterator.UPDATE_METRICS_INTERVAL_S, math.inf
+    try:
+        yield
+    finally:
+        BatchIterator.UPDATE_METRICS_INTERVAL_S = interval_s
 
 
 def split_page(row: Row) -> list[Row]:

@@ -15,6 +15,8 @@ import numpy as np
 import pytest
 import ray
 import ray.data
+from ray.data._internal.block_batching.iter_batches import BatchIterator
+from ray.data._internal.stats import _StatsManager
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError
@@ -467,3 +469,15 @@ def test_a_network_without_a_placement_entry_is_a_mistake() -> None:
 
 def test_ray_data_still_has_the_private_setting_that_lets_planning_run_ahead() -> None:
     assert "_max_num_blocks_in_streaming_gen_buffer" in vars(ray.data.DataContext())
+
+
+def test_the_statistics_of_all_blocks_are_not_sent_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They grow with each unit, so the driver of a long job would do little else."""
+    sent: list[object] = []
+    monkeypatch.setattr(BatchIterator, "UPDATE_METRICS_INTERVAL_S", 0.0)
+    monkeypatch.setattr(_StatsManager, "update_iteration_metrics", lambda stats, *_: sent.append(stats))
+    assert sorted(Executor(on_ray=True).run([Passes()], range(6))) == [*range(6)]
+    assert len(sent) <= 1
+    assert BatchIterator.UPDATE_METRICS_INTERVAL_S == 0.0, (
+        "a program that uses Ray itself gets its setting back"
+    )
