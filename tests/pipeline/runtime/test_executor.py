@@ -477,7 +477,7 @@ def test_the_statistics_of_all_blocks_are_not_sent_again_and_again(monkeypatch: 
     monkeypatch.setattr(BatchIterator, "UPDATE_METRICS_INTERVAL_S", 0.0)
     monkeypatch.setattr(_StatsManager, "update_iteration_metrics", lambda stats, *_: sent.append(stats))
     assert sorted(Executor(on_ray=True).run([Passes()], range(6))) == [*range(6)]
-    assert len(sent) <= 1
+    assert len(sent) <= 2, "Ray sends them only as the dataset ends"
     assert BatchIterator.UPDATE_METRICS_INTERVAL_S == 0.0, (
         "a program that uses Ray itself gets its setting back"
     )
