@@ -173,8 +173,8 @@ def ray_local(s3_environment: str) -> Iterator[None]:
     import ray
 
     from gwm.common import local_ray
-    from gwm.runtime import ray_start
-    from gwm.runtime.failures import LOCAL_ENVIRONMENT
+    from gwm.engine import ray_start
+    from gwm.engine.failures import LOCAL_ENVIRONMENT
 
     for name, value in LOCAL_ENVIRONMENT.items():
         os.environ.setdefault(name, value)

@@ -4,7 +4,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy.optimize import linear_sum_assignment
 
-from gwm.scoring.metrics import RECALLED, jaccard
+from gwm.extras.evaluate.metrics import RECALLED, jaccard
 
 Numbers = npt.NDArray[np.integer]
 

@@ -56,7 +56,7 @@ def test_modules_and_functions_stay_short(path: Path) -> None:
     assert not [(name, lines) for name, lines in functions(path) if lines > MAX_FUNCTION_LINES]
 
 
-@pytest.mark.parametrize("module", ["gwm", "gwm.run", "gwm_model.images"])
+@pytest.mark.parametrize("module", ["gwm", "gwm.engine.run", "gwm_model.images"])
 def test_a_warning_from_our_own_code_fails_a_test(module: str) -> None:
     with pytest.raises(RuntimeWarning):
         warnings.warn_explicit("new", RuntimeWarning, "file.py", 1, module)
@@ -123,17 +123,17 @@ def test_stages_and_their_records_work_without_ray_and_mlflow() -> None:
         *module_names("flow"),
         *module_names("masks"),
         *module_names("evaluation"),
-        "gwm.datasets.flow_record",
+        "gwm.formats.flow_record",
         "gwm.config",
-        "gwm.common.storage",
-        "gwm.datasets.dataset",
+        "gwm.io.storage",
+        "gwm.formats.dataset",
     ]
     statements = "\n".join(f"import {name}" for name in modules)
     assert run_with_blocked({"ray", "mlflow", "pydensecrf"}, statements) == ""
 
 
 def test_a_blocked_import_is_noticed() -> None:
-    assert "blocked: ray" in run_with_blocked({"ray"}, "import gwm.runtime.ray_start")
+    assert "blocked: ray" in run_with_blocked({"ray"}, "import gwm.engine.ray_start")
 
 
 def test_commands_import_no_library_that_they_may_not_need() -> None:
@@ -141,7 +141,9 @@ def test_commands_import_no_library_that_they_may_not_need() -> None:
 
     Stages without a network, and formats of masks and flow, need no torch.
     """
-    pages = "import gwm.commands.prepare, gwm.commands.train, gwm.commands.segment, gwm.commands.evaluate"
+    pages = (
+        "import gwm.commands.prepare, gwm.commands.train, gwm.commands.segment, gwm.extras.evaluate.evaluate"
+    )
     assert run_with_blocked({"torchvision", "timm", "scipy", "mlflow"}, pages) == ""
     around = ("flow.plan_clips", "flow.decode_clip", "flow.write_flow_shard", "masks.job", "export.export")
     imports = "\n".join(f"import gwm.{module}" for module in (*around, "recordings.students.predictors"))

@@ -97,13 +97,13 @@ def test_former_calls_give_todays_results() -> None:
 
 
 def test_chunks_can_be_built_and_read_as_one_class(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from gwm.datasets.to_do import JobInputs
+    from gwm.datasets.units import Chunk
     from gwm.runtime.engine import in_rounds, run_stages
     from gwm.stages.segment_images import images_of
 
     from gwm.commands.segment import open_job, stages_of
     from gwm.config import SegmentConfig
-    from gwm.datasets.to_do import JobInputs
-    from gwm.datasets.units import Chunk
     from gwm.media.frames import FrameList
 
     monkeypatch.setattr("gwm.released.is_running", lambda: False)  # another test may have started Ray

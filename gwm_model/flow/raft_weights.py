@@ -18,8 +18,7 @@ from torchvision.models import get_model, get_model_weights
 
 from gwm_model.config import RAFT_VARIABLE
 from gwm_model.errors import first_line
-from gwm_model.networks.weights import REMOTE, download, fetched, read_weights
-from gwm_model.networks.weights import WeightsError as WeightsError
+from gwm_model.networks.weights import REMOTE, WeightsError, download, fetched, read_weights
 
 RaftName = Literal["raft_large", "raft_small"]
 

@@ -140,18 +140,6 @@ def label_logits(
     return _completed(motion_cues(frame, background, variation, flows), prior, device)
 
 
-def label_frame(
-    frame: Picture,
-    background: Background,
-    variation: Map,
-    flows: Float[np.ndarray, "G 2 H W"],
-    prior: Float[np.ndarray, "i j"],
-    device: torch.device | str = "cpu",
-) -> FrameLabel:
-    """A frame's pseudo-label, from its `label_logits`."""
-    return label_of_cues(motion_cues(frame, background, variation, flows), prior, device)
-
-
 def label_of_cues(
     given: Float[np.ndarray, "C h w"], prior: Float[np.ndarray, "i j"], device: torch.device | str = "cpu"
 ) -> FrameLabel:

@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.flow.motion import fit_motion, normalize_flow
-from gwm_model.learning.linear_probe import overlap
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
+from gwm_model.postprocessing.components import iou
 
 LEAST_ENERGY = 0.3
 """If one motion leaves a smaller mean square of the normalised flow than this, of at most 1, the rest may be noise."""
@@ -33,7 +33,7 @@ def motion_agreement(
         moving = label > SURE / 2
         if moving.float().mean() <= LEAST_AREA:
             return None
-        measures.append(overlap(mask, moving))
+        measures.append(iou(mask, moving, both_empty=0))
     return min((each for each in measures if each is not None), default=None)
 
 

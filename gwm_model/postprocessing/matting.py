@@ -14,14 +14,12 @@ from dataclasses import dataclass
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, Int64, UInt8
+from jaxtyping import Bool, Float, Int64
 
 from gwm_model.images import DOWNSCALED_SIDE_PX, Image, downscaled_size, resize_image
 
 EDGE_SHARE = 6 / DOWNSCALED_SIDE_PX
 """Reach of a soft edge, as a fraction of the longest side: more suits blur, and less suits sharp edges."""
-COLOUR_REACHES = 3, 1
-"""How far away an edge's colours are looked for, in its widths: first roughly, then closely."""
 EPSILON = 1e-4
 """Keeps the filter's functions finite where all colours around are one; colours are 0 to 1 there."""
 ROW_PX = 2**14
@@ -30,27 +28,9 @@ ROW_PX = 2**14
 Pixels = Float[np.ndarray, "... 3"]
 
 
-def cut_out(image: Image, mask: Bool[np.ndarray, "H W"]) -> UInt8[np.ndarray, "H W 4"]:
-    """The object on a transparent background: red, green, blue and opacity.
-
-    Along the edge, pixels that cannot be seen have its colours too, or programs that scale the picture would mix them
-    with black.
-    """
-    edge = _Edge.of(image, mask)
-    hard = mask.astype(np.uint8) * 255
-    found = cv2.merge([*cv2.split(cv2.bitwise_and(image, image, mask=hard)), hard])
-    if len(edge.rows):
-        seen = image[edge.rows, edge.columns].astype(np.float32)
-        opacity = edge.opacity(seen)[:, None]
-        front, back = map(edge.sampled, _both_colours(edge.picture, edge.soft))
-        own = front + opacity * (seen - opacity * front - (1 - opacity) * back)
-        found[edge.rows, edge.columns] = np.rint(np.hstack([own, 255 * opacity]).clip(0, 255))
-    return np.asarray(found, np.uint8)
-
-
 def soft_edges(image: Image, mask: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
     """The object's opacity, 0 to 1: soft along its edge, as hair, fur and motion blur are."""
-    edge = _Edge.of(image, mask)
+    edge = Edge.of(image, mask)
     opacity = mask.astype(np.float32)
     if len(edge.rows):
         opacity[edge.rows, edge.columns] = edge.opacity(image[edge.rows, edge.columns].astype(np.float32))
@@ -58,7 +38,7 @@ def soft_edges(image: Image, mask: Bool[np.ndarray, "H W"]) -> Float[np.ndarray,
 
 
 @dataclass(frozen=True, slots=True)
-class _Edge:
+class Edge:
     """The pixels along the edge of a mask, and what a small picture tells of them."""
 
     rows: Int64[np.ndarray, " N"]
@@ -72,14 +52,15 @@ class _Edge:
     """Linear functions from a pixel's colour to its opacity: slopes and offset."""
 
     @classmethod
-    def of(cls, image: Image, mask: Bool[np.ndarray, "H W"]) -> "_Edge":
+    def of(cls, image: Image, mask: Bool[np.ndarray, "H W"]) -> "Edge":
+        """Finds a mask's edge, and fits opacity to colour there in the downscaled image."""
         height, width = downscaled_size(*mask.shape)
         picture = resize_image(image, height, width).astype(np.float32)
         fraction = cv2.resize(mask.astype(np.float32), (width, height), interpolation=cv2.INTER_AREA)
         hard = (fraction > 0.5).astype(np.float32)
         reach = max(1, round(EDGE_SHARE * max(height, width)))
         functions = _fitted(picture / 255, hard, reach)
-        around = _mean(hard, reach)
+        around = window_mean(hard, reach)
         is_edge = (around > 0) & (around < 1)
         soft = np.where(is_edge, _applied(functions, picture), hard)
         whole = cv2.resize(is_edge.astype(np.uint8), mask.shape[::-1], interpolation=cv2.INTER_NEAREST)
@@ -104,15 +85,15 @@ class _Edge:
 
 def _fitted(colours: Pixels, hard: Float[np.ndarray, "h w"], reach: int) -> Float[np.ndarray, "h w 4"]:
     """For each pixel the mean of the functions that fit the mask to the colours in the windows around it."""
-    mean, fraction = _mean(colours, reach), _mean(hard, reach)
+    mean, fraction = window_mean(colours, reach), window_mean(hard, reach)
     functions = np.dstack([np.zeros_like(colours), fraction])
     where = (fraction > 0) & (fraction < 1)  # elsewhere, the mask has one value
-    squares = _mean(np.einsum("hwi,hwj->hwij", colours, colours).reshape(*hard.shape, 9), reach)[where]
+    squares = window_mean(np.einsum("hwi,hwj->hwij", colours, colours).reshape(*hard.shape, 9), reach)[where]
     variance = squares.reshape(-1, 3, 3) - np.einsum("ni,nj->nij", mean[where], mean[where])
-    covariance = _mean(colours * hard[..., None], reach)[where] - mean[where] * fraction[where][:, None]
+    covariance = window_mean(colours * hard[..., None], reach)[where] - mean[where] * fraction[where][:, None]
     slopes = np.linalg.solve(variance + EPSILON * np.eye(3, dtype=np.float32), covariance[..., None])[..., 0]
     functions[where] = np.column_stack([slopes, fraction[where] - (slopes * mean[where]).sum(1)])
-    return _mean(functions, reach)
+    return window_mean(functions, reach)
 
 
 def _applied(functions: Float[np.ndarray, "... 4"], pixels: Pixels) -> Float[np.ndarray, "..."]:
@@ -121,20 +102,6 @@ def _applied(functions: Float[np.ndarray, "... 4"], pixels: Pixels) -> Float[np.
     return np.asarray(opacity.clip(0, 1), np.float32)
 
 
-def _both_colours(picture: Pixels, opacity: Float[np.ndarray, "h w"]) -> tuple[Pixels, Pixels]:
-    """The colours that the object and the background have around each pixel."""
-    front = back = picture
-    inside = opacity[..., None]
-    for widths in COLOUR_REACHES:
-        reach = max(1, round(widths * EDGE_SHARE * max(opacity.shape)))
-        fraction = _mean(opacity, reach)[..., None]
-        front = _mean(front * inside, reach) / np.maximum(fraction, EPSILON)
-        back = _mean(back * (1 - inside), reach) / np.maximum(1 - fraction, EPSILON)
-        rest = picture - inside * front - (1 - inside) * back
-        front = (front + inside * rest).clip(0, 255)
-    return front, back
-
-
-def _mean(maps: Float[np.ndarray, "h w *C"], reach: int) -> Float[np.ndarray, "h w *C"]:
+def window_mean(maps: Float[np.ndarray, "h w *C"], reach: int) -> Float[np.ndarray, "h w *C"]:
     """Over windows of so many pixels to each side."""
     return np.asarray(cv2.blur(maps, (2 * reach + 1, 2 * reach + 1)))

@@ -11,7 +11,7 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
-from gwm_model.released.aliases import ARGUMENTS, MODULES, NAMES
+from gwm_model.released.aliases import ARGUMENTS, MODULES, NAMES, PACKAGES
 
 
 def add_former_modules(package: str) -> None:
@@ -69,12 +69,13 @@ class _FormerModules(MetaPathFinder, Loader):
     def find_spec(self, fullname: str, *where: Any) -> ModuleSpec | None:
         if not fullname.startswith(self._prefix) or fullname.endswith(".__main__"):
             return None
-        if fullname in NAMES or fullname in ARGUMENTS:
+        has_names = fullname in NAMES or fullname in ARGUMENTS
+        if has_names or (fullname in PACKAGES and self._prefix != "pipeline."):
             others = sys.meta_path[sys.meta_path.index(self) + 1 :]
             spec = next(filter(None, (finder.find_spec(fullname, *where) for finder in others)), None)
-            if spec is not None:
+            if spec is not None and has_names:
                 vars(spec.loader)["exec_module"] = partial(_run_and_add_names, spec.loader)
-            return spec
+            return spec or ModuleSpec(fullname, None, is_package=True)
         in_gwm = fullname.replace("pipeline.", "gwm.", 1)
         today = MODULES.get(fullname) or MODULES.get(in_gwm, in_gwm)
         return ModuleSpec(fullname, self, origin=today) if today != fullname and find_spec(today) else None

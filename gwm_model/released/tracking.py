@@ -1,4 +1,4 @@
-"""The released `ObjectTracker`, which decides frame by frame. gwm itself uses `gwm_model.tracks`.
+"""The released `ObjectTracker`, which decides frame by frame. gwm itself uses `gwm_model.extras.tracks`.
 
 In an image an object is a connected component. In a video, the objects of the last frame are moved along the optical
 flow and matched with the foreground. A component that several objects reach is divided between them. An object without
@@ -16,18 +16,8 @@ import torch
 from jaxtyping import Bool, Float, Float64, UInt8
 
 from gwm_model.flow.estimator import FlowEstimator
-from gwm_model.postprocessing.components import (
-    MIN_AREA,
-    Colours,
-    Labels,
-    around,
-    carry_labels,
-    colour_cells,
-    colour_histogram,
-    divide_component,
-    nearest_label,
-    split_components,
-)
+from gwm_model.postprocessing.components import MIN_AREA, Labels, around, nearest_label, split_components
+from gwm_model.released.labels import Colours, carry_labels, colour_cells, colour_histogram, divide_component
 
 SPLIT_SHARE = 0.25
 """An object reaches a component if the flow carries at least this fraction of its pixels there."""

@@ -24,9 +24,9 @@ import psutil
 import pyarrow.parquet as pq
 from common import DATA, EARLIER, LONG, frames_of, measured, recording, report, rounded
 
-from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
-from gwm.media.scenes import write_video
-from gwm.scoring.metrics import jaccard
+from gwm.extras.demo.scenes import write_video
+from gwm.extras.evaluate.metrics import jaccard
+from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 
 TUNING = ("badminton", "sbi-caviar1", "sbi-cavignal", "sbi-highwayii")
 OTHERS = ("canoe", "highway", "sbi-candela", "sbi-humanbody2")

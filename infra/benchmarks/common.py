@@ -16,7 +16,7 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from gwm.datasets.units import Outcome
+from gwm.resume.units import Outcome
 
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[2] / "../shared/data"))
 LONG = DATA / "footage/long"

@@ -20,9 +20,9 @@ from av.video.reformatter import Interpolation
 from common import davis_frames, read_frames, report, rounded, side_by_side
 
 from gwm.config import DecodeLimits
+from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.pixels import EXACT
 from gwm.media.frames import FrameList, all_frames
-from gwm.media.sources import Source
 from gwm.media.video import Frames, probe
 
 HEIGHT_PX, WIDTH_PX = 240, 428
@@ -34,7 +34,7 @@ import io, json, re, sys, time
 from pathlib import Path
 from gwm.common import storage
 from gwm.media.frames import all_frames
-from gwm.media.sources import Source
+from gwm.inputs.sources import Source
 from gwm.media.video import decode_frames, probe
 
 class Counted(io.FileIO):

@@ -21,10 +21,10 @@ from examples import SETS, folder_of
 from footage import SCORED_FRAMES, frames_of
 from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, with_surround
 
-from gwm.scoring.metrics import boundary_f, jaccard
+from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm_model.config import RefineConfig
+from gwm_model.extras.export import export_onnx
 from gwm_model.images import anchor_positions, as_pixels, encode_downscaled
-from gwm_model.inference.export import export_onnx
 from gwm_model.inference.object_finder import ObjectFinder, load_object_finder
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import general_segmenter

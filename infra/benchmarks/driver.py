@@ -28,10 +28,10 @@ from urllib.parse import parse_qsl, urlsplit
 import numpy as np
 import pyarrow as pa
 
-from gwm.datasets import ledger
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.units import Outcome, Unit
-from gwm.stage import LastStage, Stage
+from gwm.engine.stage import LastStage, Stage
+from gwm.formats import manifest
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.resume.units import Outcome, Unit
 
 VIDEO_CLIPS = 47
 """Of a minute at 25 frames a second."""
@@ -103,7 +103,7 @@ class PlanClips(Stage[Any, list[Unit]]):
 
     def work(self, unit: Any) -> Iterator[list[Unit]]:
         """Each clip by itself."""
-        keys = ledger.input_key(unit.name, unit.sources[0].size_bytes)
+        keys = manifest.input_key(unit.name, unit.sources[0].size_bytes)
         for number in range(VIDEO_CLIPS):
             first = VIDEO_CLIPS * (number == 0)
             yield [
@@ -124,8 +124,8 @@ class Load(Stage[Any, Any]):
 
     def work(self, unit: Any) -> Iterator[Any]:
         """The unit, with the checksums that its images would have."""
-        if hasattr(unit, "inputs") and hasattr(ledger, "input_versions"):
-            unit.versions = ledger.input_versions([1] * len(unit.inputs), unit.inputs)
+        if hasattr(unit, "inputs") and hasattr(manifest, "input_versions"):
+            unit.versions = manifest.input_versions([1] * len(unit.inputs), unit.inputs)
         yield unit
 
 
@@ -150,7 +150,7 @@ class Write(LastStage[Any]):
     def work(self, unit: Any) -> Iterator[Outcome]:
         """The unit's outcome."""
         versions = [unit.versions] if hasattr(unit, "versions") else []
-        metadata = {b"source": unit.source, **ledger.shard_metadata(unit.keys, unit.video_units, *versions)}
+        metadata = {b"source": unit.source, **manifest.shard_metadata(unit.keys, unit.video_units, *versions)}
         table = pa.table({"source": getattr(unit, "names", [unit.source])}).replace_schema_metadata(metadata)
         yield Outcome.of(unit, "done", self.output.write_shard(unit.unit, table))
 
@@ -161,11 +161,13 @@ def run_command(kind: str, output: str, model: str) -> None:
 
     if os.environ.get("WITHOUT_RAY"):
         sys.modules["ray"] = None  # type: ignore[assignment]
-        vars(import_module("gwm.runtime.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
-    elif hasattr(ledger, "input_versions"):  # as on a cluster, even a small rerun is connected to Ray
-        vars(import_module("gwm.run"))["uses_ray"] = lambda *_: True
+        vars(import_module("gwm.engine.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
+    elif hasattr(manifest, "input_versions"):  # as on a cluster, even a small rerun is connected to Ray
+        vars(import_module("gwm.engine.run"))["uses_ray"] = lambda *_: True
     if kind == "images":
-        job = import_module("gwm.masks.job" if hasattr(ledger, "input_versions") else "gwm.commands.segment")
+        job = import_module(
+            "gwm.masks.job" if hasattr(manifest, "input_versions") else "gwm.commands.segment"
+        )
         real = vars(job)["stages_of"]
         vars(job)["stages_of"] = lambda job, *given, **named: [
             real(job, *given, **named)[0],
@@ -208,26 +210,26 @@ def made_up_unit(number: int) -> str:
     return f"{number * 0x9E3779B1 % 2**32:08x}-0000-5000-8000-000000000000"
 
 
-def finished_clips(num_videos: int) -> Iterator[ledger.ShardEntry]:
+def finished_clips(num_videos: int) -> Iterator[manifest.ShardEntry]:
     """Manifest rows for all videos of the bucket but the first and the NEW_VIDEOS last."""
     for video in range(num_videos - 1 - NEW_VIDEOS):
         name = Keys(num_videos, ".mp4")[1 + video].removeprefix("in/")
-        own: dict[str, Any] = {"keys": ledger.input_key(name, FILE_BYTES), "versions": bytes(8)}
+        own: dict[str, Any] = {"keys": manifest.input_key(name, FILE_BYTES), "versions": bytes(8)}
         for number in range(video * VIDEO_CLIPS, (video + 1) * VIDEO_CLIPS):
             yield made_up_entry(number, source=name, video_units=VIDEO_CLIPS, **own)
 
 
-def made_up_entry(number: int, **own: Any) -> ledger.ShardEntry:
+def made_up_entry(number: int, **own: Any) -> manifest.ShardEntry:
     """The manifest row of a shard that has no file."""
-    return ledger.ShardEntry(
+    return manifest.ShardEntry(
         unit=made_up_unit(number), num_rows=32, num_bytes=SHARD_BYTES, sha256=f"{number:064x}", **own
     )
 
 
-def write_manifest(output: str, entries: Iterator[ledger.ShardEntry]) -> None:
+def write_manifest(output: str, entries: Iterator[manifest.ShardEntry]) -> None:
     """Adds these rows in many parts, as a long job does."""
     while part := [*islice(entries, ROWS_OF_A_PART)]:
-        ledger.write_part(output, part)
+        manifest.write_part(output, part)
 
 
 def list_made_up_shards(count: int) -> None:

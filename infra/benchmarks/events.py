@@ -22,15 +22,15 @@ import numpy as np
 from common import DATA, measured, report, rounded
 
 from gwm.config import EventsConfig, ExportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.ledger import input_key, shard_metadata, write_part
-from gwm.datasets.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
-from gwm.datasets.validation import Checks
-from gwm.export.export import export
-from gwm.export.times import arrow_table
+from gwm.engine.job import Job
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.extras.export.export import export
+from gwm.extras.export.times import arrow_table
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.formats.manifest import input_key, shard_metadata, write_part
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.validation import Checks
 from gwm.inputs.kinds import Source
-from gwm.job import Job
-from gwm.media.scenes import render_scene, write_video
 from gwm.media.video import probe
 from gwm.report.masks import write_segment_report
 

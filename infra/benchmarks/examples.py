@@ -22,9 +22,9 @@ import pyarrow.parquet as pq
 from common import DATA, report, rounded
 from quality import cache_calls, features_of, gwm
 
-from gwm.commands.review import ReviewConfig, open_session
-from gwm.datasets.masks import decode_mask
-from gwm.scoring.metrics import boundary_f, jaccard
+from gwm.extras.evaluate.metrics import boundary_f, jaccard
+from gwm.extras.review.review import ReviewConfig, open_session
+from gwm.formats.masks import decode_mask
 from gwm_model.networks.backbone import Backbone
 
 SETS = ("polyps", "wounds", "defects", "camouflage", "cells", "ECSSD")

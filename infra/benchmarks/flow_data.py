@@ -7,12 +7,12 @@ import numpy as np
 import numpy.typing as npt
 
 from gwm.config import EstimateFlowConfig, PrepareConfig
-from gwm.datasets.flow_record import encode_flow, flow_parquet_options
-from gwm.datasets.ledger import input_key, write_part
-from gwm.datasets.units import Clip, ClipFlow
+from gwm.engine.resolve import resolve
 from gwm.flow.write_flow_shard import flow_shard
+from gwm.formats.flow_record import encode_flow, flow_parquet_options
+from gwm.formats.manifest import input_key, write_part
 from gwm.media.frames import FrameList
-from gwm.runtime.job_run import resolve
+from gwm.resume.units import Clip, ClipFlow
 
 Flow = npt.NDArray[np.float32]
 Frames = tuple[npt.NDArray[np.uint8], dict[int, Flow]]
@@ -24,7 +24,7 @@ def write_flow_dataset(folder: Path, clips: Iterable[Frames]) -> None:
     config = PrepareConfig(
         videos="unused", output=str(folder), estimate_flow=EstimateFlowConfig(gaps=(1, -1))
     )
-    dataset = resolve("prepare", config).begin().output
+    dataset = resolve("prepare", config, None).begin().output
     entries = []
     for number, (frames, flows) in enumerate(clips):
         count, height_px, width_px, _ = frames.shape

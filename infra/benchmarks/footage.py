@@ -21,9 +21,9 @@ from common import DATA, read_frames
 from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, segment
 
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.media.scenes import write_video
-from gwm.scoring.metrics import jaccard
+from gwm.extras.demo.scenes import write_video
+from gwm.extras.evaluate.metrics import jaccard
+from gwm.formats.flow_reader import open_flow_dataset
 from gwm_model.flow.estimator import FlowEstimator
 from gwm_model.images import anchor_positions
 from gwm_model.networks.backbone import Backbone

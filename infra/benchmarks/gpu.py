@@ -111,11 +111,11 @@ def pipeline(device: str, tell: Callable[..., None], num_chunks: int, batch: int
 
     from gwm.commands.segment_plan import plan_segment
     from gwm.config import SegmentConfig
-    from gwm.datasets.input_index import Ledger
-    from gwm.datasets.to_do import JobInputs
+    from gwm.extras.demo.scenes import render_scene
+    from gwm.formats.input_index import Ledger
     from gwm.masks.job import stages_of
     from gwm.media.pictures import encode_jpeg
-    from gwm.media.scenes import render_scene
+    from gwm.resume.to_do import JobInputs
 
     cores = os.cpu_count() or 1
     num_threads = 1  # as gwm gives a worker with a GPU

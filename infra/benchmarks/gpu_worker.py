@@ -25,9 +25,9 @@ from torch.overrides import TorchFunctionMode
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.to_do import JobInputs
+from gwm.formats.input_index import Ledger
 from gwm.masks.job import stages_of
+from gwm.resume.to_do import JobInputs
 from gwm_model import Segmenter
 from gwm_model.config import RefineConfig
 

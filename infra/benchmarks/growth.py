@@ -23,24 +23,24 @@ import torch
 from common import report, rounded
 from decode import write_video
 
-from gwm.common import storage
-from gwm.common.listing import File
 from gwm.common.placement import PreparePlacement, StagePlacement
 from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.ledger import input_key, shard_metadata
-from gwm.datasets.masks import MaskRow, mask_table
-from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Clip, Input, Outcome
+from gwm.engine.executor import Executor
+from gwm.engine.ray_start import NO_DASHBOARD, start_ray
+from gwm.engine.resolve import resolve
+from gwm.engine.stage import Stage
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.runtime.executor import Executor
-from gwm.runtime.job_run import resolve
-from gwm.runtime.ray_start import NO_DASHBOARD, start_ray
-from gwm.stage import Stage
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.formats.input_index import Ledger
+from gwm.formats.manifest import input_key, shard_metadata
+from gwm.formats.masks import MaskRow, mask_table
+from gwm.io import storage
+from gwm.io.listing import File
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Clip, Input, Outcome
 
 CLIP_S = 2.0
 VIDEOS, IMAGES, SHARDS = 1_000_000, 10_000_000, 100_000
@@ -86,7 +86,7 @@ def rate(workers: int, folder: Path) -> float:
         placement=PreparePlacement(estimate_flow=place),
     )
     videos = JobInputs(config)
-    job = resolve("prepare", config, has_network=False).begin(videos.root)
+    job = resolve("prepare", config, None, has_network=False).begin(videos.root)
     stages = [PlanClips(job), DecodeClip(job), SleepingFlow(job), WriteFlowShard(job)]
     for _ in Executor(config.placement, on_ray=True).run(stages, videos.to_do(job.output, Ledger([]))):
         pass

@@ -19,8 +19,8 @@ import torch
 
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.model import fresh_segmenter
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.learning.labeller import FrameLabel

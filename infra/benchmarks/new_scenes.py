@@ -23,7 +23,7 @@ import pyarrow.parquet as pq
 from common import DATA, LONG
 from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, segment
 
-from gwm.scoring.metrics import jaccard
+from gwm.extras.evaluate.metrics import jaccard
 from gwm_model.flow.estimator import FlowEstimator
 from gwm_model.networks.backbone import Backbone
 

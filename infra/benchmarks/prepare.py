@@ -19,17 +19,17 @@ from common import DATA, num_rows, report, report_pipeline, steady_rates
 from decode import write_video
 
 from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.to_do import JobInputs
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.engine.ray_start import start_ray
+from gwm.engine.resolve import resolve
+from gwm.engine.stage import Stage
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.job import Job
-from gwm.runtime.executor import Executor
-from gwm.runtime.job_run import resolve
-from gwm.runtime.ray_start import start_ray
-from gwm.stage import Stage
+from gwm.formats.input_index import Ledger
+from gwm.resume.to_do import JobInputs
 
 VIDEOS, REPEATS = 4, 2
 WEIGHTS = {"dis": "pretrained", "raft_small": str(DATA / "weights/raft-small.pth")}
@@ -38,7 +38,7 @@ WEIGHTS = {"dis": "pretrained", "raft_small": str(DATA / "weights/raft-small.pth
 def open_stages(config: PrepareConfig) -> tuple[Job[PrepareConfig], JobInputs, list[Stage[Any, Any]]]:
     """What `gwm prepare` makes of a configuration."""
     videos = JobInputs(config)
-    job = resolve("prepare", config).begin(videos.root)
+    job = resolve("prepare", config, None).begin(videos.root)
     return job, videos, [PlanClips(job), DecodeClip(job), EstimateFlow(job), WriteFlowShard(job)]
 
 

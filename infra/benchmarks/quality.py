@@ -29,9 +29,9 @@ from common import DATA
 
 from gwm.cli.main import main as run_gwm
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.masks import decode_mask
-from gwm.scoring.metrics import boundary_f, jaccard
+from gwm.extras.evaluate.metrics import boundary_f, jaccard
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.masks import decode_mask
 from gwm_model.config import RAFT_VARIABLE
 from gwm_model.flow.estimator import FlowEstimator
 from gwm_model.networks import int8
@@ -250,7 +250,7 @@ def main() -> None:
     given: argparse.Namespace = parser.parse_args()
     runs, cache = given.work.absolute() / "runs" / f"seed-{given.seed}", given.work / "cache"
     mock.patch.dict(sys.modules, ray=None).start()  # Ray's workers would not use the cache
-    mock.patch("gwm.learning.motion.TrainConfig", partial(TrainConfig, seed=given.seed)).start()
+    mock.patch("gwm.extras.adapt.motion.TrainConfig", partial(TrainConfig, seed=given.seed)).start()
     cache_calls(Backbone, "forward", cache, features_of)
     cache_calls(FlowEstimator, "__call__", cache, lambda flow: (flow.weights_sha256, flow.precision))
     general_segmenter().save_pretrained(runs / "general")

@@ -27,15 +27,15 @@ from common import DATA, davis_frames, report, rounded
 
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
-from gwm.datasets.dataset import unit_id
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.ledger import write_part
-from gwm.datasets.masks import MaskRow
-from gwm.datasets.to_do import JobInputs
+from gwm.formats.dataset import unit_id
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.formats.input_index import Ledger
+from gwm.formats.manifest import write_part
+from gwm.formats.masks import MaskRow
 from gwm.masks.chunks import MaskedChunk
 from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.write_mask_shard import WriteMaskShard
+from gwm.resume.to_do import JobInputs
 
 PROJECT = Path(__file__).parents[2]
 sys.path.append(str(PROJECT))

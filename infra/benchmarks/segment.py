@@ -21,15 +21,15 @@ from common import davis_frames, report, report_pipeline, rounded, steady_rates
 
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.masks import encode_mask
-from gwm.datasets.model import Model, open_object_finder
-from gwm.datasets.to_do import JobInputs
-from gwm.job import Job
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.engine.ray_start import start_ray
+from gwm.engine.stage import Stage
+from gwm.formats.input_index import Ledger
+from gwm.formats.masks import encode_mask
+from gwm.formats.model import Model, open_object_finder
 from gwm.masks.job import stages_of
-from gwm.runtime.executor import Executor
-from gwm.runtime.ray_start import start_ray
-from gwm.stage import Stage
+from gwm.resume.to_do import JobInputs
 from gwm_model import save_segmenter
 from gwm_model.config import BackboneConfig, SegmenterConfig
 from gwm_model.inference.merge import choose_foreground, foreground_probability, merge_regions

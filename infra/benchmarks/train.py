@@ -15,10 +15,10 @@ import torch
 from common import davis_frames, read_frames, report, rounded, side_by_side
 from flow_data import Flow, write_flow_dataset
 
-from gwm.common import storage
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import FlowDataset, FrameReader, open_flow_dataset
+from gwm.formats.flow_reader import FlowDataset, FrameReader, open_flow_dataset
+from gwm.io import storage
 from gwm.training.batches import READERS, BatchLoader, Share
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, SegmenterConfig

@@ -32,14 +32,15 @@ from pathlib import PurePosixPath
 import cv2
 import numpy as np
 
-from gwm.common import storage
 from gwm.common.console import Progress, say
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, UnitError
+from gwm.extras.evaluate.layouts import FBMS_TEST, LAYOUTS, SEGTRACK
+from gwm.formats.mask_files import read_mask_file
 from gwm.inputs.kinds import IMAGE_SUFFIXES
-from gwm.media.images import Image, Mask, read_image
+from gwm.io import storage
+from gwm.media.images import Mask, read_image
 from gwm.media.pictures import encode_png
-from gwm.scoring.layouts import FBMS_TEST, LAYOUTS, SEGTRACK
-from gwm.scoring.mask_files import read_mask_file
+from gwm_model.images import Image
 
 FBMS_TRAINING = """
 bear01 bear02 cars2 cars3 cars6 cars7 cars8 cars9 cats02 cats04 cats05 cats07 ducks01 horses01 horses03

@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import save_file
 
 from gwm.common.torch_setup import set_up_torch
-from gwm_model.tracks.composites import OBJECT_PX, composite
-from gwm_model.tracks.separator import WEIGHTS_FILE, Separator
+from gwm_model.extras.tracks.composites import OBJECT_PX, composite
+from gwm_model.extras.tracks.separator import WEIGHTS_FILE, Separator
 
 STEPS, LEARNING_RATE, NUM_SCENES = 8000, 5e-3, 1200
 SHEET_PX, UNIT_PX = 192, 90

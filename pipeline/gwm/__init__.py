@@ -15,11 +15,11 @@ import gwm_model
 from gwm.common import console as _console  # noqa: F401  sets up the logger before a program changes it
 
 if TYPE_CHECKING:
-    from gwm.add_masks import AddMasks
     from gwm.cli.from_python import events, segment, tracks
     from gwm.common.errors import GwmError
-    from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-    from gwm.finder import Finder, Found, load
+    from gwm.extras.serve.add_masks import AddMasks
+    from gwm.extras.serve.finder import Finder, Found, load
+    from gwm.formats.flow_reader import FrameReader, open_flow_dataset
     from gwm_model import (
         ObjectFinder,
         fit_motion,
@@ -49,14 +49,14 @@ __all__ = [
 ]
 
 _MODULES = {
-    "AddMasks": "gwm.add_masks",
-    "Finder": "gwm.finder",
-    "Found": "gwm.finder",
-    "FrameReader": "gwm.datasets.flow_reader",
+    "AddMasks": "gwm.extras.serve.add_masks",
+    "Finder": "gwm.extras.serve.finder",
+    "Found": "gwm.extras.serve.finder",
+    "FrameReader": "gwm.formats.flow_reader",
     "GwmError": "gwm.common.errors",
     "events": "gwm.cli.from_python",
-    "load": "gwm.finder",
-    "open_flow_dataset": "gwm.datasets.flow_reader",
+    "load": "gwm.extras.serve.finder",
+    "open_flow_dataset": "gwm.formats.flow_reader",
     "segment": "gwm.cli.from_python",
     "tracks": "gwm.cli.from_python",
 }

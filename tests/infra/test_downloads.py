@@ -13,7 +13,7 @@ import pytest
 from torchvision.transforms.functional import center_crop, to_pil_image
 
 from gwm.common.errors import GwmError
-from gwm.scoring.layouts import SEGTRACK, read_layout
+from gwm.extras.evaluate.layouts import SEGTRACK, read_layout
 
 MODULE = Path(__file__).parents[2] / "infra" / "paper" / "downloads.py"
 SPEC = importlib.util.spec_from_file_location("paper_downloads", MODULE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gwm.media.scenes import render_scene
+from gwm.extras.demo.scenes import render_scene
 from gwm_model.learning.labeller import OUTDOORS_FILE, WEIGHTS_FILE, load_labeller
 
 

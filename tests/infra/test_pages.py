@@ -9,7 +9,7 @@ import pytest
 from gwm.cli.schema import CONFIGS, SERVERS, config_class
 from gwm.common.errors import GwmError
 from gwm.common.load_config import config_yaml
-from gwm.runtime.progress import COUNTERS, GAUGES, LABELS
+from gwm.engine.progress import COUNTERS, GAUGES, LABELS
 
 PROJECT = Path(__file__).parents[2]
 FOLDERS = (".github", "conf", "gwm_model", "infra", "pipeline")

@@ -29,27 +29,28 @@ from gwm.config import (
     SegmentConfig,
     TrainConfig,
 )
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.masks import MaskRow, mask_rows
-from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import Clip, Failure, Input, Outcome
+from gwm.engine.job import Job
+from gwm.engine.resolve import resolve
+from gwm.engine.stage import Stage
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.extras.recordings.tracks.files import videos_with_masks
+from gwm.extras.recordings.tracks.stages import DetectObjects, PlanDetection, TeachSeparator, TrackObjects
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.job import Job
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.record import read_record
 from gwm.masks.chunks import Chunk
 from gwm.masks.load_chunk import LoadChunk
-from gwm.masks.overlays import videos_of
 from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm.masks.write_mask_shard import WriteMaskShard
-from gwm.media.scenes import render_scene, write_video
-from gwm.recordings.tracks.files import videos_with_masks
-from gwm.recordings.tracks.stages import DetectObjects, PlanDetection, TeachSeparator, TrackObjects
-from gwm.runtime.job_run import resolve
-from gwm.stage import Stage
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Clip, Failure, Input, Outcome
+from gwm.resume.videos import videos_of
 from gwm.training import loop
 from gwm.training.log import Event, Listener
 from gwm_model import save_segmenter
@@ -205,7 +206,8 @@ class StagesOfPrepare(StagesOfCommand):
 
     def job(self, config: PrepareConfig) -> Job[PrepareConfig]:
         """The command as its stages get it."""
-        return resolve("prepare", config).begin(JobInputs(config).root)
+        job = resolve("prepare", config, read_record(config.output)).without("max_frames")
+        return job.begin(JobInputs(config).root)
 
     def plan(self, config: PrepareConfig) -> list[Clip | Failure | Outcome]:
         """What is planned for all videos."""
@@ -309,7 +311,7 @@ def rendered_flow(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture
 def use_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
     """Changes variables or (None) removes them; no client of before or after knows of it."""
-    from gwm.common.s3 import PatientS3  # s3fs takes a second to import
+    from gwm.io.s3 import PatientS3  # s3fs takes a second to import
 
     def use(**environment: str | None) -> None:
         for name, value in environment.items():

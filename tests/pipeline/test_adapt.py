@@ -14,16 +14,16 @@ import torch
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.adapt import adapt
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, ReportConfig, TrainConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.model import Model
-from gwm.learning import motion
-from gwm.learning.plan import objective_of
-from gwm.media.scenes import render_scene, write_video
-from gwm.media.sources import Spread
-from gwm.runtime.job_run import resolve
+from gwm.engine.resolve import resolve
+from gwm.extras.adapt import motion
+from gwm.extras.adapt.adapt import adapt
+from gwm.extras.adapt.plan import objective_of
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model
+from gwm.inputs.sources import Spread
 from gwm_model.config import BackboneConfig, ObjectiveConfig, SegmenterConfig
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import Segmenter, build_segmenter, save_segmenter
@@ -92,7 +92,7 @@ def test_an_earlier_model_loses_its_halo_when_it_is_adapted(
 ) -> None:
     Path("photos", "broken.jpg").unlink()
     with monkeypatch.context() as earlier_version:
-        earlier_version.setattr("gwm_model.learning.linear_probe.HALO", 1.0)
+        earlier_version.setattr("gwm_model.extras.adapt.still_image_probe.HALO", 1.0)
         assert (
             main(["adapt", "photos/", "earlier", "report.num_samples=0", "segmenter.architecture=linear"])
             == 0
@@ -163,7 +163,7 @@ def test_photographs_and_videos_together_teach_a_model_with_a_part_for_each(
 ) -> None:
     make_photo("photo.jpg")
     better = count()
-    monkeypatch.setattr("gwm.learning.photographs.agreement", lambda *_: next(better))
+    monkeypatch.setattr("gwm.extras.adapt.photographs.agreement", lambda *_: next(better))
     backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(1, 2))
     size = {"height_px": 64, "width_px": 96, "hidden_channels": 16, "decoder_layers": 1}
     own = replace(config, images=str(tmp_path), model=None, num_steps=2)
@@ -263,7 +263,7 @@ def test_the_objective_is_the_one_of_the_models_training(train_config: TrainConf
     assert objective_of(tiny_model) == ObjectiveConfig()
     objective = replace(train_config.objective, kind="composite", flow_clip_px=7.5)
     trained = replace(train_config, objective=objective)
-    resolve("train", trained).begin()
+    resolve("train", trained, None).begin()
     assert objective_of(trained.output) == objective
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import gwm
 from gwm.common.errors import GwmError
-from gwm.datasets.masks import decode_mask
+from gwm.formats.masks import decode_mask
 from tests.pipeline.test_guides import BLOCKS
 
 TESTS = Path(__file__).parents[1]
@@ -81,8 +81,8 @@ def test_a_worker_takes_no_gpu_that_ray_has_not_assigned_to_it(ray_local: None) 
 
     def device(*assigned: int) -> str:
         with (
-            mock.patch("gwm.finder.usable_gpus", return_value=1),
-            mock.patch("gwm.finder.open_object_finder") as opened,
+            mock.patch("gwm.extras.serve.finder.usable_gpus", return_value=1),
+            mock.patch("gwm.extras.serve.finder.open_object_finder") as opened,
             mock.patch("ray.get_gpu_ids", return_value=[*assigned] or ray.get_gpu_ids()),
         ):
             gwm.AddMasks(MODEL)
@@ -114,6 +114,6 @@ def test_a_fault_of_the_storage_is_not_blamed_on_the_image(
     def away(*_: object) -> None:
         raise GwmError("Cannot reach the storage server.")
 
-    monkeypatch.setattr("gwm.finder.sandboxed", away)
+    monkeypatch.setattr("gwm.extras.serve.finder.sandboxed", away)
     with pytest.raises(GwmError, match="Cannot reach"):
         add_masks({"image": [str(DUCK)]})

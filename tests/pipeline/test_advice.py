@@ -19,11 +19,11 @@ from gwm.commands.segment import segment
 from gwm.commands.train import train
 from gwm.common.errors import DONE, FAILED, PARTIAL
 from gwm.config import SegmentConfig, TrainConfig
-from gwm.datasets.verify import verify
+from gwm.engine.failures import failure_sentence
+from gwm.engine.resolve import resolve
+from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.masks.write_mask_shard import WriteMaskShard
-from gwm.media.scenes import render_scene, write_video
-from gwm.runtime.failures import failure_sentence
-from gwm.runtime.job_run import resolve
+from gwm.resume.verify import verify
 
 Say = Callable[..., str]
 OUT_OF_MEMORY = str(failure_sentence(OutOfMemoryError("")))
@@ -106,7 +106,7 @@ def test_after_out_of_memory_training_and_flow_go_on_with_fewer_workers(
     train_config: TrainConfig, stages: Any, make_video: Any, without_ray: None
 ) -> None:
     assert "num_actors in placement, or num_workers of gwm train" in OUT_OF_MEMORY
-    resolve("train", replace(train_config, num_steps=2, num_workers=2)).begin()
+    resolve("train", replace(train_config, num_steps=2, num_workers=2), None).begin()
     assert train(replace(train_config, num_steps=2))["units"]["done"] == 1
 
     make_video(num_frames=4)

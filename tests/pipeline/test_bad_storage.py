@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from gwm.cli.main import main
-from gwm.common import retries, storage
 from gwm.common.errors import GwmError, UnitError
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
+from gwm.io import retries, storage
 from gwm.media.images import read_image
 from gwm.media.pictures import encode_mask_png
 from tests.fault_proxy import SHARES, Faults, fault_proxy

@@ -15,7 +15,7 @@ from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.common.errors import DONE, GwmError
 from gwm.config import SegmentConfig
-from gwm.datasets.model import Model
+from gwm.formats.model import Model
 
 TRUTH = Path(__file__).parents[1] / "released/truth"
 NO_REPORT = "report.num_samples=0"

@@ -6,8 +6,8 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.export.track_rows import _may_be_hidden
-from gwm.recordings.scenery import SIZE_PX, Samples, doubt_about_scenery
+from gwm.extras.export.track_rows import _may_be_hidden
+from gwm.extras.recordings.scenery import SIZE_PX, Samples, doubt_about_scenery
 
 NUM_FRAMES, FPS = 300, 5
 Drawn = Callable[[int], np.ndarray]

@@ -12,12 +12,12 @@ import ray
 from gwm.commands.segment import segment
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, ExportConfig
-from gwm.datasets.masks import decode_mask
-from gwm.export.export import export
-from gwm.masks.write_overlay import WriteOverlay
+from gwm.extras.export.export import export
+from gwm.extras.render.write_overlay import WriteOverlay
+from gwm.formats.masks import decode_mask
+from gwm.inputs.sources import find_images
 from gwm.media.frames import FrameList
-from gwm.media.sources import find_images
-from gwm_model.postprocessing.matting import cut_out
+from gwm_model.extras.cutouts import cut_out
 from tests.pipeline.conftest import StagesOfSegment
 
 

@@ -9,12 +9,13 @@ import torch
 import yaml
 from safetensors.torch import load_file, save_file
 
-from gwm.commands import demo as page
-from gwm.commands.demo import VALUES, demo, prepare_config, train_config
 from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, SegmentConfig
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo import demo as page
+from gwm.extras.demo.demo import demo
+from gwm.extras.demo.networks import VALUES, prepare_config, train_config
+from gwm.extras.demo.scenes import render_scene, write_video
 from gwm_model.config import SegmenterConfig
 from tests import few_workers
 

@@ -6,10 +6,10 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.commands.evaluate import evaluate
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig
-from gwm.media.scenes import render_scene, write_davis_layout
+from gwm.extras.demo.scenes import render_scene, write_davis_layout
+from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model.config import RefineConfig
 from tests import few_workers
 

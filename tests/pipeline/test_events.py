@@ -21,15 +21,15 @@ import gwm
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import ExportConfig
-from gwm.datasets.model import Model
-from gwm.datasets.validation import Checks, write_validation
-from gwm.datasets.verify import verify
-from gwm.export.tables import Table
-from gwm.export.track_rows import track_sums
-from gwm.recordings import check
-from gwm.recordings.report import event_files
-from gwm.recordings.report import pages as recordings
+from gwm.extras.export.tables import Table
+from gwm.extras.export.track_rows import track_sums
+from gwm.extras.recordings import check
+from gwm.extras.recordings.report import event_files
+from gwm.extras.recordings.report import pages as recordings
+from gwm.formats.model import Model
+from gwm.formats.validation import Checks, write_validation
 from gwm.report import samples
+from gwm.resume.verify import verify
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.postprocessing.postprocess import NetworkOutput

@@ -13,14 +13,14 @@ from pycocotools import mask as coco
 
 import gwm
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
-from gwm.datasets.masks import decode_mask
-from gwm.learning.example_images import ExampleSearch, read_example
+from gwm.extras.adapt.example_files import read_example_masks
+from gwm.extras.adapt.example_images import ExampleSearch, read_example
+from gwm.formats.masks import decode_mask
+from gwm.inputs.sources import find_images
+from gwm.io import storage
 from gwm.media.pictures import encode_mask_png, encode_png
-from gwm.media.sources import find_images
-from gwm.scoring.example_files import read_example_masks
 from gwm_model import Segmenter
 from gwm_model.config import BackboneConfig, SegmenterConfig, Supervision
 from tests.pipeline.inputs.test_archives import write_tar

@@ -18,11 +18,11 @@ import torch
 from safetensors.torch import save_file
 
 import gwm
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import decode_mask
-from gwm.masks.write_overlay import read_masks
-from gwm.media.scenes import render_scene
-from gwm.scoring.metrics import jaccard
+from gwm.extras.demo.scenes import render_scene
+from gwm.extras.evaluate.metrics import jaccard
+from gwm.extras.render.write_overlay import read_masks
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import decode_mask
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.general import general_probe

@@ -20,20 +20,20 @@ import torch
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE, GwmError
-from gwm.datasets.masks import decode_mask, encode_mask
-from gwm.datasets.model import fresh_segmenter
-from gwm.datasets.verify import verify
-from gwm.learning import plan, steps
-from gwm.media import video_writer
-from gwm.media.scenes import write_video
-from gwm.recordings.students.predictors import student_columns
-from gwm.recordings.students.stages import Segment
-from gwm_model.cameras import quick_model, teacher, teaching
+from gwm.extras.adapt import plan, steps
+from gwm.extras.demo.scenes import write_video
+from gwm.extras.recordings.students.predictors import student_columns
+from gwm.extras.recordings.students.stages import Segment
+from gwm.extras.render import video_writer
+from gwm.formats.masks import decode_mask, encode_mask
+from gwm.formats.model import fresh_segmenter
+from gwm.resume.verify import verify
 from gwm_model.config import SegmenterConfig
+from gwm_model.extras.cameras import quick_model, teacher, teaching
+from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import iou
-from gwm_model.scene.views import thumbnail
 from tests.fixed_camera import SIZE, footage
 from tests.pretended_gpu import pretended_gpu
 
@@ -145,7 +145,7 @@ def test_the_small_overlay_needs_no_second_decoding_and_grows_on_request(monkeyp
 
     monkeypatch.setattr(video_writer, "SMALL_SIDE_PX", 48)
     with monkeypatch.context() as patch:
-        patch.setattr("gwm.masks.write_overlay.encode_part", Mock(side_effect=AssertionError))
+        patch.setattr("gwm.extras.render.write_overlay.encode_part", Mock(side_effect=AssertionError))
         assert segment("chunk_images=16") == DONE
     first, small = result(), shown()
     assert [width for width, _ in small] == [48] * 60

@@ -13,11 +13,11 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.config import DecodeConfig
-from gwm.datasets.budget import FramesOfClips, levelled, passes
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset, read_video_flow
-from gwm.datasets.flow_record import BACKGROUND, NEARBY
-from gwm.datasets.verify import verify
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset, read_video_flow
+from gwm.formats.flow_record import BACKGROUND, NEARBY
+from gwm.resume.budget import FramesOfClips, levelled, passes
+from gwm.resume.verify import verify
 from gwm_model.flow.stillness import is_motionless
 
 pytestmark = pytest.mark.usefixtures("without_ray")
@@ -165,7 +165,7 @@ def test_dry_runs_and_training_say_which_fraction_is_read(
     assert "training reads 10 % of the 20 frames" in said.err
 
     make_video(num_frames=40)
-    monkeypatch.setattr("gwm.datasets.flow_reader.MAX_STEPS", 1)
+    monkeypatch.setattr("gwm.formats.flow_reader.MAX_STEPS", 1)
     for more, expected in (([], (40, 0.2)), (["max_frames=16"], (16, 0.5))):
         assert main(["prepare", str(tmp_path / "videos"), str(tmp_path / "flow"), "--dry-run", *more]) == 0
         plan = json.loads(capfd.readouterr().out)

@@ -23,14 +23,14 @@ import torch
 from ray.cluster_utils import Cluster
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import DONE, PARTIAL
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.ledger import FOLDER, input_key, write_part
+from gwm.engine import workers
+from gwm.extras.demo.scenes import write_video
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.formats.manifest import FOLDER, input_key, write_part
+from gwm.io import storage
 from gwm.masks import job as masks_job
 from gwm.masks.segment_images import SegmentImages
-from gwm.media.scenes import write_video
-from gwm.runtime import workers
 from tests.fault_proxy import Faults, fault_proxy
 from tests.few_workers import WORDS
 

@@ -18,11 +18,12 @@ from PIL import Image
 
 from gwm.cli.main import main
 from gwm.common.errors import PARTIAL
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Failure
 from gwm.flow.decode_clip import DecodeClip
+from gwm.formats.dataset import Dataset
 from gwm.masks.load_chunk import LoadChunk
-from gwm.media.images import decode_image, read_image
+from gwm.media.images import read_image
+from gwm.resume.units import Failure
+from gwm_model.images import decode_image
 from tests.few_workers import WORDS
 
 SEED = 20240607

@@ -21,14 +21,14 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.common.load_config import load_config
 from gwm.config import DecodeLimits, EstimateFlowConfig, PrepareConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.masks import MaskRow, encode_mask, mask_table
-from gwm.datasets.model import Model
+from gwm.extras.evaluate.layouts import AnnotatedSequence
+from gwm.extras.evaluate.predictions import find_predictions, read_predictions
 from gwm.flow.estimate_flow import load_estimator
-from gwm.media.sources import find_videos
-from gwm.scoring.layouts import AnnotatedSequence
-from gwm.scoring.predictions import find_predictions, read_predictions
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.masks import MaskRow, encode_mask, mask_table
+from gwm.formats.model import Model
+from gwm.inputs.sources import find_videos
 
 LIMITS = DecodeLimits(timeout_s=20.0, max_bytes=2**28)
 FLIPPED = "flipped"

@@ -21,7 +21,7 @@ from ray.cluster_utils import Cluster
 
 from gwm.commands.prepare import prepare
 from gwm.config import TrainConfig
-from gwm.media.scenes import write_video
+from gwm.extras.demo.scenes import write_video
 from tests.few_workers import WORDS, words_of
 
 PATIENCE_S = 240.0

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from gwm.common.errors import LEFT_OUT
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo.scenes import render_scene, write_video
 
 PROJECT = Path(__file__).parents[2]
 RELEASED = PROJECT / "tests" / "released"
@@ -102,7 +102,7 @@ def test_photographs_and_a_video_have_their_masks_and_are_scored(run: Run, tmp_p
 SLOW = """
 import re
 from gwm.config import DecodeLimits
-from gwm.media.sandbox import sandboxed
+from gwm.inputs.sandbox import sandboxed
 sandboxed(DecodeLimits(timeout_s=0.5), re.match, "(a+)+$", "a" * 60 + "b")
 """
 

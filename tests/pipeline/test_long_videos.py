@@ -19,25 +19,25 @@ import pytest
 import torch
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import DONE
 from gwm.config import DecodeLimits, FrameSelection, SegmentConfig
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.datasets.masks import decode_mask
-from gwm.datasets.model import Model
-from gwm.datasets.validation import read_validation, write_validation
-from gwm.datasets.verify import verify
-from gwm.learning.motion import uncached_loader
-from gwm.recordings import check
-from gwm.recordings.students import model_teacher as distil
-from gwm.recordings.students import records as students
-from gwm.recordings.students.stages import Segment
+from gwm.extras.adapt.motion import uncached_loader
+from gwm.extras.recordings import check
+from gwm.extras.recordings.students import model_teacher as distil
+from gwm.extras.recordings.students import records as students
+from gwm.extras.recordings.students.stages import Segment
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.formats.masks import decode_mask
+from gwm.formats.model import Model
+from gwm.formats.validation import read_validation, write_validation
+from gwm.io import storage
+from gwm.resume.verify import verify
 from gwm.roi import RegionsOfInterest
 from gwm.training.batches import Share
 from gwm_model.config import ObjectiveConfig
+from gwm_model.extras.cameras import distillation
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.learning import distillation
 from gwm_model.postprocessing import postprocess
 from gwm_model.postprocessing.postprocess import NetworkOutput
 

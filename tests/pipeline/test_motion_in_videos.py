@@ -10,15 +10,15 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
-from gwm.commands.adapt import adapt
 from gwm.common.errors import DONE
 from gwm.config import AdaptConfig, FrameSelection, TrainConfig
-from gwm.datasets.model import Model
-from gwm.datasets.verify import verify
-from gwm.learning import motion, plan
-from gwm.learning.sampled_motion import has_small_objects
-from gwm.media.scenes import render_scene, write_video
-from gwm.media.sources import find_videos
+from gwm.extras.adapt import motion, plan
+from gwm.extras.adapt.adapt import adapt
+from gwm.extras.adapt.sampled_motion import has_small_objects
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.model import Model
+from gwm.inputs.sources import find_videos
+from gwm.resume.verify import verify
 from gwm.training.job import Training
 from gwm_model.postprocessing import postprocess
 

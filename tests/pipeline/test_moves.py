@@ -16,16 +16,16 @@ import pytest
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.adapt import adapt
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.segment_plan import plan_segment
-from gwm.common import storage
 from gwm.common.load_config import load_config
 from gwm.config import AdaptConfig, SegmentConfig
-from gwm.datasets import input_index
-from gwm.datasets.dataset import Dataset
-from gwm.runtime.mlflow_run import follow_store
+from gwm.extras.adapt.adapt import adapt
+from gwm.formats import input_index
+from gwm.formats.dataset import Dataset
+from gwm.io import storage
+from gwm.tracking.mlflow_run import follow_store
 from tests.pipeline.conftest import StagesOfPrepare, StagesOfSegment, moving_texture
 
 pytestmark = pytest.mark.usefixtures("without_ray")

@@ -10,12 +10,13 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm import planning
 from gwm.common.errors import DONE, PARTIAL
 from gwm.config import DecodeLimits
-from gwm.datasets.dataset import Dataset
-from gwm.masks.videos import VideoMasks, shards_by_video
-from gwm.media.video import Clock, probe
+from gwm.engine import planning
+from gwm.extras.recordings.videos import VideoMasks, shards_by_video
+from gwm.formats.dataset import Dataset
+from gwm.media.ffmpeg.clock import Clock
+from gwm.media.video import probe
 from tests.pipeline.media.test_frame_times import record
 from tests.pipeline.test_long_videos import SCENERY, seen, segment  # noqa: F401
 

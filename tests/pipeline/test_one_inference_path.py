@@ -16,10 +16,10 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.serve import make_app
 from gwm.config import ServeConfig
-from gwm.datasets.masks import encode_mask
-from gwm.runtime.served_model import _load_pyfunc
+from gwm.extras.serve.serve import make_app
+from gwm.extras.serve.served_model import _load_pyfunc
+from gwm.formats.masks import encode_mask
 from tests.few_workers import WORDS
 
 pytestmark = pytest.mark.xdist_group("servers")  # one process makes the fixtures

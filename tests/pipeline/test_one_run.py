@@ -17,18 +17,18 @@ import torch
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.adapt import adapt
 from gwm.common import local_ray
 from gwm.common.errors import DONE, FAILED, GwmError
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.common.torch_setup import SPIN_COUNT, shorten_spin_waits
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, ReportConfig, SegmentConfig, TrainConfig
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.learning import motion, steps
-from gwm.media import sandbox
-from gwm.media.scenes import render_scene, write_video
-from gwm.run import SharedOptions
-from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.engine.run import SharedOptions
+from gwm.extras.adapt import motion, steps
+from gwm.extras.adapt.adapt import adapt
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.inputs import sandbox
+from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm_model.config import BackboneConfig, SegmenterConfig
 
 SMALL = SegmenterConfig(

@@ -21,8 +21,9 @@ from PIL.ImageOps import exif_transpose
 import gwm
 from gwm.cli.main import main
 from gwm.common.errors import UnitError
-from gwm.media.cutouts import cutout_file, text_chunk, with_chunks
+from gwm.extras.render.cutouts import cutout_file
 from gwm.media.images import read_jpeg
+from gwm.media.pictures import text_chunk, with_chunks
 from gwm_model.decoding import decode_file, decode_original
 from gwm_model.originals import Original
 

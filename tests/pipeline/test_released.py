@@ -25,12 +25,12 @@ import pytest
 from safetensors.torch import load_file, save
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import DONE, PARTIAL
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.datasets.masks import MaskRow, decode_mask, mask_rows
-from gwm.datasets.verify import verify
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.formats.masks import MaskRow, decode_mask, mask_rows
+from gwm.io import storage
+from gwm.resume.verify import verify
 from gwm.training import loop
 from gwm_model.networks.segmenter import general_segmenter
 
@@ -288,7 +288,7 @@ def test_finished_recordings_stay_and_a_lost_shard_comes_back_alike(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch, name: str, options: list[str]
 ) -> None:
     monkeypatch.setattr(
-        "gwm.recordings.students.stages.DistilStudent.work", lambda *_: pytest.fail("distilled again")
+        "gwm.extras.recordings.students.stages.DistilStudent.work", lambda *_: pytest.fail("distilled again")
     )
     before = rows_of(output := f"{FOURTH}/{name}")
     assert segment_fourth(run, name, *options)["units"]["done"] == 0
@@ -350,7 +350,7 @@ def test_a_trained_model_gives_the_masks_that_it_gave(run: Run, dinov2_weights: 
 def test_a_recording_keeps_its_student_and_its_tracks(
     run: Run, dinov2_weights: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gwm_model.cameras.teaching.teach", lambda *_: pytest.fail("trained again"))
+    monkeypatch.setattr("gwm_model.extras.cameras.teaching.teach", lambda *_: pytest.fail("trained again"))
     with_backbone(FIFTH_FOLDER / "recording/model", f"{FIFTH}/recording/model")
     before = rows_of(output := f"{FIFTH}/recording")
     assert any(row.object_ids for row in before.values())

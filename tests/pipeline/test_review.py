@@ -19,8 +19,8 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.review import ReviewConfig, make_app, open_session
-from gwm.media.pictures import encode_cutout
+from gwm.extras.render.cutouts import encode_cutout
+from gwm.extras.review.review import ReviewConfig, make_app, open_session
 from tests.spotted import spotted
 
 NAME = "<img src=x onerror=document.title='x'>.jpg"

@@ -12,8 +12,8 @@ import torch
 
 from gwm.cli.last_words import result_lines
 from gwm.cli.main import main
-from gwm.datasets.comparison import read_comparison
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.comparison import read_comparison
 from gwm.report.training import no_gain_warning
 from gwm.training.validation import summarised
 from gwm_model import ObjectFinder, load_object_finder, load_segmenter, read_image

@@ -11,9 +11,10 @@ import pytest
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, FrameSelection
-from gwm.media.sources import Source
-from gwm.media.video import Look
-from gwm.roi import RegionsOfInterest, Zones
+from gwm.extras.recordings.zones import Zones
+from gwm.inputs.kinds import Source
+from gwm.media.ffmpeg.index import Look
+from gwm.roi import RegionsOfInterest
 from gwm.roi.shapes import misfits
 
 pytestmark = pytest.mark.filterwarnings("ignore:__array__:DeprecationWarning")

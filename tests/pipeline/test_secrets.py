@@ -10,7 +10,7 @@ from gwm.cli.main import main
 from gwm.common.console import without_secrets
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
-from gwm.runtime.job_run import resolve
+from gwm.engine.resolve import resolve
 
 URL = "https://user:secret@127.0.0.1:9/net.pth?token=secret&x=1"
 
@@ -61,7 +61,7 @@ def test_a_run_goes_on_with_another_token_in_a_url(tmp_path: Path) -> None:
     for token in ("first", "second"):
         words = ["videos=in", "output=out", f"estimate_flow.weights=https://host/weights?token={token}"]
         config = load_config(PrepareConfig, None, words)
-        resolve("prepare", replace(config, output=str(tmp_path))).begin()
+        resolve("prepare", replace(config, output=str(tmp_path)), None).begin()
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,14 @@ import ray
 
 import gwm_model
 from gwm.commands.segment import segment
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.placement import SegmentPlacement
 from gwm.config import ReportConfig
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.engine.run import uses_ray
+from gwm.engine.workload import Workload
+from gwm.io import storage
 from gwm.media.pictures import encode_png
-from gwm.run import uses_ray
-from gwm.runtime.workload import Workload
 from gwm_model.config import RefineConfig
 
 
@@ -92,7 +92,7 @@ def test_few_photographs_in_a_bucket_need_no_ray(
     s3: Any, segment_stages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray, "is_initialized", lambda: False)  # other tests may have started it
-    monkeypatch.setitem(sys.modules, "gwm.runtime.ray_start", None)
+    monkeypatch.setitem(sys.modules, "gwm.engine.ray_start", None)
     config = segment_stages.config(images=f"{s3.url}/album", output=f"{s3.url}/masks")
     for number in range(3):
         photograph = encode_png(np.full((30, 40, 3), 80 * number, np.uint8))

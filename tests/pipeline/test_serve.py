@@ -12,10 +12,10 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import gwm
 from gwm.cli.main import main
-from gwm.commands.serve import make_app
 from gwm.common.errors import FAILED
 from gwm.config import ServeConfig
-from gwm.datasets.masks import decode_mask
+from gwm.extras.serve.serve import make_app
+from gwm.formats.masks import decode_mask
 
 LIMITS = {"max_bytes": 100_000, "max_requests": 3, "timeout_s": 0.5}
 Client = TestClient[Any, Any]

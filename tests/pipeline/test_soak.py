@@ -18,7 +18,7 @@ import numpy as np
 import psutil
 import pytest
 
-from gwm.media.scenes import write_video
+from gwm.extras.demo.scenes import write_video
 
 NUM_VIDEOS, NUM_IMAGES = 3000, 20000
 SECONDS_BETWEEN_LOOKS = 1.0

@@ -9,7 +9,7 @@ from pathlib import Path
 import cv2
 import pytest
 
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo.scenes import render_scene, write_video
 from tests.few_workers import WORDS
 
 # Each Python process that has it on its path writes down whom it would speak to outside this machine, and may not.

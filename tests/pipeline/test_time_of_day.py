@@ -8,10 +8,11 @@ import pytest
 
 from gwm.common.console import say_once
 from gwm.config import ClockConfig
-from gwm.media.sources import Source
-from gwm.media.video import Clock, probe
-from gwm.recordings.file_names import read_name
-from gwm.recordings.time_of_day import start_times
+from gwm.extras.recordings.file_names import read_name
+from gwm.extras.recordings.time_of_day import start_times
+from gwm.inputs.kinds import Source
+from gwm.media.ffmpeg.clock import Clock
+from gwm.media.video import probe
 
 # Spelled as in each make's documentation, in the named reports on GitHub, or in public programs that read its files.
 NAMES = {

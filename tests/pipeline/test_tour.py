@@ -12,11 +12,11 @@ import ray
 
 from gwm.cli.main import main
 from gwm.cli.places import with_keys
-from gwm.common import storage
 from gwm.common.errors import DONE, PARTIAL
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig, SegmentConfig, TrainConfig
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
+from gwm.io import storage
 from tests.pipeline.tour import EXPERIMENT, NUM_FRAMES, SECRETS, SEQUENCES, Tour, words
 
 COMMANDS = {"prepare": "flow", "train": "model", "segment": "masks", "evaluate": "scores"}

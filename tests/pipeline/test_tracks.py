@@ -18,11 +18,11 @@ import torch
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL, UnitError
 from gwm.common.torch_setup import keeping_torch_settings
-from gwm.datasets.masks import decode_mask, encode_mask
-from gwm.datasets.verify import verify
-from gwm.masks.mask_runs import MaskRuns
-from gwm.recordings.tracks import stages as track_objects
-from gwm_model.tracks import teaching
+from gwm.extras.recordings.tracks import stages as track_objects
+from gwm.extras.render.mask_runs import MaskRuns
+from gwm.formats.masks import decode_mask, encode_mask
+from gwm.resume.verify import verify
+from gwm_model.extras.tracks import teaching
 from tests.pipeline.test_long_videos import SCENERY, SIZE, files_of, mask_of, rows, seen, segment, shard_bytes  # noqa: F401
 
 OBJECTS = "write_objects=true"
@@ -231,7 +231,7 @@ def test_workers_of_ray_go_on_to_the_bytes_of_one_process(monkeypatch):
     interrupt(monkeypatch, "survey", 0)
     assert segment(OBJECTS) == 130
     shutil.copy("whole/validation.json", "masks")
-    program = "import gwm.runtime.workload as e, gwm.cli.main as m, sys; "
+    program = "import gwm.engine.workload as e, gwm.cli.main as m, sys; "
     program += "e.FEW_VIDEO_BYTES = e.FEWEST_CORES_FOR_VIDEOS = 0; "
     program += "assert m.main(sys.argv[1:]) == 0 and 'ray.data' in sys.modules"
     words = "model=model", "report.num_samples=0", "write_files=false", "chunk_images=16", "tracking.uri=none"

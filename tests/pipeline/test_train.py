@@ -15,7 +15,7 @@ from gwm.commands.train import train
 from gwm.common.errors import GwmError
 from gwm.common.placement import WorkerPlacement
 from gwm.config import TrainConfig
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
 from gwm.training import initial, loop
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, OptimizerConfig, SegmenterConfig
@@ -33,7 +33,7 @@ def test_one_worker_of_this_machine_needs_no_ray(
     def start_ray(*_: object) -> None:
         raise RuntimeError("Ray is asked")
 
-    monkeypatch.setattr("gwm.runtime.ray_start.start_ray", start_ray)
+    monkeypatch.setattr("gwm.engine.ray_start.start_ray", start_ray)
     summary = train(train_config)
     assert summary["units"] == {"done": 1, "skipped": 0, "quarantined": 0}
     assert summary == json.loads(Path(train_config.output, "summary.json").read_text())

@@ -15,8 +15,8 @@ import fsspec
 import pytest
 
 from gwm.cli.main import main
-from gwm.common import storage
-from gwm.media.scenes import render_scene, write_davis_layout, write_video
+from gwm.extras.demo.scenes import render_scene, write_davis_layout, write_video
+from gwm.io import storage
 from tests import few_workers
 
 SEQUENCES = ("blackswan", "camel")

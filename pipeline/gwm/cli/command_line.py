@@ -11,15 +11,16 @@ from typing import Any
 
 from gwm.cli.places import FORMATS, RESULTS, beside, first_value, input_of, with_keys
 from gwm.cli.schema import CONFIGS, PLACES
-from gwm.common import storage
 from gwm.common.console import REFUSED, inform, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.config import DecodeLimits
-from gwm.datasets.dataset import kind_of
+from gwm.formats.dataset import kind_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
-from gwm.media.sources import LIST_SUFFIXES, find_images, matched_by
+from gwm.inputs.sources import find_images, matched_by
+from gwm.inputs.tables import LIST_SUFFIXES
+from gwm.io import storage
 
 MEDIA_COMMANDS = ("prepare", "adapt", "segment")
 """Commands that read the user's own photographs and videos."""

@@ -12,7 +12,6 @@ from math import ceil
 from typing import Any
 
 from gwm.cli.status import read_progress
-from gwm.common import storage
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.local_ray import is_one_machine
@@ -26,15 +25,17 @@ from gwm.config import (
     TrackingConfig,
     TrainConfig,
 )
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_reader import MAX_STEPS, fraction_read, open_training_flow, steps_for
-from gwm.datasets.record import read_record
-from gwm.media.sandbox import sandboxed
-from gwm.media.sources import Source, Spread, find_images, find_videos, unpacked
+from gwm.engine.progress import units_in_all
+from gwm.engine.resources import with_devices
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import MAX_STEPS, fraction_read, open_training_flow, steps_for
+from gwm.formats.record import read_record
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.sources import Spread, find_images, find_videos, unpacked
+from gwm.io import storage
 from gwm.media.video import probe
-from gwm.runtime.progress import units_in_all
-from gwm.runtime.registered_model import is_builtin, is_registered, lasting_name
-from gwm.runtime.resources import with_devices
+from gwm.tracking.registered_model import is_builtin, is_registered, lasting_name
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8

@@ -25,14 +25,14 @@ import gwm_model
 from gwm.cli.command_line import read_command_line
 from gwm.cli.last_words import result_lines
 from gwm.cli.places import PATHS, RESULTS, input_of
-from gwm.common import config_paths, storage
 from gwm.common.console import inform, print_result, printable, say, say_once, version, without_secrets
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, GwmError
 from gwm.common.fingerprint import WORK_SIZES, digest, fingerprint
 from gwm.common.load_config import as_yaml
 from gwm.config import SegmentConfig
-from gwm.runtime.mlflow_logger import SQLITE
-from gwm.runtime.registered_model import is_named
+from gwm.io import config_paths, storage
+from gwm.tracking.mlflow_logger import SQLITE
+from gwm.tracking.registered_model import is_named
 from gwm_model.errors import first_line
 
 PREFIX = "gwm-"

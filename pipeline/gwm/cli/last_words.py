@@ -12,11 +12,11 @@ from typing import Any
 import yaml
 
 from gwm.cli.places import beside
-from gwm.common import storage
 from gwm.common.console import counted, duration, print_result, printable, say, without_secrets
-from gwm.datasets.dataset import Dataset
+from gwm.extras.evaluate.layouts import IMAGES
+from gwm.formats.dataset import Dataset
+from gwm.io import storage
 from gwm.report.page import NAME
-from gwm.scoring.layouts import IMAGES
 from gwm_model.config import CONFIG_FILE
 
 Summary = Mapping[str, Any]
@@ -186,7 +186,7 @@ def _failures(summary: Summary, output: str) -> str:
 def _how_it_went(summary: Summary, output: str) -> str:
     """Where nothing went wrong: the lowest scores, or the place of the results."""
     if "examples" in summary:
-        from gwm.datasets.model import expectation  # it loads the codecs
+        from gwm.formats.model import expectation  # it loads the codecs
 
         return expectation(summary["examples"])
     if compared := summary.get("validation") or summary.get("held_out"):

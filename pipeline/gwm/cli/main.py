@@ -24,11 +24,13 @@ from typer.core import TyperCommand, TyperGroup
 from gwm.cli import help_pages
 from gwm.cli.schema import CONFIGS, complete_command, complete_word, see_equals_sign
 from gwm.common.console import end_waiting, getting_ready, print_result, say
-from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError
+from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, causes_of
 from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
 from gwm_model.errors import first_line
 
+JOBS = ("prepare", "train", "segment")
+"""The commands in `commands/`. Any other one is `extras/NAME/NAME.py`."""
 GOES_ON = "gwm: interrupted. Rerun the same command to resume."
 
 Words = Annotated[list[str] | None, typer.Argument(hidden=True, autocompletion=complete_word)]
@@ -91,7 +93,7 @@ def options(
 
 
 def _config_command(name: str) -> Callable[..., int]:
-    """The command `gwm NAME`, which runs the function `name` of the module commands/NAME.py."""
+    """The command `gwm NAME`, which reads a config and calls the function of that name."""
 
     def command(
         words: Words = None,
@@ -146,7 +148,7 @@ def review(values: Words = None, debug: Debug = False) -> int:
             )
         with getting_ready():
             run_server = import_command("review")
-        from gwm.commands.review import ReviewConfig
+        from gwm.extras.review.review import ReviewConfig
 
         run_server(
             load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values])
@@ -236,7 +238,7 @@ def verify(
     """
 
     def run() -> int:
-        from gwm.datasets.verify import verify as check
+        from gwm.resume.verify import verify as check
 
         return FAILED if check(dataset, repair=repair) else DONE
 
@@ -325,7 +327,7 @@ def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
 
     Some of them abort with a long report when an exception comes in between: an interrupt ends the process at once.
     """
-    module = "export.export" if name == "export" else f"commands.{name}"  # export is a folder of formats
+    module = f"commands.{name}" if name in JOBS else f"extras.{name}.{name}"
     before = {number: signal.signal(number, _leave) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         command: Callable[..., Mapping[str, Any]] = getattr(import_module(f"gwm.{module}"), name)
@@ -350,9 +352,9 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
         if isinstance(known, GwmError):
             say(f"gwm: {known}", logging.ERROR)
         else:
-            # Ray wraps a worker's error in its own.
-            while isinstance(cause := getattr(known, "cause", None), Exception):
-                known = cause
+            # Ray wraps a worker's error in its own, as the attribute `cause`.
+            wrapped = (getattr(each, "cause", None) for each in causes_of(known))
+            known = [known, *(each for each in wrapped if isinstance(each, Exception))][-1]
             hint = "" if debug else "; run again with --debug for the traceback"
             say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
         return FAILED
@@ -368,7 +370,7 @@ def _unwrap(error: Exception) -> BaseException:
     """The user's sentence inside other exceptions."""
     if isinstance(error, GwmError):
         return error
-    from gwm.runtime.failures import unwrap
+    from gwm.engine.failures import unwrap
 
     return unwrap(error)
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from gwm.cli.schema import PLACES
-from gwm.common import config_paths, storage
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
-from gwm.datasets.dataset import kind_of
-from gwm.runtime.registered_model import PREFIX, is_named, is_registered
+from gwm.formats.dataset import kind_of
+from gwm.io import config_paths, storage
+from gwm.tracking.registered_model import PREFIX, is_named, is_registered
 
 KEY = re.compile(r"([a-z_][a-z0-9_.]*)=")
 PATHS = ("videos", "images", "flow", "masks", "data", "model", "initial_model", "output")

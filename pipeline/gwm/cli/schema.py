@@ -43,7 +43,7 @@ Completions = list[tuple[str, str]]
 def config_class(command: str) -> Any:
     """The dataclass with a command's options; GwmError if it has none."""
     if command == "review":
-        from gwm.commands.review import ReviewConfig  # imports torch, which takes seconds
+        from gwm.extras.review.review import ReviewConfig  # imports torch, which takes seconds
 
         return ReviewConfig
     if command == "serve":

@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from gwm.common import storage
 from gwm.common.console import print_result, printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.runtime.progress import PROGRESS_FILE, PROGRESS_FILES, SECONDS_BETWEEN_FILES
+from gwm.engine.progress import PROGRESS_FILE, PROGRESS_FILES, SECONDS_BETWEEN_FILES
+from gwm.io import storage
 
 SILENT_AFTER_S = 6 * SECONDS_BETWEEN_FILES
 """A running command reports more often, unless a single unit takes longer."""

@@ -1,1 +1,1 @@
-"""One page for each command that computes: its function reads from top to bottom what the command does."""
+"""The commands of the three jobs. Each reads from top to bottom, and joins its job with the `extras/` it needs."""

@@ -2,16 +2,16 @@
 
 from typing import Any
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
-from gwm.datasets.dataset import SKIPPED
-from gwm.datasets.to_do import JobInputs
+from gwm.engine.run import SharedOptions, open_run
+from gwm.engine.workload import Workload
 from gwm.flow.estimate_flow import open_flow_source
 from gwm.flow.job import compute_flow, flow_job, with_sampling
+from gwm.formats.dataset import SKIPPED
+from gwm.io import storage
+from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
-from gwm.run import SharedOptions, open_run
-from gwm.runtime.workload import Workload
 
 
 def prepare(config: PrepareConfig) -> dict[str, Any]:

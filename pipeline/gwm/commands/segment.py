@@ -1,50 +1,83 @@
 """gwm segment: images or videos -> mask shards, by a model that is given or that is trained on them first."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, cast
 
 from gwm.commands.segment_plan import SegmentPlan, plan_segment
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
-from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.model import Model, write_cached_logits
-from gwm.datasets.validation import read_validation
-from gwm.job import Job
-from gwm.masks.job import masks_job, own_model, write_files, write_masks
-from gwm.masks.overlays import videos_of
-from gwm.recordings.check import check_videos
-from gwm.recordings.report.section import recording_sections
-from gwm.recordings.students.job import Students
-from gwm.recordings.students.records import fast_path_summary, known_agreements, records_by_video, way_of
-from gwm.recordings.tracks.job import track_videos
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.engine.run import Run, open_run
+from gwm.extras.recordings.report.section import recording_sections
+from gwm.extras.recordings.steps import VideoSteps
+from gwm.extras.recordings.students.job import Students
+from gwm.extras.render.cutout_writer import CutoutWriter
+from gwm.formats.manifest import ShardEntry
+from gwm.formats.model import Model, write_cached_logits
+from gwm.formats.validation import read_validation
+from gwm.io import storage
+from gwm.masks.image_files import FileWriter
+from gwm.masks.job import masks_job, own_model, tidy_output, write_masks
 from gwm.report.masks import write_segment_report
-from gwm.run import Run, open_run
-from gwm.runtime.job_run import JobRun
 
 
 def segment(config: SegmentConfig) -> dict[str, Any]:
     """Writes the masks of all images as shards; returns the summary. A rerun does only what is missing."""
     plan = plan_segment(config)
     with open_run(plan.job, plan.options, plan.workload) as run:
-        students = Students(run, config, plan.inputs)
-        job, registration = obtain_model(run, plan, students)
-        job = job.begin(plan.inputs.root, plan.kept_types)
-        plan.roi.keep_in(job.output)
-        with run.start(job, plan.workload, unit="chunks") as running:
-            write_masks(running, plan.inputs, students.router(running), partial(students.train, running))
-            tracks = track_videos(running, videos_of(plan.inputs, job.output))
-            files = write_files(running, plan.inputs, is_asked=config.write_files is True)
-            summary = summarise(running, plan, files, registration | tracks)
-        check_coverage(running, plan, summary)
-        sections = recording_sections(running, plan.inputs)
-        write_segment_report(
-            job, summary, running.entries, plan.inputs, sections=sections, executor=running.executor
+        if config.makes_model:
+            return train_and_segment(run, plan)
+        return segment_with_model(run, plan, plan.job)
+
+
+def segment_with_model(
+    run: Run,
+    plan: SegmentPlan,
+    job: Job[SegmentConfig],
+    videos: VideoSteps | None = None,
+    registration: Mapping[str, str] | None = None,
+) -> dict[str, Any]:
+    """Runs the masks job, and writes the summary and the report. For still images, `videos` has nothing to do."""
+    inputs, videos = plan.inputs, videos or VideoSteps(run, plan.config, plan.inputs)
+    job = job.begin(inputs.root, plan.kept_types)
+    plan.roi.keep_in(job.output)
+    writers = file_writers(job)
+    with run.start(job, plan.workload, unit="chunks") as running:
+        router = videos.students.router(running)
+        running.logger.use_model(cast("Model", job.model).sha256)
+        deferred = write_masks(running, inputs, writers, router)
+        tracks = videos.finish(running, deferred, writers)
+        tidy_output(running, inputs, writers)
+        rendered = videos.render(running)
+        summary = running.write_summary(
+            images=running.totals.num_rows,
+            errors=running.totals.num_errors,
+            **running.sum_up(),
+            **videos.check(running),
+            **rendered,
+            **validation_of(job, running.entries),
+            **{**(registration or {}), **tracks},
         )
-    if config.makes_model:
-        storage.delete_folder(storage.join(own_model(config), "work"))
+    check_coverage(running, plan, summary)
+    sections = recording_sections(running, inputs)
+    write_segment_report(job, summary, running.entries, inputs, sections=sections, executor=running.executor)
+    return summary
+
+
+def file_writers(job: Job[SegmentConfig]) -> list[FileWriter]:
+    """The writers of each still image's files: its mask as a PNG, and its cut-out, as the config asks."""
+    asked = {FileWriter: job.config.write_files, CutoutWriter: job.config.cutouts}
+    return [writer(job) for writer, is_asked in asked.items() if is_asked]
+
+
+def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
+    """Trains a model on the inputs themselves, unless an earlier run has, and then segments with it."""
+    videos = VideoSteps(run, plan.config, plan.inputs)
+    job, registration = obtain_model(run, plan, videos.students)
+    summary = segment_with_model(run, plan, job, videos, registration)
+    storage.delete_folder(storage.join(own_model(plan.config), "work"))
     return summary
 
 
@@ -54,10 +87,9 @@ def obtain_model(
     """Trains the model if the plan says so; returns the job with it, and the summary's `registration_error`, if any."""
     config = plan.config
     if plan.learning is None:
-        if config.makes_model:  # the run that trained it may have failed to log it
-            return plan.job, run.store_model(cast("Model", plan.job.model), 0, is_new=False)
-        return plan.job, {}
-    from gwm.learning.steps import learn  # with all that trains; a given model needs none of it
+        # The run that trained it may have failed to log it.
+        return plan.job, run.store_model(cast("Model", plan.job.model), 0, is_new=False)
+    from gwm.extras.adapt.steps import learn  # with all that trains; a given model needs none of it
 
     learned, summary = learn(run, plan.learning, students.train_before_model(plan.job, plan.learning))
     if learned.logits:
@@ -66,25 +98,6 @@ def obtain_model(
     job = masks_job(config, plan.inputs, model, plan.contents)
     run.continue_with(job)
     return job, {key: value for key, value in summary.items() if key == "registration_error"}
-
-
-def summarise(
-    running: JobRun, plan: SegmentPlan, files: dict[str, Any], failures: dict[str, Any]
-) -> dict[str, Any]:
-    """Checks the masks of new videos against their motion, and writes the summary."""
-    job, sums = running.job, running.sum_up()
-    records = records_by_video(job.output, running.entries)
-    with_background = {name for name, own in records.items() if way_of(own) != "full"}
-    check_videos(running, plan.inputs, known_agreements(records), with_background)
-    return running.write_summary(
-        images=running.totals.num_rows,
-        errors=running.totals.num_errors,
-        **sums,
-        **fast_path_summary(records, running.entries),
-        **files,
-        **validation_of(job, running.entries),
-        **failures,
-    )
 
 
 def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) -> None:

@@ -5,28 +5,28 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
-from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.model import Model, check_finder, check_refinement
-from gwm.datasets.moves import follow_inputs
-from gwm.datasets.to_do import JobInputs
-from gwm.job import Job
+from gwm.config import SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.run import SharedOptions
+from gwm.engine.workload import Workload
+from gwm.extras.adapt.example_files import examples_digest, read_example_masks
+from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
+from gwm.extras.recordings.students.job import trains_per_camera
+from gwm.extras.recordings.tracks.job import with_tracking
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model, check_finder, check_refinement
+from gwm.io import storage
 from gwm.masks.job import masks_job, own_model
-from gwm.masks.overlays import videos_of
-from gwm.recordings.students.job import trains_per_camera
-from gwm.recordings.tracks.job import with_tracking
+from gwm.resume.to_do import JobInputs
+from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
-from gwm.run import SharedOptions
-from gwm.runtime.registered_model import model_folder
-from gwm.runtime.workload import Workload
-from gwm.scoring.example_files import examples_digest, read_example_masks
+from gwm.tracking.registered_model import model_folder
 from gwm_model.config import CONFIG_FILE
 
 if TYPE_CHECKING:
-    from gwm.learning.plan import LearningPlan
+    from gwm.extras.adapt.plan import LearningPlan
 
 LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
 
@@ -126,60 +126,3 @@ def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: boo
     else:
         return None
     return Model.open(url, config.input_scales, has_served=has_served)
-
-
-def check_learned(config: SegmentConfig, images: JobInputs) -> None:
-    """GwmError if the output's own model has learned from other images, or has started from another model."""
-    learned_from = Dataset.read(own_model(config), kind="model").record.inputs
-    if learned_from != storage.absolute(config.images) and not follow_inputs(
-        own_model(config), config.images, images, masks=images.output
-    ):
-        raise GwmError(
-            f"{config.output}/model was trained on {learned_from}: add model={config.output}/model to use it for "
-            f"{config.images}, or choose another output."
-        )
-    if config.model is not None:
-        learning_plan(config, images)
-
-
-def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool = True) -> "LearningPlan":
-    """How the command learns its model; GwmError if it cannot."""
-    from gwm.learning.plan import plan_learning
-
-    learning = AdaptConfig(
-        images=config.images,
-        output=own_model(config),
-        model=config.model,
-        examples=config.examples,
-        precision=config.precision,
-        report=ReportConfig(num_samples=0),  # that of the masks shows the same
-    )
-    return plan_learning(SharedOptions.of(config).applied_to(learning), images, needs_flow=needs_flow)
-
-
-def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:
-    """The values of a begun output that a model which is yet to be learned may turn out to have.
-
-    That is possible only if the output was made by a model of its own, which somebody has deleted since.
-    """
-    if begun is None or begun.record.text("model") != job.values["model"]:
-        return []
-    keys = {*begun.record.values, *job.values}
-    by_examples = [key for key in keys if key.startswith("refine.") and job.config.examples]
-    return ["model_sha256", *by_examples]
-
-
-def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None) -> None:
-    """GwmError if the output or its model was begun with other examples than those that have the digest `now`."""
-    before = begun.record.text("examples_sha256") if begun else now
-    if before != now:
-        made = "without examples" if before is None else "with other examples" if now else "with examples"
-        start = (
-            f", and add model={config.output}/model to start from its model"
-            if now and config.model is None
-            else ""
-        )
-        raise GwmError(
-            f"{config.output} was made {made}, and an output cannot mix the masks of two models: choose another "
-            f"output{start}."
-        )

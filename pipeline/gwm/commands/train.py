@@ -5,17 +5,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from gwm.config import TrainConfig
-from gwm.datasets.checkpoints import TrainingState
-from gwm.datasets.comparison import read_comparison
-from gwm.datasets.model import Model, describe_backbone
-from gwm.datasets.validation import read_validation
-from gwm.evaluation.validation_images import ValidationImages
+from gwm.engine.bottleneck import of_training
+from gwm.engine.progress import write_summary
+from gwm.engine.run import Run, SharedOptions, open_run
+from gwm.engine.workload import Workload
+from gwm.extras.evaluate.validation_images import ValidationImages
+from gwm.formats.checkpoints import TrainingState
+from gwm.formats.comparison import read_comparison
+from gwm.formats.model import Model, describe_backbone
+from gwm.formats.validation import read_validation
 from gwm.report.training import no_gain_warning, write_training_report
-from gwm.run import Run, SharedOptions, open_run
-from gwm.runtime.bottleneck import of_training
-from gwm.runtime.mlflow_logger import store_again
-from gwm.runtime.progress import write_summary
-from gwm.runtime.workload import Workload
+from gwm.tracking.mlflow_logger import store_again
 from gwm.training.job import Training, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state

@@ -54,11 +54,9 @@ def as_reason(error: GwmError) -> str:
 
 def missing_package(error: BaseException | None) -> str | None:
     """The sentence for a failed import of one of LEFT_OUT, also where a library has its own words for it; else None."""
-    while isinstance(error, ImportError):
-        name = (error.name or "").partition(".")[0]
-        if name in LEFT_OUT:
+    for cause in causes_of(error) if isinstance(error, ImportError) else ():
+        if isinstance(cause, ImportError) and (name := (cause.name or "").partition(".")[0]) in LEFT_OUT:
             return f'{name} is not installed; this line adds it: pip install "{_requirement(name)}"'
-        error = error.__cause__
     return None
 
 
@@ -69,3 +67,18 @@ def _requirement(name: str) -> str:
     except PackageNotFoundError:
         return name
     return next((found for found in required if re.match(rf"{name}\b", found)), name)
+
+
+def causes_of(error: BaseException) -> Iterator[BaseException]:
+    """Yields an error and all its causes, the nearest first, with those that Ray keeps in attributes."""
+    pending: list[object] = [error]
+    seen: set[int] = set()
+    while pending:
+        current = pending.pop(0)
+        if not isinstance(current, BaseException) or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        pending += [current.__cause__, current.__context__, getattr(current, "cause", None)]
+        failures = getattr(current, "worker_failures", None)
+        pending += list(failures.values()) if isinstance(failures, dict) else []

@@ -8,13 +8,13 @@ import numpy.typing as npt
 
 from gwm.common.errors import NothingToDoError
 from gwm.config import PrepareConfig
-from gwm.datasets.flow_record import ContextFrame
-from gwm.datasets.units import Clip, SampledClip
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
 from gwm.flow.plan_clips import context_of
-from gwm.job import Job
+from gwm.formats.flow_record import ContextFrame
 from gwm.media.video import Frames, fitted_size
+from gwm.resume.units import Clip, SampledClip
 from gwm.roi import RegionsOfInterest
-from gwm.stage import Stage
 from gwm_model.flow.shots import find_cuts
 from gwm_model.flow.stillness import is_motionless
 from gwm_model.images import encode_pixels, resize_image

@@ -10,16 +10,16 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import EstimateFlowConfig, PrepareConfig
-from gwm.datasets.flow_files import FlowFiles, FlowPx
-from gwm.datasets.flow_record import encode_flow
-from gwm.datasets.units import Clip, ClipFlow
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.flow.flow_files import FlowFiles, FlowPx
+from gwm.formats.flow_record import encode_flow
+from gwm.io import storage
 from gwm.media.video import fitted_size
-from gwm.stage import Stage
+from gwm.resume.units import Clip, ClipFlow
 from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 
 

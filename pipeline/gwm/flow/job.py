@@ -6,17 +6,19 @@ from typing import Any
 from gwm.common.console import say
 from gwm.common.local_ray import is_one_machine
 from gwm.config import DecodeConfig, PrepareConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.to_do import JobInputs
+from gwm.engine.executor import Stages
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.engine.resolve import resolve
+from gwm.engine.run import Run
+from gwm.engine.workload import Workload
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.job import Job
-from gwm.run import Run
-from gwm.runtime.executor import Stages
-from gwm.runtime.job_run import JobRun, resolve
-from gwm.runtime.workload import Workload
+from gwm.formats.dataset import Dataset
+from gwm.formats.record import read_record
+from gwm.resume.to_do import JobInputs
 
 SHORT_CLIP_FRAMES = 8
 """The length of a frame budget's clips, where these have to be consecutive frames."""
@@ -41,7 +43,8 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     """The job; nothing is written."""
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
-    return resolve("prepare", config, sources=videos)
+    job = resolve("prepare", config, read_record(config.output), sources=videos)
+    return job.without("max_frames")  # a larger budget adds to the same output
 
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:

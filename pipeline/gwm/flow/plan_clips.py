@@ -7,17 +7,8 @@ from typing import Any
 
 from gwm.common.errors import UnitError
 from gwm.config import DecodeConfig, PrepareConfig
-from gwm.datasets.budget import passes
-from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import input_key, input_versions
-from gwm.datasets.units import Clip, Input, SampledClip, Unit
-from gwm.inputs.checksums import checksum
-from gwm.job import Job
-from gwm.media.frames import all_frames
-from gwm.media.runs import keyframes_before
-from gwm.media.sources import Source, with_size
-from gwm.media.video import VideoIndex, fitted_size
-from gwm.planning import (
+from gwm.engine.job import Job
+from gwm.engine.planning import (
     Plan,
     UnitGroup,
     attempted,
@@ -32,8 +23,19 @@ from gwm.planning import (
     revision,
     spread,
 )
+from gwm.engine.stage import Stage
+from gwm.formats.dataset import unit_id
+from gwm.formats.manifest import input_key, input_versions
+from gwm.inputs.checksums import checksum
+from gwm.inputs.files import with_size
+from gwm.inputs.kinds import Source
+from gwm.media.ffmpeg.index import VideoIndex
+from gwm.media.frames import all_frames
+from gwm.media.runs import keyframes_before
+from gwm.media.video import fitted_size
+from gwm.resume.budget import passes
+from gwm.resume.units import Clip, Input, SampledClip, Unit
 from gwm.roi import RegionsOfInterest
-from gwm.stage import Stage
 from gwm_model.images import anchor_positions
 
 BACKGROUND_FRAMES = 12

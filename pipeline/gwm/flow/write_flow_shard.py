@@ -5,7 +5,9 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from gwm.config import EstimateFlowConfig, PrepareConfig
-from gwm.datasets.flow_record import (
+from gwm.engine.job import Job
+from gwm.engine.stage import LastStage
+from gwm.formats.flow_record import (
     BACKGROUND,
     CONTEXT_TYPE,
     NEARBY,
@@ -13,11 +15,9 @@ from gwm.datasets.flow_record import (
     flow_parquet_options,
     flow_schema,
 )
-from gwm.datasets.ledger import shard_metadata
-from gwm.datasets.units import Clip, ClipFlow, Outcome, SampledClip
-from gwm.job import Job
-from gwm.media.images import encode_image, resize_image
-from gwm.stage import LastStage
+from gwm.formats.manifest import shard_metadata
+from gwm.resume.units import Clip, ClipFlow, Outcome, SampledClip
+from gwm_model.images import encode_image, resize_image
 
 
 class WriteFlowShard(LastStage[Clip]):
@@ -37,7 +37,7 @@ class WriteFlowShard(LastStage[Clip]):
 
 
 def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
-    """The record (datasets/flow_record.py) of a clip that has its flow."""
+    """The record (formats/flow_record.py) of a clip that has its flow."""
     flow, frames = clip.flow, clip.frames
     if flow is None or frames is None:
         raise ValueError("a clip must have its flow first")

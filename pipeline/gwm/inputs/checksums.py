@@ -11,12 +11,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from gwm.common import storage
 from gwm.common.errors import UnitError
-from gwm.common.listing import in_order
 from gwm.inputs.files import SMALL_BYTES, present
 from gwm.inputs.frame_names import frames_among
 from gwm.inputs.kinds import Source, is_web, member_at
+from gwm.io import storage
+from gwm.io.listing import in_order
 
 UNKNOWN = 0
 NUM_SAMPLES, SAMPLE_BYTES = 16, 2**16

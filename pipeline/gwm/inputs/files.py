@@ -15,10 +15,8 @@ from typing import BinaryIO, NamedTuple, TypeVar, cast
 
 import pyarrow as pa
 
-from gwm.common import storage
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
-from gwm.common.storage_errors import is_about_one_file, was_replaced
 from gwm.config import DecodeLimits
 from gwm.inputs.archives import ALL_FIELDS, BROKEN, Entry, Index, TarReader, ZipReader
 from gwm.inputs.kinds import (
@@ -42,6 +40,8 @@ from gwm.inputs.parquet import ElsewhereError, ParquetReader
 from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
 from gwm.inputs.tiff import TIFF_MARK, is_stack
 from gwm.inputs.web import fetch_all, too_large
+from gwm.io import storage
+from gwm.io.storage_errors import is_about_one_file, was_replaced
 from gwm_model.errors import first_line
 
 Reader = TarReader | ZipReader | ParquetReader

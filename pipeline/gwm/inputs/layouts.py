@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
 
-from gwm.common import storage
 from gwm.inputs.frame_names import FEWEST_FRAMES, are_counted, frames_among, pattern_of
 from gwm.inputs.kinds import FRAME_SUFFIXES, suffix_of
+from gwm.io import storage
 
 ANNOTATIONS = re.compile(
     r"(?<=/)(?:annotations?(?:[-_]\w+)?|ground[-_]?truth|gt|masks?|labels|segmentation(?:class|object)\w*)(?=/)",

@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable, Iterator
 from functools import cache
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
+from gwm.io import storage
 
 BRACES = re.compile(r"\{(?:(\d{1,18})\.\.(\d{1,18})(?:\.\.([1-9]\d{0,17}))?|([^{},]*(?:,[^{},]*)+))\}")
 WILDCARD = re.compile(r"[*?\[]")

@@ -1,7 +1,7 @@
 """Where the entries of a list, and the paths in the rows of a Parquet file, may lead.
 
 The verdict is a mark in the entry's URL (`common/console.py`). So it travels with the URL to every worker and
-reader, and `common/storage.py` and `common/web_client.py` enforce it.
+reader, and `io/storage.py` and `io/web_client.py` enforce it.
 """
 
 import os
@@ -12,9 +12,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import unquote
 
-from gwm.common import storage
 from gwm.common.console import ANYWHERE, PUBLIC_ONLY, REFUSED, split_mark, with_mark
 from gwm.inputs.kinds import is_web, member_at
+from gwm.io import storage
 
 HUB_REPOSITORY = re.compile(r"hf://(?:(?:datasets|spaces|buckets)/)?[^/@]+/[^/@]+")
 LITERAL_HOST = re.compile(

@@ -1,7 +1,7 @@
 """Web addresses of lists: their names without secrets, and their content, fetched many at a time.
 
 A list names many servers, of which some are dead. So each address gets seconds, where storage gets minutes
-(`common/retries.py`), and whatever goes wrong is the fault of that address alone.
+(`io/retries.py`), and whatever goes wrong is the fault of that address alone.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from typing import Any, cast
 
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason, missing_package
-from gwm.common.retries import is_transient
-from gwm.common.storage_errors import server_status
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, FIRST_BYTES, KINDS, member_at, suffix_of
+from gwm.io.retries import is_transient
+from gwm.io.storage_errors import server_status
 
 Fetched = bytes | UnitError
 """The content of an address, or why there is none."""
@@ -203,7 +203,7 @@ class Downloads:
 
     async def _hold(self, download: _Download, num_bytes: int) -> None:
         """Waits until a download may have so many bytes."""
-        from gwm.common.web_client import without_deadline
+        from gwm.io.web_client import without_deadline
 
         download.wanted_bytes = num_bytes
         if not self._grant(download):
@@ -214,7 +214,7 @@ class Downloads:
     async def _fetch_all(self) -> None:
         import aiohttp
 
-        from gwm.common.web_client import open_session
+        from gwm.io.web_client import open_session
 
         in_all = asyncio.Semaphore(AT_ONCE)
         by_host = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(AT_ONCE_OF_A_HOST))
@@ -237,7 +237,7 @@ class Downloads:
             await asyncio.gather(*map(fetch, [*self._open]))
 
     async def _fetched(self, session: Any, download: _Download) -> Fetched:
-        from gwm.common.web_client import DEADLINE
+        from gwm.io.web_client import DEADLINE
 
         try:
             async with asyncio.timeout(self._timeout_s) as limit:  # its time begins with its turn
@@ -261,7 +261,7 @@ class Downloads:
             return UnitError(_reason(without_secrets(download.url), error, self._timeout_s))
 
     async def _content(self, session: Any, download: _Download, limit: asyncio.Timeout) -> bytes:
-        from gwm.common.web_client import whole_url
+        from gwm.io.web_client import whole_url
 
         name = without_secrets(download.url)
         async with session.get(whole_url(split_mark(download.url)[1])) as response:

@@ -4,21 +4,23 @@ ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from gwm.config import SegmentConfig
-from gwm.datasets.flow_reader import VideoFlow
-from gwm.datasets.masks import MaskRow
-from gwm.datasets.units import Unit, WithData
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.formats.flow_reader import VideoFlow
+from gwm.formats.masks import MaskRow
+from gwm.inputs.kinds import Source
+from gwm.media.ffmpeg.clock import Clock
+from gwm.media.ffmpeg.index import Look
 from gwm.media.frames import FrameList
 from gwm.media.images import Mask
-from gwm.media.sources import Source
-from gwm.media.video import Clock, Frames, Look
+from gwm.media.video import Frames
+from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
 
 T = TypeVar("T")
@@ -184,8 +186,8 @@ class MaskedChunk(ChunkWithData):
     """A chunk with the rows of its shard."""
 
     masks: list[MaskRow]
-    overlay: bytes = b""
-    """Its encoded part of the overlay video, if the predictor has drawn that."""
+    files: dict[str, bytes] = field(default_factory=dict)
+    """Other files that the predictor has made, by URL. They are written before the shard."""
 
 
 Network = Callable[[LoadedChunk], PredictedChunk]

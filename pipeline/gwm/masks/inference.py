@@ -9,13 +9,13 @@ import cv2
 import numpy as np
 import torch
 
-from gwm.common import storage
 from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
-from gwm.datasets.masks import MaskRow, decode_mask, encode_mask, mask_columns
-from gwm.datasets.model import open_object_finder, read_cached_logits
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask, mask_columns
+from gwm.formats.model import open_object_finder, read_cached_logits
+from gwm.io import storage
 from gwm.masks.chunks import (
     Chunk,
     LoadedChunk,

@@ -1,29 +1,31 @@
 """The masks job segments images and videos with a model, and writes mask shards and the files that people open."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
-from gwm.common import storage
 from gwm.common.console import Progress
-from gwm.common.fingerprint import Scalar
+from gwm.common.fingerprint import WORK_SIZES, Scalar
 from gwm.config import SegmentConfig
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.lost_files import lost_files
-from gwm.datasets.model import Model, refinement_for
-from gwm.datasets.names import CUTOUTS
-from gwm.datasets.to_do import JobInputs
-from gwm.datasets.units import InputVideo
-from gwm.job import Job
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.engine.resolve import check_job_precision, for_workers, resolve
+from gwm.engine.stage import Stage
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.model import Model, refinement_for
+from gwm.formats.record import DatasetRecord, read_record
+from gwm.io import storage
+from gwm.masks.image_files import FileWriter, WriteLostFiles
 from gwm.masks.load_chunk import LoadChunk
-from gwm.masks.overlays import write_overlays
 from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.routing import Router
 from gwm.masks.segment_images import RefineMasks, SegmentImages
-from gwm.masks.write_mask_shard import WriteLostFiles, WriteMaskShard
-from gwm.runtime.executor import Executor
-from gwm.runtime.job_run import JobRun, for_workers, refinement_as_begun, resolve
-from gwm.stage import Stage
+from gwm.masks.write_mask_shard import WriteMaskShard
+from gwm.resume.lost_files import lost_files
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import InputVideo
+from gwm_model.config import RefineConfig
 
 
 def masks_job(
@@ -41,10 +43,37 @@ def masks_job(
         config, contents["flow_content"] = replace(config, flow=flow.dataset.url), flow.content_digest()
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
-    refine = refinement_as_begun(config)
+    existing = read_record(config.output)
+    refine = with_original_refinement(config.refine, existing)
     config = replace(config, refine=refinement_for(model.url, refine) if model else refine.resolved())
     config = replace(config, model=model.url if model else own_model(config))
-    return resolve("segment", config, contents, model=model, sources=images)
+    job = resolve(
+        "segment", with_fast_path(config, existing), existing, contents, model=model, sources=images
+    )
+    check_job_precision(job)
+    return with_recorded_values(job, existing)
+
+
+def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:
+    """Decides `fast_path` where the config leaves it open; an existing output keeps its first choice."""
+    if config.fast_path is not None:
+        return config
+    is_fast = existing.number("fast_path") if existing else not config.cutouts
+    return replace(config, fast_path=bool(is_fast) and not config.needs_full_model)
+
+
+def with_recorded_values(job: Job[SegmentConfig], existing: DatasetRecord | None) -> Job[SegmentConfig]:
+    """Keeps an output's first chunk sizes in the job's values: a rerun may change them, but they name its units."""
+    sizes = {key: value for key, value in existing.values.items() if key in WORK_SIZES} if existing else {}
+    fast = {"fast_path": True} if job.config.fast_path else {}
+    return replace(job, values={**job.without("fast_path").values, **sizes, **fast})
+
+
+def with_original_refinement(refine: RefineConfig, existing: DatasetRecord | None) -> RefineConfig:
+    """Gives `refine.method=auto` the meaning that it had in an existing output's first run."""
+    method: Any = existing and existing.text("refine.method")
+    is_kept = refine.method == "auto" and method in ("photo_decoder", "guided_filter")
+    return replace(refine, method=method) if is_kept else refine
 
 
 def own_model(config: SegmentConfig) -> str:
@@ -52,7 +81,9 @@ def own_model(config: SegmentConfig) -> str:
     return storage.join(storage.absolute(config.output), "model")
 
 
-def stages_of(job: Job[SegmentConfig], router: Router | None = None) -> list[Stage[Any, Any]]:
+def stages_of(
+    job: Job[SegmentConfig], router: Router | None = None, writers: Sequence[FileWriter] = ()
+) -> list[Stage[Any, Any]]:
     """The stages from an image or a video to its shard of masks."""
     refine = [RefineMasks(job)] if job.config.refines_apart else []
     return [
@@ -60,49 +91,33 @@ def stages_of(job: Job[SegmentConfig], router: Router | None = None) -> list[Sta
         LoadChunk(job),  # bound by the codec
         SegmentImages(job, router),  # bound by the network, which every worker of its pool holds
         *refine,  # postprocessing: bound by CPUs, and spread over all of them
-        WriteMaskShard(job),  # bound by storage
+        WriteMaskShard(job, writers),  # bound by storage
     ]
 
 
 def write_masks(
-    running: JobRun, images: JobInputs, router: Router, prepare: Callable[[Sequence[InputVideo]], Router]
-) -> None:
-    """Writes the missing shards. Videos that the router defers go to `prepare`, whose router then segments them."""
-    running.logger.use_model(cast("Model", running.job.model).sha256)
-
-    def run(router: Router) -> list[InputVideo]:
-        outcomes = running.units(lambda: stages_of(for_workers(running.job), router), images)
-        return [*{video.source.name: video for each in outcomes for video in each.waiting}.values()]
-
-    if deferred := run(router):
-        run(prepare(deferred))
+    running: JobRun, images: JobInputs, writers: Sequence[FileWriter], router: Router
+) -> list[InputVideo]:
+    """Writes the missing shards; returns the videos that the router has deferred."""
+    outcomes = running.units(lambda: stages_of(for_workers(running.job), router, writers), images)
+    return [*{video.source.name: video for each in outcomes for video in each.waiting}.values()]
 
 
-def write_files(running: JobRun, images: JobInputs, *, is_asked: bool) -> dict[str, Any]:
-    """Writes the missing PNGs, overlay videos and cut-outs; returns their part of the summary.
-
-    Hours of video are drawn only if that `is_asked` for, by write_files=true.
-    """
+def tidy_output(running: JobRun, images: JobInputs, writers: Sequence[FileWriter]) -> None:
+    """Removes the masks of deleted inputs if `prune` asks for it, and restores missing files of earlier runs."""
     job: Job[SegmentConfig] = running.job
     if job.config.prune and job.part is None:
         images.sweep(job.output)
     if running.totals.units["skipped"]:
-        write_lost_files(job, images, running.executor)
-    written: dict[str, Any] = {"overlays": {}}
-    if job.config.write_files:
-        written["overlays"] = write_overlays(running, images, is_asked=is_asked)
-    if job.config.cutouts:
-        written["cutouts"] = write_overlays(running, images, is_asked=True, cut_out=True)
-    return written
+        write_lost_files(job, images, writers, running.executor)
 
 
-def write_lost_files(job: Job[SegmentConfig], images: JobInputs, executor: Executor | None = None) -> None:
-    """Writes the files that are not there of photographs that are done."""
-    folders = [job.output.url] if job.config.write_files else []
-    folders += [storage.join(job.output.url, CUTOUTS)] if job.config.cutouts else []
-    lost = [*lost_files(images, job.output, folders)] if folders else []
-    if lost:
+def write_lost_files(
+    job: Job[SegmentConfig], images: JobInputs, writers: Sequence[FileWriter], executor: Executor
+) -> None:
+    """Writes the missing files of images that have their masks already."""
+    if writers and (lost := [*lost_files(images, job.output, [writer.folder for writer in writers])]):
         total = sum(len(unit.names) for unit in lost)
         with Progress("files", unit="photographs", total=total) as progress:
-            for _ in (executor or Executor()).run([WriteLostFiles(job)], lost):
+            for _ in executor.run([WriteLostFiles(job, writers)], lost):
                 progress.advance()

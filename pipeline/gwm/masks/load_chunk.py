@@ -9,22 +9,22 @@ import numpy as np
 from gwm.common.console import Progress, printable, without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, SegmentConfig
-from gwm.datasets.flow_reader import read_video_flow
-from gwm.datasets.ledger import input_versions
+from gwm.engine.job import Job
+from gwm.engine.planning import clip_spans
+from gwm.engine.stage import Stage
+from gwm.formats.flow_reader import read_video_flow
+from gwm.formats.manifest import input_versions
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
 from gwm.inputs.files import is_bucket_object, read_if_small
 from gwm.inputs.kinds import Source, is_web, member_at
+from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
-from gwm.job import Job
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList
-from gwm.media.images import Image, downscale_fetched, encode_image, read_downscaled_and_resized
-from gwm.media.sandbox import each_sandboxed, sandboxed
+from gwm.media.images import downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
-from gwm.planning import clip_spans
-from gwm.stage import Stage
 from gwm_model.flow.shots import find_shots
-from gwm_model.images import InputSize, decode_image, downscaled_size
+from gwm_model.images import Image, InputSize, decode_image, downscaled_size, encode_image
 
 OBJECTS_AHEAD = 8
 """Photographs that are requested while others are decoded; a client of S3 has ten connections."""

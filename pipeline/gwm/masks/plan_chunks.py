@@ -6,24 +6,10 @@ from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
-from gwm.common import storage
 from gwm.common.errors import NothingToDoError
 from gwm.config import SegmentConfig
-from gwm.datasets.dataset import unit_id
-from gwm.datasets.ledger import ShardEntry, input_key, input_versions
-from gwm.datasets.names import cutout_url, overlay_url
-from gwm.datasets.units import Input, InputVideo, Outcome, Unit
-from gwm.inputs.checksums import checksum
-from gwm.inputs.kinds import TIFF_SUFFIXES, suffix_of
-from gwm.inputs.layouts import frames_by_video
-from gwm.job import Job
-from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
-from gwm.masks.routing import Router
-from gwm.media.frames import FrameList, all_frames
-from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
-from gwm.media.sources import Source, with_size
-from gwm.media.video import VideoIndex
-from gwm.planning import (
+from gwm.engine.job import Job
+from gwm.engine.planning import (
     Plan,
     UnitGroup,
     attempted,
@@ -37,8 +23,22 @@ from gwm.planning import (
     remove_outdated,
     revision,
 )
+from gwm.engine.stage import Stage
+from gwm.formats.dataset import unit_id
+from gwm.formats.manifest import ShardEntry, input_key, input_versions
+from gwm.formats.names import cutout_url, overlay_url
+from gwm.inputs.checksums import checksum
+from gwm.inputs.files import with_size
+from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
+from gwm.inputs.layouts import frames_by_video
+from gwm.io import storage
+from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
+from gwm.masks.routing import Router
+from gwm.media.ffmpeg.index import VideoIndex
+from gwm.media.frames import FrameList, all_frames
+from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
+from gwm.resume.units import Input, InputVideo, Outcome, Unit
 from gwm.roi import RegionsOfInterest
-from gwm.stage import Stage
 
 WHOLE_VIDEO = 2**31
 """The size of chunks with which earlier versions tracked objects."""

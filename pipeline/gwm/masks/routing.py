@@ -6,10 +6,10 @@ from functools import cached_property
 from typing import cast
 
 from gwm.config import SegmentConfig
-from gwm.datasets.model import Model
-from gwm.datasets.units import InputVideo
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.formats.model import Model
 from gwm.masks.chunks import FrameSpec, MaskedChunk, Network, PredictedChunk, Predictor, VideoChunk
+from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
 
 

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from gwm.common.errors import UnitError
 from gwm.common.torch_setup import keep_memory, set_up_torch
 from gwm.config import SegmentConfig
-from gwm.datasets.model import check_refinement
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.formats.model import check_refinement
 from gwm.masks.chunks import LoadedChunk, MaskedChunk, Network, PredictedChunk, Predictor
 from gwm.masks.routing import Router
 from gwm.roi import RegionsOfInterest
-from gwm.stage import Stage
 
 
 class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):

@@ -8,14 +8,16 @@ from typing import Literal, TypeVar
 import numpy as np
 import pyarrow.parquet as pq
 
-from gwm.common import storage
 from gwm.common.console import printable
 from gwm.config import DecodeLimits
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.sources import frame_urls
+from gwm.io import storage
+from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
-from gwm.media.sandbox import sandboxed
-from gwm.media.sources import Source, frame_urls
-from gwm.media.video import FROM_START, Frames, SizesPx, VideoIndex, changes_size, decode_frames, probe
+from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, decode_frames, probe
 from gwm_model.images import decode_image, resize_image
 
 T = TypeVar("T")

@@ -1,18 +1,13 @@
 """Draws and encodes pictures for people: numpy uint8 RGB [H, W, 3]."""
 
+import struct
+import zlib
 from collections.abc import Sequence
-from io import BytesIO
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, UInt, UInt8
-from PIL import Image, ImageColor
+from jaxtyping import Bool, Float, UInt8
 
-from gwm.common import storage
-from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.config import DecodeLimits
-from gwm.media.images import read_image
-from gwm.media.sandbox import sandboxed
 from gwm_model.images import downscaled_size, encode_pixels, resize_image
 from gwm_model.postprocessing.components import around
 
@@ -36,6 +31,7 @@ TINT = 0.38
 """Share of an object's colour in its pixels."""
 DARKER_AND_GREYER = np.float32(0.6) * (np.float32(0.5) * np.eye(3, dtype=np.float32) + np.float32(0.5 / 3))
 """Matrix for the background's colours: halfway to grey, then 0.6 of the brightness."""
+PNG_HEADER_BYTES = 33
 
 
 def colour_flow(flow: Float[np.ndarray, "2 H W"], max_px: float | None = None) -> UInt8[np.ndarray, "H W 3"]:
@@ -118,54 +114,6 @@ def side_by_side(
     return np.concatenate(row, axis=1)
 
 
-def put_before(
-    found: UInt[np.ndarray, "H W 4"], background: UInt8[np.ndarray, "h w 3"]
-) -> UInt[np.ndarray, "H W 3"]:
-    """A cut-out before a picture, which is scaled to fill it and cut evenly on both sides; or before one colour."""
-    height, width = found.shape[:2]
-    scale = max(height / background.shape[0], width / background.shape[1])
-    size = (
-        max(side, round(length * scale))
-        for side, length in zip((height, width), background.shape, strict=False)
-    )
-    filled = resize_image(background, *size)
-    top, left = (filled.shape[0] - height) // 2, (filled.shape[1] - width) // 2
-    behind = np.ascontiguousarray(filled[top : top + height, left : left + width])
-    opacity = found[..., 3].astype(np.float32) / np.iinfo(found.dtype).max
-    if found.dtype.itemsize > 1:
-        mixed = opacity[..., None] * found[..., :3] + (1 - opacity[..., None]) * behind * np.float32(257)
-        return np.asarray(np.rint(mixed), found.dtype)
-    return np.asarray(
-        cv2.blendLinear(np.ascontiguousarray(found[..., :3]), behind, opacity, 1 - opacity), np.uint8
-    )
-
-
-def read_background(named: str, limits: DecodeLimits) -> UInt8[np.ndarray, "H W 3"]:
-    """A picture, or one pixel of a colour."""
-    try:
-        return np.array([[ImageColor.getrgb(named)[:3]]], np.uint8)
-    except ValueError:
-        if not storage.exists(named):
-            raise GwmError(
-                f"background={named} is neither a colour, such as white or #ffd700, nor an image file."
-            ) from None
-    with as_gwm_error(UnitError, f"background={named} cannot be read"):
-        return sandboxed(limits, read_image, storage.absolute(named))
-
-
-def encode_cutout(found: UInt[np.ndarray, "H W C"], suffix: str) -> bytes:
-    """PNG or WebP bytes of a cut-out, with or without a background."""
-    return encode_pixels(suffix, found, [cv2.IMWRITE_WEBP_QUALITY, 90] if suffix == ".webp" else [])
-
-
-def opaque_part(png: bytes) -> Bool[np.ndarray, "H W"]:
-    """Where a picture with transparency is mostly opaque; UnitError for any other file."""
-    pixels = cv2.imdecode(np.frombuffer(png, np.uint8), cv2.IMREAD_UNCHANGED) if png else None
-    if pixels is None or pixels.ndim != 3 or pixels.shape[2] != 4:
-        raise UnitError("A mask is sent as a PNG with transparency.")
-    return np.asarray(pixels[..., 3] > 127)
-
-
 def encode_png(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"]) -> bytes:
     """PNG bytes of an RGB or grey picture."""
     return encode_pixels(".png", image, [cv2.IMWRITE_PNG_COMPRESSION, 6])
@@ -174,15 +122,6 @@ def encode_png(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"]) -> 
 def encode_mask_png(mask: Bool[np.ndarray, "H W"]) -> bytes:
     """PNG bytes of a mask: 255 where the object is, else 0."""
     return encode_pixels(".png", mask.astype(np.uint8) * 255)  # OpenCV's level is four times as fast as 6
-
-
-def encode_indexed_png(numbers: UInt8[np.ndarray, "H W"]) -> bytes:
-    """PNG bytes of a picture that holds numbers, shown in the palette of PASCAL VOC and DAVIS; 0 is black."""
-    picture = Image.fromarray(numbers)
-    picture.putpalette(voc_palette().tobytes())
-    encoded = BytesIO()
-    picture.save(encoded, format="PNG")
-    return encoded.getvalue()
 
 
 def voc_palette() -> UInt8[np.ndarray, "256 3"]:
@@ -195,3 +134,14 @@ def voc_palette() -> UInt8[np.ndarray, "256 3"]:
 def encode_jpeg(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"], quality: int = 88) -> bytes:
     """JPEG bytes of an RGB or grey picture."""
     return encode_pixels(".jpg", image, [cv2.IMWRITE_JPEG_QUALITY, quality])
+
+
+def text_chunk(keyword: str, text: str) -> bytes:
+    """Type and data of a PNG's chunk with a text."""
+    return b"iTXt" + keyword.encode() + bytes(5) + text.encode(errors="replace")
+
+
+def with_chunks(png: bytes, chunks: list[bytes]) -> bytes:
+    """The PNG with more chunks behind its header, each given as its type and data."""
+    whole = (struct.pack(">I", len(each) - 4) + each + struct.pack(">I", zlib.crc32(each)) for each in chunks)
+    return b"".join([png[:PNG_HEADER_BYTES], *whole, memoryview(png)[PNG_HEADER_BYTES:]]) if chunks else png

@@ -13,7 +13,7 @@ from itertools import zip_longest
 import numpy as np
 import numpy.typing as npt
 
-from gwm.media.video import VideoIndex
+from gwm.media.ffmpeg.index import VideoIndex
 
 RUN_FRAMES = 512
 """A run is at least so long, unless its video is shorter. Its chunks form windows of at most so many frames, which are

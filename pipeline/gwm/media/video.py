@@ -14,24 +14,27 @@ from av.video.frame import VideoFrame
 from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 
-from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
-from gwm.inputs.kinds import member_at
+from gwm.inputs.image_files import look_at_image, value_range_here
+from gwm.inputs.kinds import Source, member_at
+from gwm.inputs.sandbox import allow_more_time
 from gwm.inputs.tiff import Tiff, is_tiff
-from gwm.media.ffmpeg.clock import Clock as Clock
-from gwm.media.ffmpeg.index import FPS as FPS
-from gwm.media.ffmpeg.index import PLAIN as PLAIN
-from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S as SLOWEST_BYTES_PER_S
-from gwm.media.ffmpeg.index import Look as Look
-from gwm.media.ffmpeg.index import VideoIndex as VideoIndex
-from gwm.media.ffmpeg.index import first_look, numbered, probe_file
+from gwm.io import storage
+from gwm.media.ffmpeg.index import (
+    FPS,
+    PLAIN,
+    SLOWEST_BYTES_PER_S,
+    Look,
+    VideoIndex,
+    first_look,
+    numbered,
+    probe_file,
+)
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Place, Reader, errors_of, open_stream
-from gwm.media.images import decode_photograph, look_at_image, value_range_here
-from gwm.media.sandbox import allow_more_time
-from gwm.media.sources import Source
+from gwm.media.images import decode_photograph
 
 Frames = npt.NDArray[np.uint8]
 """uint8 [T, 3, H, W], RGB, upright."""

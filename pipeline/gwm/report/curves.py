@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from gwm.common import storage
+from gwm.io import storage
 
 Floats = npt.NDArray[np.float64]
 History = Sequence[Mapping[str, float]]

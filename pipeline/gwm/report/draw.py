@@ -9,11 +9,14 @@ import numpy as np
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.datasets.flow_reader import read_video_flow
-from gwm.datasets.masks import decode_mask
-from gwm.datasets.samples import Sample
+from gwm.engine.executor import Executor
+from gwm.engine.failures import unwrap
+from gwm.engine.stage import Stage
+from gwm.formats.flow_reader import read_video_flow
+from gwm.formats.mask_files import read_truth
+from gwm.formats.masks import decode_mask
+from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList
-from gwm.media.images import Image
 from gwm.media.pictures import (
     colour_flow,
     colour_regions,
@@ -23,12 +26,9 @@ from gwm.media.pictures import (
     overlay_objects,
     picture_size,
 )
-from gwm.media.sandbox import sandboxed
 from gwm.media.video import close_video
-from gwm.runtime.executor import Executor
-from gwm.runtime.failures import unwrap
-from gwm.scoring.predictions import read_truth
-from gwm.stage import Stage
+from gwm.report.page import Sample
+from gwm_model.images import Image
 
 SIDE_PX = 480
 """The longest side of a picture: a page of 100 samples stays one file that opens."""

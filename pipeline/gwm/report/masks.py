@@ -5,30 +5,28 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Protocol
 
-from gwm.common import storage
 from gwm.common.console import version
 from gwm.common.fingerprint import digest
 from gwm.config import SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry, content_digest
-from gwm.datasets.masks import Inputs, MaskRow
-from gwm.datasets.model import expectation, read_labelled
-from gwm.datasets.names import file_url
-from gwm.datasets.samples import Sample
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry, content_digest
+from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.model import expectation, read_labelled
+from gwm.formats.names import file_url
 from gwm.inputs.kinds import Source
-from gwm.job import Job
-from gwm.media.lists import name_today
+from gwm.inputs.lists import name_today
+from gwm.io import storage
 from gwm.report.draw import draw_samples
-from gwm.report.page import NAME, Report, update_report
+from gwm.report.page import NAME, Report, Sample, update_report
 from gwm.report.samples import (
-    at_keyframes,
     chosen_masks,
     images_without_mask,
     mask_to_draw,
     quarantined_units,
     rows_to_label,
 )
-from gwm.runtime.executor import Executor
 
 MAX_LINKS = 200
 NUM_TO_LABEL = 15
@@ -41,6 +39,10 @@ class Section(Protocol):
 
     def state(self) -> str:
         """A text that changes whenever the section would look different."""
+        ...
+
+    def rows_to_show(self, rows: Sequence[MaskRow], inputs: Inputs) -> Sequence[MaskRow]:
+        """The report's sample rows, of which the section may replace some."""
         ...
 
     def added_to(self, report: Report) -> Report:
@@ -75,7 +77,7 @@ def write_segment_report(
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
 
     def content() -> Report:
-        report = _segment_report(config, output, summary, links, entries, sources, executor or Executor())
+        report = _segment_report(job, summary, links, entries, sources, sections, executor or Executor())
         for section in sections:
             report = section.added_to(report)
         return report
@@ -84,22 +86,23 @@ def write_segment_report(
 
 
 def _segment_report(
-    config: SegmentConfig,
-    dataset: Dataset,
+    job: Job[SegmentConfig],
     summary: Mapping[str, Any],
     links: Sequence[str],
     entries: Sequence[ShardEntry],
     sources: Iterable[Source] | None,
+    sections: Sequence[Section],
     executor: Executor,
 ) -> Report:
+    config, dataset = job.config, job.output
     rows = chosen_masks(dataset, config.report.num_samples, entries)
     labelled = {*read_labelled(str(config.model))}
     suggested = rows_to_label(dataset, str(config.model), NUM_TO_LABEL + len(labelled), rows)
     to_label = [row for row in suggested if (row.source, row.frame_index) not in labelled][:NUM_TO_LABEL]
     inputs = inputs_of(config, dataset, rows, sources)
-    samples = [
-        mask_to_draw(row, inputs) for row in at_keyframes(rows, dataset, entries, inputs, config.decode)
-    ]
+    for section in sections:
+        rows = [*section.rows_to_show(rows, inputs)]
+    samples = [mask_to_draw(row, inputs) for row in rows]
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     return Report(

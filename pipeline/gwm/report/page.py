@@ -7,7 +7,6 @@ Only the further pages of many recordings load their pictures from the output.
 import base64
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -16,9 +15,9 @@ from urllib.parse import quote
 import jinja2
 from markupsafe import Markup
 
-from gwm.common import storage
 from gwm.common.console import printable, without_secrets
-from gwm.datasets.samples import Sample
+from gwm.io import storage
+from gwm.media.frames import FrameList
 from gwm.report.curves import HEIGHT, WIDTH, Curve
 
 NAME = "report.html"
@@ -27,6 +26,34 @@ HEAD_BYTES = 4096
 SHOWN_FIRST = ("mask", "after")
 """Titles of the pictures that the page begins with."""
 FILES = Path(__file__).parent
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sample:
+    """One image or frame, what was made of it, and once it is drawn its pictures."""
+
+    name: str
+    frame_index: int | None = None
+    score: float | None = None
+    """By which samples are ranked, 0 to 1; none comes first."""
+    note: str = ""
+    image: "FrameList | None" = None
+    """Where the one image lies; none where nothing is left to draw."""
+    size: tuple[int, int] = (0, 0)
+    """Height and width of the masks."""
+    masks: Mapping[str, bytes | None] = field(default_factory=dict)
+    """Run lengths by the titles of their pictures, the image with the mask over it; none where there is no mask."""
+    regions: Sequence[bytes] = ()
+    objects: Sequence[bytes] = ()
+    truth_url: str | None = None
+    """An image of the true mask."""
+    pictures: Mapping[str, bytes | None] = field(default_factory=dict)
+    """WebP by title, in the order of the slider; the same titles in every sample, none where there is no picture."""
+
+    @property
+    def title(self) -> str:
+        """The sample in words."""
+        return self.name if self.frame_index is None else f"{self.name}, frame {self.frame_index}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,81 +88,6 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moment:
-    """An event on a timeline."""
-
-    number: int
-    """As in `Event`."""
-    left: float
-    """Fractions of the timeline."""
-    width: float
-    title: str
-    start_s: float
-    began: datetime | None
-    ended: datetime | None
-    link: str
-    """The path of a video in the output, in which it begins at `link_s`."""
-    link_s: float
-    picture: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timeline:
-    """One video and its events. Files are named by their paths from the output, and are empty where there is none."""
-
-    video: str
-    status: str
-    reason: str = ""
-    """Why it is not to be trusted, if so."""
-    camera: str = ""
-    length_s: float = 0.0
-    ends: tuple[str, str] = ("", "")
-    began: datetime | None = None
-    ended: datetime | None = None
-    moments: Sequence[Moment] = ()
-    num_events: int = 0
-    """With those on other pages."""
-    original: str = ""
-    scene: str = ""
-    """A picture with its region of interest, the paths of its objects, or both."""
-    has_region: bool = False
-    has_paths: bool = False
-
-
-@dataclass(slots=True, kw_only=True)
-class Hour:
-    """An hour in which something was recorded, and where the report shows that."""
-
-    page: str
-    anchor: str
-    events: set[int] = field(default_factory=set)
-    is_in_doubt: bool = False
-
-
-Days = Mapping[str, Mapping[str, Mapping[int, Hour]]]
-"""By camera, day and hour."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Recordings:
-    """What one page shows of the videos."""
-
-    up: str = ""
-    """The path from the page to the output."""
-    doubts: Sequence[Timeline] = ()
-    days: Days = field(default_factory=dict)
-    all_doubts: str = ""
-    """The pages that have all, if this one has not."""
-    all_days: str = ""
-    timelines: Sequence[Timeline] = ()
-    regions: Sequence[Timeline] = ()
-    pages: Mapping[str, str] = field(default_factory=dict)
-    """Titles of other pages, by their paths."""
-    embedded: Mapping[str, bytes] = field(default_factory=dict)
-    """The pictures that are inside the page."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Block:
     """A section with a text, and any of a table, curves and rows of pictures side by side."""
 
@@ -162,7 +114,8 @@ class Report:
     ranked_by: str = ""
     """What the samples' scores are, in a word; empty where they have none."""
     about_samples: str = ""
-    recordings: Recordings | None = None
+    recordings: Any = None
+    """The timelines of videos, if any, which name their own `template`."""
     scores: ScoreTables | None = None
     losses: Curve | None = None
     failures: Sequence[Failure] = ()
@@ -222,7 +175,7 @@ def _rank(sample: Sample) -> tuple[float, str, int]:
 @cache
 def _template() -> jinja2.Template:
     environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(FILES),
+        loader=jinja2.FileSystemLoader([FILES, FILES.parent]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

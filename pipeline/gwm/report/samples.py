@@ -1,31 +1,22 @@
 """What a report shows of a dataset: some of its masks, and what failed."""
 
 import json
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain, groupby, islice
+from functools import partial
+from itertools import chain, islice
 
 import numpy as np
-import pyarrow.parquet as pq
 
-from gwm.common import storage
-from gwm.common.errors import UnitError
-from gwm.config import DecodeLimits
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import READERS, ShardEntry
-from gwm.datasets.masks import NUM_ERRORS, Inputs, MaskRow, mask_rows
-from gwm.datasets.model import read_typical
-from gwm.datasets.samples import Sample
-from gwm.masks.videos import in_order, read_shard, shards_by_video
-from gwm.media.sandbox import sandboxed
-from gwm.media.video import probe
-from gwm.report.page import Failure
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import READERS, ShardEntry
+from gwm.formats.masks import Inputs, MaskRow, mask_rows
+from gwm.formats.model import read_typical
+from gwm.io import storage
+from gwm.report.page import Failure, Sample
 from gwm_model.images import anchor_positions
 
 MOST_RANKED = 400
-LARGE_VIDEO_PX = 1e9
-"""In all frames: twenty seconds of Full HD."""
 MAX_LISTED = 200
 """Failures of each kind; also the shards that are looked at for images without a mask."""
 
@@ -56,36 +47,6 @@ def chosen_masks(
         return list(islice(rows, num_samples))
 
 
-def at_keyframes(
-    rows: Sequence[MaskRow],
-    dataset: Dataset,
-    entries: Sequence[ShardEntry],
-    inputs: Inputs,
-    limits: DecodeLimits,
-) -> Iterator[MaskRow]:
-    """The rows, those of large videos moved back to a keyframe: to reach them all would decode much of the video."""
-    videos = shards_by_video(entries)
-    for name, group in groupby(rows, lambda row: row.source):
-        own, shards = [*group], videos.get(name, [])
-        last = max(own, key=lambda row: row.frame_index or 0)
-        if (last.frame_index or 0) * (last.height_px or 0) * (last.width_px or 0) < LARGE_VIDEO_PX:
-            yield from own
-            continue
-        try:
-            index = sandboxed(limits, probe, inputs.video(last))
-        except UnitError:  # the samples will say so
-            yield from own
-            continue
-        keyframes = [0, *np.searchsorted(index.pts, index.keyframe_pts).tolist()]
-        firsts, moved = [*(ordered := in_order(dataset, shards))], {}
-        for row in own:
-            keyframe = keyframes[bisect_right(keyframes, row.frame_index or 0) - 1]
-            shard = read_shard(dataset, ordered[firsts[max(0, bisect_right(firsts, keyframe) - 1)]])
-            near = next((each for each in mask_rows(shard) if (each.frame_index or 0) >= keyframe), row)
-            moved[near.frame_index] = near
-        yield from moved.values() if len(index.keyframe_pts) > 1 else own
-
-
 def rows_to_label(
     dataset: Dataset, model: str, count: int, rows: Sequence[MaskRow] | None = None
 ) -> list[MaskRow]:
@@ -102,8 +63,7 @@ def rows_to_label(
 
 def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, slice]]) -> list[MaskRow]:
     """The row that each part names, and then the most doubtful one of the others in it."""
-    with storage.open_read(dataset.shard_url(entry.unit)) as file:
-        rows = mask_rows(pq.read_table(file))
+    rows = mask_rows(dataset.read_shard(entry.unit))
     found = []
     for middle, part in parts:
         others = [row for row in rows[part] if row is not rows[middle]]
@@ -152,18 +112,14 @@ def _read_record(url: str) -> Failure:
 
 def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:
     """The images and frames of the first shards whose rows say why they have no mask."""
-    shards = (dataset.shard_url(entry.unit) for entry in entries or dataset.entries() if entry.num_errors)
+    units = (entry.unit for entry in entries or dataset.entries() if entry.num_errors)
     with ThreadPoolExecutor(READERS) as threads:
-        found = threads.map(_errors_of, islice(shards, MAX_LISTED))
+        found = threads.map(partial(_errors_of, dataset), islice(units, MAX_LISTED))
         return list(islice(chain.from_iterable(found), MAX_LISTED))
 
 
-def _errors_of(shard: str) -> list[Failure]:
-    with storage.open_read(shard) as source:
-        file = pq.ParquetFile(source)
-        if not int((file.schema_arrow.metadata or {}).get(NUM_ERRORS, b"0")):
-            return []
-        rows = file.read(columns=["source", "frame_index", "error"]).to_pylist()
+def _errors_of(dataset: Dataset, unit: str) -> list[Failure]:
+    rows = dataset.read_shard(unit, ["source", "frame_index", "error"]).to_pylist()
     return [
         Failure(
             source=Sample(name=row["source"], frame_index=row["frame_index"]).title,

@@ -4,14 +4,13 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gwm.common import storage
 from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import TrainConfig
-from gwm.datasets.comparison import KEPT_SHARE, MASKS, Comparison, read_held_out_frames
-from gwm.datasets.samples import Sample
+from gwm.formats.comparison import KEPT_SHARE, MASKS, Comparison, read_held_out_frames
+from gwm.io import storage
 from gwm.report.curves import History, history_curve
-from gwm.report.page import NAME, Block, Report, update_report
+from gwm.report.page import NAME, Block, Report, Sample, update_report
 
 LEAST_GAIN = 0.01
 """A smaller difference in overlap is taken for none."""

@@ -1,6 +1,5 @@
-"""Places in a frame that users draw: where gwm looks, and named zones."""
+"""Regions of interest: the parts of a frame in which gwm looks for objects, as users draw them."""
 
 from gwm.roi.watched import RegionsOfInterest
-from gwm.roi.zones import Zones
 
-__all__ = ["RegionsOfInterest", "Zones"]
+__all__ = ["RegionsOfInterest"]

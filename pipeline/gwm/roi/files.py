@@ -9,16 +9,16 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from gwm.common import storage
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.datasets.masks import decode_mask, encode_mask
+from gwm.formats.annotations import ExampleMask, read_annotations, read_by_label
+from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
 from gwm.media.images import read_original
-from gwm.media.sandbox import sandboxed
 from gwm.roi.shapes import Roi
-from gwm.scoring.annotations import ExampleMask, read_annotations, read_by_label
 
 EVERY_INPUT = ""
 SUFFIXES = IMAGE_SUFFIXES | {".json", ".txt"}

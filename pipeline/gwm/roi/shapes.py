@@ -9,9 +9,9 @@ import cv2
 import numpy as np
 from pycocotools import mask as coco
 
-from gwm.datasets.masks import decode_mask
+from gwm.formats.masks import decode_mask
+from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask
-from gwm.media.video import Look
 
 Roi = Mapping[str, Any]
 """`counts`, which are COCO's run lengths, or `polygons`. With the `size` of the picture that it was drawn on, it is

@@ -14,15 +14,16 @@ from itertools import islice
 import cv2
 import numpy as np
 
-from gwm.common import storage
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex
 from gwm.media.images import Mask
-from gwm.media.sandbox import sandboxed
-from gwm.media.sources import Source
-from gwm.media.video import PLAIN, Look, VideoIndex, size_and_look
+from gwm.media.video import size_and_look
 from gwm.roi import files
 from gwm.roi.files import EVERY_INPUT, key_for
 from gwm.roi.shapes import STATE_SIZE, Misfit, Roi, Size, drawn, is_in_pixels, misfits

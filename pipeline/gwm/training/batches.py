@@ -17,9 +17,9 @@ from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm.common.listing import in_order
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import FlowDataset, Frame, FrameReader
+from gwm.formats.flow_reader import FlowDataset, Frame, FrameReader
+from gwm.io.listing import in_order
 from gwm.roi import RegionsOfInterest
 from gwm.training.label_store import LabelStore
 from gwm.training.pseudo_labels import Cues, PseudoLabels

@@ -15,20 +15,20 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm.datasets.comparison import Comparison, HeldOutFrame, suggested_threshold
-from gwm.datasets.flow_reader import FlowDataset
+from gwm.formats.comparison import Comparison, HeldOutFrame, suggested_threshold
+from gwm.formats.flow_reader import FlowDataset
 from gwm.media.pictures import covered_shares, encode_jpeg, overlay
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.sample_cache import SampleCache
 from gwm.training.split import SHARES, VideoSplit
 from gwm.training.validation import object_masks
 from gwm_model.images import anchor_positions
-from gwm_model.learning.linear_probe import overlap
 from gwm_model.learning.motion_agreement import LEAST_AREA
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.heads import LinearProbe, joined
 from gwm_model.networks.residual_head import enlarged
+from gwm_model.postprocessing.components import iou
 
 MAX_FRAMES = 128
 """At most this many frames are compared; rank 0 keeps their features in memory."""
@@ -83,7 +83,7 @@ class HeldOutVideos:
         videos = defaultdict[str, list[list[float]]](list)
         for frame in frames:
             masks = frame.builtin, frame.trained, *frame.by_share
-            videos[frame.video].append([overlap(mask, frame.label) for mask in masks])
+            videos[frame.video].append([iou(mask, frame.label, both_empty=0) for mask in masks])
         if not videos:
             return None
         means = {name: np.mean(rows, 0).round(4).tolist() for name, rows in sorted(videos.items())}
@@ -103,7 +103,7 @@ class HeldOutVideos:
 
     def pictures(self, count: int) -> Iterator[HeldOutFrame]:
         """Frames of the latest comparison with their three masks drawn in, from the worst trained mask to the best."""
-        frames = sorted(self._latest, key=lambda frame: overlap(frame.trained, frame.label))
+        frames = sorted(self._latest, key=lambda frame: iou(frame.trained, frame.label, both_empty=0))
         for frame in (frames[place] for place in anchor_positions(len(frames), count)):
             image = np.ascontiguousarray(frame.image.permute(1, 2, 0))
             drawn = (

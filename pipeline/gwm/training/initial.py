@@ -9,7 +9,7 @@ import torch
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
 from gwm.config import TrainConfig
-from gwm.datasets.model import Model, fresh_segmenter
+from gwm.formats.model import Model, fresh_segmenter
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.segmenter import Segmenter, reconfigured
 

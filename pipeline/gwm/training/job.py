@@ -1,26 +1,27 @@
 """The job that trains a segmenter on flow shards: all of `gwm train`, and the end of learning motion."""
 
 from dataclasses import dataclass, replace
+from typing import Literal
 
-from gwm.common import config_paths, storage
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
-from gwm.datasets.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
-from gwm.datasets.flow_reader import (
+from gwm.engine.job import Job
+from gwm.engine.resolve import resolve
+from gwm.engine.run import Run, SharedOptions, uses_ray
+from gwm.engine.workload import Workload
+from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
+from gwm.formats.flow_reader import (
     FlowDataset,
     flow_of_training,
     fraction_read,
     open_training_flow,
     steps_for,
 )
-from gwm.datasets.model import Model, write_segmenter
-from gwm.datasets.record import DatasetRecord, read_record, update_record
-from gwm.job import Job
-from gwm.run import Run, SharedOptions, uses_ray
-from gwm.runtime.job_run import resolve
-from gwm.runtime.registered_model import copy_segmenter, is_builtin, is_named, model_folder
-from gwm.runtime.workload import Workload
+from gwm.formats.model import Model, with_original_architecture, write_segmenter
+from gwm.formats.record import DatasetRecord, read_record, update_record
+from gwm.io import config_paths, storage
+from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
 from gwm.training import label_store
 from gwm.training.initial import initial_segmenter
 from gwm.training.label_job import compute_labels
@@ -51,27 +52,25 @@ class Training:
 
 
 def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
-    """Opens the flow and builds the segmenter; weights that do not fit are refused before anything is written.
+    """Opens the flow and the output, and builds the segmenter; unfit weights are refused before anything is written.
 
-    A default head needs its probe only for new scenes, so a job that segments the videos that it learns adds none.
+    A default head needs its probe only for new scenes, so a job that segments its own training videos adds none.
     """
-    flow = open_training_flow(config.flow)
-    workload, begun = Workload(training_workers=config.num_workers), read_record(config.output)
-    is_extended = begun is not None and _asks_for_more_steps(config, begun, flow)
-    is_finished = storage.exists(storage.join(config.output, CONFIG_FILE)) and not is_extended
-    job = open_job(config, has_network=not is_finished)
+    flow, existing = open_training_flow(config.flow), read_record(config.output)
+    start = start_of(config, existing, flow)
+    workload, is_finished = Workload(training_workers=config.num_workers), start == "finished"
+    job = training_job(config, existing, has_network=not is_finished)
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
-    if begun is not None:  # the flow counts by its shards, wherever these lie
-        job.check_output(unknown=["flow", *["num_steps"] * is_extended])
+
+    if existing is None:
+        job = job.begin()
         flow = flow_of_training(job.output.url, flow)
-        if is_extended:
-            _reopen(job)
-        if is_extended or begun.text("flow") != job.values["flow"]:
-            update_record(job.output.url, job.values)
-    job = job.begin()
-    flow = flow if begun else flow_of_training(job.output.url, flow)
+    else:
+        flow = _continue_output(job, existing, flow, is_extended=start == "extended")
+        job = job.begin()
+
     if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
     num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=segmenter.object_probe is not None)
@@ -82,6 +81,32 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
             write_segmenter(segmenter, storage.join(job.output.url, INITIAL_MODEL))
     job = replace(job, config=config, values={**job.values, "num_steps": num_steps})
     return Training(job=job, flow=flow, segmenter=segmenter, workload=workload, is_finished=is_finished)
+
+
+def start_of(
+    config: TrainConfig, existing: DatasetRecord | None, flow: FlowDataset
+) -> Literal["new", "resumed", "extended", "finished"]:
+    """Decides how a training starts. It is extended if it asks for more steps than its output was started with."""
+    if existing is not None and _asks_for_more_steps(config, existing, flow):
+        return "extended"
+    if storage.exists(storage.join(config.output, CONFIG_FILE)):
+        return "finished"
+    return "new" if existing is None else "resumed"
+
+
+def _continue_output(
+    job: Job[TrainConfig], existing: DatasetRecord, flow: FlowDataset, *, is_extended: bool
+) -> FlowDataset:
+    """Checks that an existing output fits the job, and records what may change; returns the flow that it trains on."""
+    job.check_output(
+        unknown=["flow", *["num_steps"] * is_extended]
+    )  # the flow may have moved: its shards count
+    flow = flow_of_training(job.output.url, flow)
+    if is_extended:
+        _reopen(job)
+    if is_extended or existing.text("flow") != job.values["flow"]:
+        update_record(job.output.url, job.values)
+    return flow
 
 
 def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
@@ -123,22 +148,28 @@ def _reopen(job: Job[TrainConfig]) -> None:
     say(f"gwm: training continues to step {job.config.num_steps:,}; the model so far is kept in {earlier}.")
 
 
-def open_job(config: TrainConfig, *, has_network: bool) -> Job[TrainConfig]:
-    """The job with the model that it starts from, if any."""
-    if is_builtin(config.initial_model) and config.segmenter.architecture in ("auto", "residual"):
-        # A fresh residual head is the built-in model, and what motion can teach of it.
-        config = replace(
-            config, initial_model=None, segmenter=replace(config.segmenter, architecture="residual")
-        )
-    config = config_paths.with_absolute_paths(config)
-    if config.initial_model is None:
-        return resolve("train", config, has_network=has_network)
-    url = model_folder(config.initial_model, config.tracking, config.output)
-    model = Model.open(url)
-    config = replace(config, initial_model=url)
-    return resolve(
-        "train", config, {"initial_model_sha256": model.sha256}, has_network=has_network, model=model
+def training_job(
+    config: TrainConfig, existing: DatasetRecord | None, *, has_network: bool
+) -> Job[TrainConfig]:
+    """Resolves the job, with its architecture and the model that it starts from, if any; writes nothing."""
+    segmenter, initial_model = config.segmenter, config.initial_model
+    if is_builtin(initial_model) and segmenter.architecture in ("auto", "residual"):
+        segmenter, initial_model = (
+            replace(segmenter, architecture="residual"),
+            None,
+        )  # which starts as that model
+    if segmenter.architecture == "auto" and not config.objective.suits_residual_head:
+        segmenter = replace(segmenter, architecture="maskformer")
+    segmenter = with_original_architecture(segmenter, existing)
+    config = config_paths.with_absolute_paths(
+        replace(config, segmenter=segmenter, initial_model=initial_model)
     )
+    if config.initial_model is None:
+        return resolve("train", config, existing, has_network=has_network)
+    url = model_folder(config.initial_model, config.tracking, config.output)
+    model, config = Model.open(url), replace(config, initial_model=url)
+    contents = {"initial_model_sha256": model.sha256}
+    return resolve("train", config, existing, contents, has_network=has_network, model=model)
 
 
 def video_split(training: Training) -> VideoSplit | None:

@@ -14,10 +14,10 @@ import torch
 from gwm.common.console import Progress
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import FlowDataset, FrameReader
-from gwm.datasets.units import Timed
-from gwm.runtime.executor import Executor
-from gwm.stage import Stage
+from gwm.engine.executor import Executor
+from gwm.engine.stage import Stage
+from gwm.formats.flow_reader import FlowDataset, FrameReader
+from gwm.resume.units import Timed
 from gwm.training.batches import BackbonePass, BatchLoader, without_bars
 from gwm.training.gates import gate_frames
 from gwm.training.label_store import encode_label

@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gwm.common import storage
-from gwm.common.listing import in_order
-from gwm.datasets.ledger import parquet_bytes
+from gwm.formats.manifest import parquet_bytes
+from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm_model.learning.labeller import FrameLabel
 
 FOLDER = "labels"

@@ -6,11 +6,11 @@ from contextlib import ExitStack
 from statistics import median_low
 from typing import Any, Protocol
 
-from gwm.common import storage
 from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
-from gwm.datasets.checkpoints import TrainingState
-from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.formats.checkpoints import TrainingState
+from gwm.io import storage
+from gwm.tracking.mlflow_logger import MlflowLogger
 
 Event = dict[str, Any]
 LEAST_LOSS = 0.05

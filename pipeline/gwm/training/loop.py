@@ -15,24 +15,23 @@ import numpy as np
 import torch
 import torch.distributed
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.placement import WorkerPlacement
-from gwm.common.storage import write_json
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
-from gwm.datasets.checkpoints import CHECKPOINTS as CHECKPOINTS
-from gwm.datasets.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
-from gwm.datasets.comparison import write_comparison
-from gwm.datasets.flow_reader import FlowDataset
-from gwm.datasets.model import Model, write_segmenter
-from gwm.datasets.validation import write_validation
+from gwm.engine.resources import torch_device, torch_threads
+from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState, from_bytes, step_of
+from gwm.formats.comparison import write_comparison
+from gwm.formats.flow_reader import FlowDataset
+from gwm.formats.model import Model, write_segmenter
+from gwm.formats.validation import write_validation
+from gwm.io import storage
+from gwm.io.storage import write_json
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
-from gwm.runtime.resources import torch_device, torch_threads
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.gates import fit_gates
 from gwm.training.held_out import HeldOutVideos
-from gwm.training.initial import initial_segmenter as initial_segmenter
+from gwm.training.initial import initial_segmenter
 from gwm.training.log import Outbox
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit

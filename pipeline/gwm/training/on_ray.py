@@ -20,12 +20,13 @@ from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from torch.nn import Module
 
-from gwm.common import storage
-from gwm.runtime.failures import MAX_TRAIN_FAILURES
-from gwm.runtime.waiting import Need, saying_what_is_missing
+from gwm.engine.failures import MAX_TRAIN_FAILURES
+from gwm.engine.waiting import Need, saying_what_is_missing
+from gwm.formats.checkpoints import CHECKPOINTS
+from gwm.io import storage
 from gwm.training.batches import Share
 from gwm.training.log import Event
-from gwm.training.loop import CHECKPOINTS, Ranks, TrainJob, train_worker
+from gwm.training.loop import Ranks, TrainJob, train_worker
 from gwm.training.sample_cache import shared_by_machine
 
 SECONDS_BETWEEN_LOOKS = 0.5

@@ -11,8 +11,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gwm.datasets.flow_reader import KNOWN_SHARDS, FrameReader
-from gwm.datasets.flow_record import BACKGROUND, NEARBY, ContextFrame
+from gwm.formats.flow_reader import KNOWN_SHARDS, FrameReader
+from gwm.formats.flow_record import BACKGROUND, NEARBY, ContextFrame
 from gwm.training.label_store import LabelStore, encode_label
 from gwm_model.bars import find_content
 from gwm_model.images import Image, anchor_positions, decode_image, resize_image

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import torch.distributed
 
-from gwm.common.storage_errors import DISK_ERRORS, explained
+from gwm.io.storage_errors import DISK_ERRORS, explained
 from gwm_model.learning.pseudo_labels import NO_LABEL
 
 BLOCK_BYTES = 512

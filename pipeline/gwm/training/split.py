@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from gwm.datasets.flow_reader import FlowDataset
+from gwm.formats.flow_reader import FlowDataset
 
 MANY_VIDEOS = 64
 """Gains flatten at about 30 videos, so from here on a model loses little by those that are held out."""

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from gwm.datasets.validation import judged
+from gwm.formats.validation import judged
 from gwm.training.batches import BatchLoader, Share
 from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder

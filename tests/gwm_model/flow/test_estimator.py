@@ -14,7 +14,8 @@ from torchvision.models.optical_flow import Raft_Small_Weights, raft_large, raft
 from gwm_model.flow import raft
 from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.flow.ptlflow_networks import load_network
-from gwm_model.flow.raft_weights import WeightsError, load_raft_network
+from gwm_model.flow.raft_weights import load_raft_network
+from gwm_model.networks.weights import WeightsError
 
 DATA = Path(os.environ.get("GWM_TEST_DATA", Path(__file__).parents[3] / "../shared/data"))
 SMALL_WEIGHTS = DATA / "weights/raft-small.pth"

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.media.scenes import render_scene
+from gwm.extras.demo.scenes import render_scene
 from gwm_model.flow.shots import find_cuts
 
 SHOTS = [render_scene(seed, num_frames=25).frames for seed in range(6)]

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.media.scenes import render_scene
+from gwm.extras.demo.scenes import render_scene
 from gwm_model import ObjectFinder, choose_foreground, merge_regions
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.images import anchor_positions, decode_image, digest_of, encode_downscaled

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from gwm_model.inference.student import MOST_LOWERED, SURE, Student
+from gwm_model.extras.cameras.student import MOST_LOWERED, SURE, Student
 
 
 @pytest.mark.parametrize(

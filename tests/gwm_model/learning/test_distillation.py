@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 import torch
 
-from gwm_model.inference.student import Student
-from gwm_model.learning import distillation
+from gwm_model.extras.cameras import distillation
+from gwm_model.extras.cameras.student import Student
+from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.postprocessing.components import iou
-from gwm_model.scene.views import thumbnail
 from tests.pretended_gpu import pretended_gpu
 
 SIDE, SECTION = 32, 16

@@ -9,7 +9,7 @@ import torch
 
 from gwm_model import ObjectFinder, load_segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
-from gwm_model.learning.examples import Example, ExampleLearner, typical_images
+from gwm_model.extras.adapt.examples import Example, ExampleLearner, typical_images
 from gwm_model.networks.heads import PeakedProbe
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from tests.spotted import spotted

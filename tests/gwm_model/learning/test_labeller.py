@@ -13,7 +13,8 @@ from gwm_model.learning.labeller import (
     SCALE,
     WEIGHTS_FILE,
     FrameLabel,
-    label_frame,
+    label_of_cues,
+    motion_cues,
     without_overlays,
 )
 from gwm_model.learning.motion_agreement import motion_agreement
@@ -74,7 +75,9 @@ def labelled(frames: np.ndarray, flows: np.ndarray, t: int, prior: np.ndarray = 
     timed = [*map(NumberedFrame, frames, range(NUM_FRAMES))]
     view = timed[NUM_FRAMES // 2]
     background = Background.around(view, timed, []).moved(alignment(view.picture, frames[t]))
-    return label_frame(frames[t], background, temporal_variation(frames), flows[t : t + 1], prior)
+    return label_of_cues(
+        motion_cues(frames[t], background, temporal_variation(frames), flows[t : t + 1]), prior
+    )
 
 
 def moving(*given: object) -> np.ndarray:

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from gwm_model.learning.linear_probe import (
+from gwm_model.extras.adapt.still_image_probe import (
     agreement,
     choose_map,
     fit_probe,

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.scoring.metrics import boundary_f
+from gwm.extras.evaluate.metrics import boundary_f
 from gwm_model.config import RefineConfig, SegmenterConfig
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.segmenter import Segmenter, general_segmenter

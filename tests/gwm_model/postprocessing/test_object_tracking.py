@@ -2,9 +2,10 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.media.scenes import Scene, render_scene
+from gwm.extras.demo.scenes import Scene, render_scene
 from gwm_model.flow.estimator import load_flow_estimator
-from gwm_model.postprocessing.components import split_components, spread_labels
+from gwm_model.postprocessing.components import split_components
+from gwm_model.released.labels import spread_labels
 from gwm_model.released.tracking import MAX_HIDDEN_FRAMES, MIN_FRAMES, ObjectTracker
 from tests.object_scores import identity_switches, object_jaccards
 

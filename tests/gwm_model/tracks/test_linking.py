@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
 
-from gwm_model.tracks import linking
-from gwm_model.tracks.detection import DETECTION
-from gwm_model.tracks.linking import Limits, link
+from gwm_model.extras.tracks import linking
+from gwm_model.extras.tracks.detection import DETECTION
+from gwm_model.extras.tracks.linking import Limits, link
 
 
 def frames(scene, seconds, rate):

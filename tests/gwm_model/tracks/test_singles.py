@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from gwm_model.tracks.singles import survey
+from gwm_model.extras.tracks.singles import survey
 
 
 @pytest.mark.parametrize(("gaps", "area"), [([2] * 4, 400), ([*range(2, 30, 3)], 200)])

@@ -7,16 +7,16 @@ import pytest
 from gwm.cli.dry_run import describe
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry
-from gwm.runtime.job_run import resolve
+from gwm.engine.resolve import resolve
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry
 
 
 @pytest.fixture
 def flow(tmp_path: Path) -> Dataset:
     """A flow dataset of one shard with three frames, and of one unit in quarantine."""
     config = PrepareConfig(videos="in", output=str(tmp_path / "flow"))
-    dataset = resolve("prepare", config).begin().output
+    dataset = resolve("prepare", config, None).begin().output
     dataset.write_shard("u", pa.table({"x": [1, 2, 3]}).replace_schema_metadata({"source": "a"}))
     dataset.quarantine(ShardEntry(unit="v", source="b"), stage="decode_clip", reason="broken")
     return dataset

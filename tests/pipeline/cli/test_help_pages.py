@@ -18,10 +18,10 @@ from gwm.cli.command_line import read_command_line
 from gwm.cli.main import app, main
 from gwm.cli.schema import CONFIGS, SERVERS
 from gwm.common.errors import DONE, PARTIAL
-from gwm.datasets.flow_reader import steps_for
-from gwm.export.export import FORMATS
-from gwm.runtime.progress import STAGES
-from gwm.runtime.resources import network_stage, with_devices
+from gwm.engine.progress import STAGES
+from gwm.engine.resources import network_stage, with_devices
+from gwm.extras.export.export import FORMATS
+from gwm.formats.flow_reader import steps_for
 from tests.pipeline import tour
 
 PROJECT = Path(__file__).parents[3]
@@ -154,7 +154,7 @@ def test_an_output_has_the_default_that_its_page_names(
 @pytest.mark.parametrize("command", ["segment", "adapt", "prepare", "train", "evaluate"])
 def test_a_gpu_is_left_alone_where_the_page_says_so(command: str, folder: Path) -> None:
     line = next(example for example in EXAMPLES if example.startswith(command))
-    with mock.patch("gwm.runtime.resources.usable_gpus", return_value=1):
+    with mock.patch("gwm.engine.resources.usable_gpus", return_value=1):
         usual, advised = (
             network_stage(with_devices(config_of(f"{line} {option}")))[1] for option in ("", "device=cpu")
         )

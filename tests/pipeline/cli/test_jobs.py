@@ -17,13 +17,13 @@ import pytest
 from gwm.cli import main as cli
 from gwm.cli.jobs import job_name
 from gwm.cli.status import job_status
-from gwm.common import storage
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.model import Model
-from gwm.media.scenes import render_scene, write_video
-from gwm.runtime.progress import COUNTERS
+from gwm.engine.progress import COUNTERS
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model
+from gwm.io import storage
 from tests import few_workers
 
 

@@ -14,7 +14,7 @@ from gwm.cli.jobs import result_in_words
 from gwm.cli.last_words import result_lines
 from gwm.common.fingerprint import result_values
 from gwm.config import PrepareConfig
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
 
 DONE = {"done": 3, "skipped": 0, "quarantined": 0}
 PHOTOGRAPHS = {"num_rows": 1000, "num_photographs": 1000, "num_videos": 0}

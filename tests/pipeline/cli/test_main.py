@@ -13,7 +13,7 @@ from gwm.cli import main as cli
 from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
 
 PAGE_OPTIONS = {"--config", "--print-config", "--dry-run", "--debug", "--help"}
 WORDS = ["videos=in", "output=out"]

@@ -8,7 +8,7 @@ import torch
 
 from gwm.common import torch_setup
 from gwm.common.torch_setup import set_up_torch, usable_gpus
-from gwm.runtime.device_faults import is_fault_of_device
+from gwm.engine.device_faults import is_fault_of_device
 
 WHEEL = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_120", "compute_120"]
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.common.listing import S3Listing
+from gwm.io import storage
+from gwm.io.listing import S3Listing
 from gwm_model.flow import raft_weights
 from gwm_model.networks import weights
 from tests.web_server import web_server

@@ -13,11 +13,11 @@ import pyarrow.fs
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from gwm.common import retries, s3, storage
 from gwm.common.errors import GwmError, UnitError
+from gwm.inputs.files import present
+from gwm.inputs.kinds import Source
+from gwm.io import retries, s3, storage
 from gwm.media.frames import all_frames
-from gwm.media.images import present
-from gwm.media.sources import Source
 from gwm.media.video import decode_frames, probe
 from tests.fault_proxy import FaultProxy, Faults, fault_proxy
 

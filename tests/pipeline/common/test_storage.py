@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from gwm.common import config_paths, storage
 from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
-from gwm.common.s3 import PatientS3
-from gwm.common.storage_errors import explain
 from gwm.config import EstimateFlowConfig, PrepareConfig, SegmentConfig
+from gwm.io import config_paths, storage
+from gwm.io.s3 import PatientS3
+from gwm.io.storage_errors import explain
 
 
 @pytest.fixture(scope="module")
@@ -205,8 +205,8 @@ def test_workers_get_absolute_paths_and_urls_stay(tmp_path: Path, monkeypatch: p
 def test_storage_that_does_not_let_us_in(
     bucket: str, environment: dict[str, str], said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gwm.common.retries.FIRST_CONTACT_S", 0.0)
-    monkeypatch.setattr("gwm.common.retries._answered", set())  # as in a process that begins
+    monkeypatch.setattr("gwm.io.retries.FIRST_CONTACT_S", 0.0)
+    monkeypatch.setattr("gwm.io.retries._answered", set())  # as in a process that begins
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/nonexistent")
     for name, value in environment.items():

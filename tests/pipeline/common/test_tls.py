@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from gwm.common import storage
-from gwm.common.s3 import PatientS3
+from gwm.io import storage
+from gwm.io.s3 import PatientS3
 
 
 class Server(BaseHTTPRequestHandler):

@@ -8,13 +8,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.common.load_config import load_config
 from gwm.config import PrepareConfig
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.ledger import ShardEntry, input_key
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.formats.manifest import ShardEntry, input_key
+from gwm.io import storage
 
 
 @pytest.fixture(params=["local", "s3"])

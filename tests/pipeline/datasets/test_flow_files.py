@@ -10,9 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.common.errors import UnitError
-from gwm.datasets.flow_files import decode_flo, decode_kitti, encode_flo, encode_kitti, read_flow_file
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset
-from gwm.datasets.flow_record import decode_flow
+from gwm.flow.flow_files import decode_flo, decode_kitti, encode_flo, encode_kitti, read_flow_file
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
+from gwm.formats.flow_record import decode_flow
 
 
 def on_the_grid(seed: int = 0, height_px: int = 6, width_px: int = 9) -> np.ndarray:

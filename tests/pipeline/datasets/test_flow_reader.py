@@ -12,14 +12,14 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.common.errors import GwmError
-from gwm.common.s3 import PatientS3
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.flow_reader import FlowDataset, FrameReader, open_flow_dataset
-from gwm.datasets.flow_record import decode_flow, stored_integers
-from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.shard_index import ShardIndex
-from gwm.datasets.verify import verify
-from gwm.media.images import decode_image
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.formats.flow_reader import FlowDataset, FrameReader, open_flow_dataset
+from gwm.formats.flow_record import decode_flow, stored_integers
+from gwm.formats.manifest import ShardEntry
+from gwm.formats.shard_index import ShardIndex
+from gwm.io.s3 import PatientS3
+from gwm.resume.verify import verify
+from gwm_model.images import decode_image
 from tests.fault_proxy import Faults, fault_proxy
 
 

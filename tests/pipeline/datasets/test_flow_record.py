@@ -3,8 +3,8 @@
 import cv2
 import numpy as np
 
-from gwm.datasets.flow_record import FLOW_TYPE, decode_flow, encode_flow, flow_schema
-from gwm.media.images import decode_image, encode_image
+from gwm.formats.flow_record import FLOW_TYPE, decode_flow, encode_flow, flow_schema
+from gwm_model.images import decode_image, encode_image
 
 
 def test_flow_survives_within_half_a_step_and_saturates() -> None:

@@ -5,10 +5,10 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from gwm.common import storage
-from gwm.datasets import ledger
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry, input_key, name_hash, shard_metadata
+from gwm.formats import manifest
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry, input_key, name_hash, shard_metadata
+from gwm.io import storage
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def test_the_shards_are_the_truth_and_only_unknown_ones_are_read(
 ) -> None:
     assert dataset.entries() == []
     gone, changed, kept = (write(dataset, unit) for unit in ("gone", "changed", "kept"))
-    ledger.write_part(dataset.url, [gone, changed, kept])
+    manifest.write_part(dataset.url, [gone, changed, kept])
     storage.delete(dataset.shard_url("gone"))
     changed, unknown = write(dataset, "changed", 1000), write(dataset, "unknown")
     read: list[str] = []

@@ -7,8 +7,8 @@ import pytest
 from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits
-from gwm.datasets.masks import Inputs, MaskRow, decode_mask, encode_mask, mask_rows, mask_table
-from gwm.media.images import decode_image
+from gwm.formats.masks import Inputs, MaskRow, decode_mask, encode_mask, mask_rows, mask_table
+from gwm_model.images import decode_image
 
 ALWAYS = [
     "source",

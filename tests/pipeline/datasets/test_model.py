@@ -7,7 +7,7 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
-from gwm.datasets.model import Model, open_object_finder, with_shared_weights
+from gwm.formats.model import Model, open_object_finder, with_shared_weights
 from gwm_model.config import BackboneConfig, MergeConfig
 from gwm_model.networks.backbone import weights_digest
 

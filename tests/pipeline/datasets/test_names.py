@@ -2,8 +2,8 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.common import storage
-from gwm.datasets.names import delete_files, file_url, safe_key, write_mask
+from gwm.formats.names import delete_files, file_url, safe_key, write_mask
+from gwm.io import storage
 
 OF_EVERY_LANGUAGE = [
     "Screenshot 2024-01-01 at 3.15.22\N{NARROW NO-BREAK SPACE}PM.png",

@@ -3,16 +3,15 @@
 import numpy as np
 import pytest
 
-from gwm.datasets import ledger
-from gwm.datasets.input_index import Ledger
-from gwm.datasets.ledger import ShardEntry, batches_of, content_digest, input_key
-from gwm.datasets.shard_index import ShardTable
+from gwm.formats.input_index import Ledger
+from gwm.formats.manifest import ShardEntry, batches_of, content_digest, input_key
+from gwm.formats.shard_index import ShardTable
 
 
 @pytest.fixture
 def clips(monkeypatch: pytest.MonkeyPatch) -> list[ShardEntry]:
     """Those of three videos, mixed, for batches of four rows."""
-    monkeypatch.setattr(ledger, "ROWS_AT_ONCE", 4)
+    monkeypatch.setattr(manifest, "ROWS_AT_ONCE", 4)
     return [
         ShardEntry(
             unit=f"{number:02d}",

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 from gwm.config import PrepareConfig
-from gwm.datasets import to_do
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import FOLDER, name_hash
-from gwm.datasets.units import Outcome
-from gwm.datasets.verify import verify
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import FOLDER, name_hash
+from gwm.resume import to_do
+from gwm.resume.units import Outcome
+from gwm.resume.verify import verify
 
 
 def write_photograph(path: Path, side: int = 20) -> None:

@@ -12,11 +12,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.datasets import ledger
-from gwm.datasets.dataset import Dataset, unit_id
-from gwm.datasets.verify import verify
+from gwm.formats import manifest
+from gwm.formats.dataset import Dataset, unit_id
+from gwm.io import storage
+from gwm.resume.verify import verify
 
 
 def table(source: str, values: list[Any]) -> pa.Table:
@@ -35,11 +35,11 @@ def dataset(tmp_path: Path) -> Dataset:
 def test_where_all_is_well_the_ledger_becomes_one_part_with_all_there_is(
     dataset: Dataset, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ledger.write_part(dataset.url, dataset.entries()[:1])
+    manifest.write_part(dataset.url, dataset.entries()[:1])
     newer = dataset.write_shard("d", table("d", [1]))
     assert verify(dataset.url) == []
     assert "4 shards, 301 rows" in capsys.readouterr().out
-    assert len(ledger.part_urls(dataset.url)) == 1
+    assert len(manifest.part_urls(dataset.url)) == 1
     assert newer in dataset.entries()
     assert all(entry.sha256 for entry in dataset.entries())
 
@@ -47,7 +47,7 @@ def test_where_all_is_well_the_ledger_becomes_one_part_with_all_there_is(
 def test_a_ledger_that_lies_or_is_damaged_is_rewritten_and_the_shards_stay(dataset: Dataset) -> None:
     assert verify(dataset.url) == []
     entries, shards = dataset.entries(), set(dataset.shards())
-    (part,) = ledger.part_urls(dataset.url)
+    (part,) = manifest.part_urls(dataset.url)
     for lie, said in (
         ([replace(entries[0], num_rows=99), *entries[1:]], "has 100 rows, the manifest says 99"),
         (None, "parquet: damaged"),
@@ -55,13 +55,13 @@ def test_a_ledger_that_lies_or_is_damaged_is_rewritten_and_the_shards_stay(datas
         if lie is None:
             storage.write_bytes(part, b"PAR1")
         else:
-            ledger.replace_parts(dataset.url, [part], lie)
+            manifest.replace_parts(dataset.url, [part], lie)
         (problem,) = verify(dataset.url)
         assert said in problem
         assert verify(dataset.url, repair=True) == []
         assert dataset.entries() == entries
         assert set(dataset.shards()) == shards
-        (part,) = ledger.part_urls(dataset.url)
+        (part,) = manifest.part_urls(dataset.url)
 
 
 def test_repair_touches_nothing_that_is_not_ours(

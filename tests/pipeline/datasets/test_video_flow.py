@@ -9,11 +9,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.common.errors import GwmError, UnitError
-from gwm.datasets.flow_reader import FrameReader, open_flow_dataset, read_video_flow
-from gwm.datasets.masks import decode_mask
+from gwm.extras.demo.scenes import render_scene
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset, read_video_flow
+from gwm.formats.masks import decode_mask
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
-from gwm.media.scenes import render_scene
 from gwm_model.config import RefineConfig
 
 WITH_FLOW = RefineConfig(method="none", use_flow=True)

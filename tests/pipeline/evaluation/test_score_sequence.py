@@ -7,14 +7,14 @@ import pytest
 import torch
 
 from gwm.config import EvaluateConfig
-from gwm.datasets.model import Model
-from gwm.evaluation.score_model import ScoreModel, protocol_scores
-from gwm.evaluation.score_sequence import ScoreMasks
-from gwm.runtime.job_run import resolve
-from gwm.scoring.layouts import read_layout
-from gwm.scoring.metrics import jaccard, mask_scores
-from gwm.scoring.plan import ScoredFrames, plan_scores
-from gwm.scoring.predictions import find_predictions
+from gwm.engine.resolve import resolve
+from gwm.extras.evaluate.layouts import read_layout
+from gwm.extras.evaluate.metrics import jaccard, mask_scores
+from gwm.extras.evaluate.plan import ScoredFrames, plan_scores
+from gwm.extras.evaluate.predictions import find_predictions
+from gwm.extras.evaluate.score_model import ScoreModel, protocol_scores
+from gwm.extras.evaluate.score_sequence import ScoreMasks
+from gwm.formats.model import Model
 from gwm_model import choose_foreground, merge_regions
 from gwm_model.config import RefineConfig
 from tests.pipeline.conftest import pass_stages
@@ -46,7 +46,7 @@ def score(config) -> ScoredFrames:
         predictions = find_predictions(config.masks, config.decode)
     else:
         model = Model.open(config.model)
-    job = resolve("evaluate", config, model=model)
+    job = resolve("evaluate", config, None, model=model)
     stage = ScoreModel(job) if predictions is None else ScoreMasks(job, predictions)
     planned = plan_scores(config, read_layout(config.dataset, config.data), predictions)
     (scored,) = pass_stages([stage], planned)

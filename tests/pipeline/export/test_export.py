@@ -16,20 +16,20 @@ import webdataset
 from PIL import Image
 from pycocotools.coco import COCO
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_files import read_flow_file
-from gwm.datasets.flow_record import flow_column, has_flow_column
-from gwm.datasets.masks import MASK_SCHEMA_VERSION, MaskRow, decode_mask, encode_mask, mask_table
-from gwm.export.export import MASK_FORMATS, export
-from gwm.media.scenes import render_scene, write_video
-from gwm.media.sources import find_images
-from gwm.scoring.layouts import read_layout
-from gwm.scoring.mask_files import read_mask_file
-from gwm.scoring.predictions import find_predictions, read_predictions, read_truth
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.extras.evaluate.layouts import read_layout
+from gwm.extras.evaluate.predictions import find_predictions, read_predictions
+from gwm.extras.export.export import MASK_FORMATS, export
+from gwm.flow.flow_files import read_flow_file
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_record import flow_column, has_flow_column
+from gwm.formats.mask_files import read_mask_file, read_truth
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, decode_mask, encode_mask, mask_table
+from gwm.inputs.sources import find_images
+from gwm.io import storage
 from gwm_model import load_segmenter
 from tests.pipeline.conftest import StagesOfSegment
 

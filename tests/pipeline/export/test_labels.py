@@ -17,10 +17,10 @@ from pycocotools.coco import COCO
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
-from gwm.export.export import export
-from gwm.export.objects import FINE_PIXELS, Outline, joined, outlines_of
+from gwm.extras.export.export import export
+from gwm.extras.export.objects import FINE_PIXELS, Outline, joined, outlines_of
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
 
 SIZE = 40, 60
 ODD_NAME = 'Kühe & <"Kälber">\n\x01 100%.png'

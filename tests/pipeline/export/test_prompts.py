@@ -15,9 +15,9 @@ import torch
 
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
-from gwm.export.export import export
+from gwm.extras.export.export import export
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
 
 GUIDE = Path(__file__).parents[3] / "infra" / "guides" / "export.md"
 SIZE = 60, 80

@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from gwm.common import retries
 from gwm.common.errors import GwmError
-from gwm.datasets.units import Failure
 from gwm.flow.decode_clip import DecodeClip
+from gwm.io import retries
 from gwm.media import frames
+from gwm.resume.units import Failure
 
 
 def test_any_split_into_clips_gives_the_frames_of_the_whole_video(make_video, stages, tmp_path):

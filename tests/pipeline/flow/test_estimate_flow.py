@@ -4,8 +4,6 @@ import torch
 
 from gwm.common.errors import GwmError
 from gwm.config import EstimateFlowConfig, StoreConfig
-from gwm.datasets.flow_record import decode_flow
-from gwm.datasets.units import Failure
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import (
     EstimateFlow,
@@ -13,6 +11,8 @@ from gwm.flow.estimate_flow import (
     resize_flow,
     stored_flow,
 )
+from gwm.formats.flow_record import decode_flow
+from gwm.resume.units import Failure
 
 
 def clips_of(stages, config):

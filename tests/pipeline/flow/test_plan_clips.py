@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Clip, Failure
+from gwm.engine.planning import clip_spans
 from gwm.flow.plan_clips import decoded_span
-from gwm.planning import clip_spans
+from gwm.formats.dataset import Dataset
+from gwm.resume.units import Clip, Failure
 
 
 @pytest.mark.parametrize("num_frames", [1, 7, 8, 9, 15, 16, 17, 33, 100])

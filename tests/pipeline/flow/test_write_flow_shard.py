@@ -8,14 +8,14 @@ import pytest
 
 from gwm.common.errors import UnitError
 from gwm.config import StoreConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.flow_record import FLOW_TYPE, stored_integers
-from gwm.datasets.units import Unit
+from gwm.engine.stage import failed
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import load_estimator
 from gwm.flow.write_flow_shard import WriteFlowShard
-from gwm.media.images import decode_image
-from gwm.stage import failed
+from gwm.formats.dataset import Dataset
+from gwm.formats.flow_record import FLOW_TYPE, stored_integers
+from gwm.resume.units import Unit
+from gwm_model.images import decode_image
 
 COLUMNS = [
     ("video", pa.string()),

@@ -16,14 +16,14 @@ import pytest
 import webdataset
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig
-from gwm.datasets.verify import verify
+from gwm.extras.adapt.plan import chosen_inputs
 from gwm.inputs.files import read_contents, read_input
 from gwm.inputs.kinds import Source
-from gwm.learning.plan import chosen_inputs
-from gwm.media.sources import find_images
+from gwm.inputs.sources import find_images
+from gwm.io import storage
+from gwm.resume.verify import verify
 
 
 def write_tar(path: Path, files: Mapping[str, bytes]) -> Path:

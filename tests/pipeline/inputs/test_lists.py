@@ -10,9 +10,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.common import storage
 from gwm.inputs.columns import column_of, type_of
-from gwm.media.sources import find_images
+from gwm.inputs.sources import find_images
+from gwm.io import storage
 
 
 def test_a_folder_of_lists_with_their_columns(run_segment: Any, jpegs: list[bytes], tmp_path: Path) -> None:

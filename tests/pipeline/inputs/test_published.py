@@ -20,11 +20,12 @@ from gwm.commands.segment import segment
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
+from gwm.extras.demo.scenes import write_video
+from gwm.extras.recordings.file_names import read_name
 from gwm.inputs.files import read_contents
+from gwm.inputs.kinds import Source
 from gwm.inputs.patterns import expand_braces
-from gwm.media.scenes import write_video
-from gwm.media.sources import Source, find_images, find_videos
-from gwm.recordings.file_names import read_name
+from gwm.inputs.sources import find_images, find_videos
 from gwm.roi.files import key_for, say_rivals
 from tests.pipeline.conftest import StagesOfPrepare, StagesOfSegment, moving_texture
 from tests.web_server import web_server

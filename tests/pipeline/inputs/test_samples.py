@@ -11,10 +11,10 @@ import pytest
 from gwm.cli.main import main
 from gwm.common.console import say_once
 from gwm.config import AdaptConfig, DecodeLimits
+from gwm.extras.adapt.plan import chosen_inputs
 from gwm.inputs.files import Contents, read_contents, read_input
 from gwm.inputs.kinds import Source
-from gwm.learning.plan import chosen_inputs
-from gwm.media.sources import find_images
+from gwm.inputs.sources import find_images
 from tests.pipeline.inputs.test_archives import write_tar
 
 

@@ -12,14 +12,14 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.console import PUBLIC_ONLY, REFUSED, say_once, split_mark
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.files import open_input, present, read_contents, read_input
 from gwm.inputs.kinds import Source
 from gwm.inputs.reach import Reach, located
-from gwm.media.sources import find_images
+from gwm.inputs.sources import find_images
+from gwm.io import storage
 from tests.web_server import web_server
 
 ALLOWS, ADVICE = "decode.trust_lists=true allows", "add decode.trust_lists=false"

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from gwm.common import storage, web_client
 from gwm.common.console import ANYWHERE, PUBLIC_ONLY, with_mark
 from gwm.common.errors import GwmError, ProxyError, UnitError
-from gwm.common.web_client import is_public, whole_url
 from gwm.inputs import web
 from gwm.inputs.files import open_input, present, read_input
+from gwm.inputs.sources import find_images
 from gwm.inputs.web import Downloads, fetch_all, opts_out
-from gwm.media.sources import find_images
+from gwm.io import storage, web_client
+from gwm.io.web_client import is_public, whole_url
 from tests.web_server import WebServer, web_server
 
 PUBLIC, PRIVATE = "127.0.0.2", "127.0.0.1"

@@ -16,9 +16,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.common import storage
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import decode_mask
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import decode_mask
+from gwm.io import storage
 from tests.web_server import web_server
 
 NUM_IMAGES = 1200

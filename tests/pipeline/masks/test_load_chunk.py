@@ -5,11 +5,11 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.common import storage
+from gwm.extras.demo.scenes import render_scene
 from gwm.inputs import files
+from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.images import read_image
-from gwm.media.scenes import render_scene
 from gwm_model.images import decode_image
 from tests.fault_proxy import Faults, fault_proxy
 

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 from pycocotools import mask as coco
 
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MaskRow, decode_mask, encode_mask, indexed_objects
+from gwm.extras.demo.scenes import render_scene
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask
 from gwm.masks.segment_images import ImageObjects, VideoObjects
-from gwm.media.scenes import render_scene
+from gwm.released import indexed_objects
 from tests.object_scores import object_jaccards
 
 

@@ -4,10 +4,10 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.datasets.units import Failure, Input
+from gwm.inputs.kinds import Source
 from gwm.masks.chunks import Chunk
 from gwm.masks.plan_chunks import PlanChunks
-from gwm.media.sources import Source
+from gwm.resume.units import Failure, Input
 
 
 def write_images(folder, count, side=20):

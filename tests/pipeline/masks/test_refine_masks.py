@@ -6,12 +6,12 @@ import pytest
 
 from gwm.common import torch_setup
 from gwm.common.placement import SegmentPlacement, StagePlacement
-from gwm.datasets.masks import encode_mask
+from gwm.extras.demo.scenes import render_scene
+from gwm.formats.masks import encode_mask
 from gwm.masks.chunks import MaskedChunk, PredictedChunk
 from gwm.masks.job import stages_of
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import RefineMasks, SegmentImages
-from gwm.media.scenes import render_scene
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from tests.pipeline.conftest import pass_stages

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from gwm.config import SegmentConfig
-from gwm.datasets.masks import decode_mask, encode_mask
-from gwm.datasets.units import Failure
+from gwm.formats.masks import decode_mask, encode_mask
 from gwm.masks.inference import object_masks
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
+from gwm.resume.units import Failure
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
 from gwm_model.postprocessing.postprocess import NetworkOutput, quality_of

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 import torch
 
-from gwm.datasets.flow_files import encode_flo
-from gwm.datasets.flow_record import decode_flow, encode_flow
-from gwm.datasets.units import Clip
+from gwm.extras.demo.scenes import render_scene
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
-from gwm.media.scenes import render_scene
+from gwm.flow.flow_files import encode_flo
+from gwm.formats.flow_record import decode_flow, encode_flow
+from gwm.resume.units import Clip
 from gwm_model.config import ObjectiveConfig
 from gwm_model.flow.estimator import load_flow_estimator
 from gwm_model.learning.objective import training_loss

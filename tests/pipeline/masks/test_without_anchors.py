@@ -12,12 +12,12 @@ import torch
 
 from gwm.common import torch_setup
 from gwm.config import EvaluateConfig
-from gwm.datasets.masks import decode_mask
-from gwm.datasets.model import Model
+from gwm.extras.demo.scenes import render_scene, write_davis_layout, write_video
+from gwm.formats.masks import decode_mask
+from gwm.formats.model import Model
 from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import SegmentImages
 from gwm.media.frames import FrameList
-from gwm.media.scenes import render_scene, write_davis_layout, write_video
 from gwm_model import ObjectFinder, save_segmenter
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.flow import shots
@@ -69,7 +69,7 @@ def test_a_worker_knows_without_the_weights_whether_anchors_are_needed(
     model: str, tiny_model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent = pickle.dumps([Model.open(url, has_served=True) for url in (model, tiny_model)])
-    monkeypatch.delattr("gwm.datasets.model._load")
+    monkeypatch.delattr("gwm.formats.model._load")
     assert [each.needs_anchors for each in pickle.loads(sent)] == [False, True]
 
 

@@ -3,8 +3,8 @@ from pathlib import Path
 import cv2
 import numpy as np
 
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import decode_mask
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import decode_mask
 
 
 def fill(folder, make_video):

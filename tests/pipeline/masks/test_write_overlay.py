@@ -7,13 +7,13 @@ import av
 import numpy as np
 import pytest
 
-from gwm.common import storage
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MaskRow, encode_mask
-from gwm.datasets.names import file_url
-from gwm.masks.write_overlay import FRAMES_AT_ONCE, WriteOverlay, draw_mask
+from gwm.extras.render.write_overlay import FRAMES_AT_ONCE, WriteOverlay, draw_mask
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MaskRow, encode_mask
+from gwm.formats.names import file_url
+from gwm.inputs.sources import find_images
+from gwm.io import storage
 from gwm.media.pictures import OBJECT_COLOUR, voc_palette
-from gwm.media.sources import find_images
 
 TIMES_MS = [0, 40, 80, 300, 320, 1000, 1040, 1050, 1100, 1500, 1540, 1600]
 

@@ -6,13 +6,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gwm import planning
-from gwm.datasets.units import Clip
+from gwm.engine import planning
 from gwm.flow.decode_clip import DecodeClip
 from gwm.masks import load_chunk
 from gwm.masks.chunks import Chunk
 from gwm.media import frames, video
 from gwm.media.ffmpeg.pixels import upright
+from gwm.resume.units import Clip
 from tests.numbered_videos import STEP_MS, as_decoded, encoded, number_in, plain_decode, shifted
 
 CODECS = {

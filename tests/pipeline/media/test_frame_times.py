@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from gwm.config import FrameSelection
+from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.clock import counted_times
-from gwm.media.sources import Source
 from gwm.media.video import probe
 
 CODECS = {

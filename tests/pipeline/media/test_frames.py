@@ -6,8 +6,8 @@ import pytest
 
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
+from gwm.inputs.kinds import Source
 from gwm.media.frames import all_frames
-from gwm.media.sources import Source
 from gwm.media.video import decode_frames, probe
 
 LIMITS = DecodeLimits()

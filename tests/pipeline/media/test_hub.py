@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 from huggingface_hub import HfFileSystem, constants
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
-from gwm.datasets.dataset import Dataset
+from gwm.formats.dataset import Dataset
+from gwm.inputs.sources import find_images, find_videos, frame_urls
+from gwm.io import storage
 from gwm.media.images import read_image
-from gwm.media.sources import find_images, find_videos, frame_urls
 from tests.hub_server import hub_server
 
 ROOT = "hf://datasets/me/davis"
@@ -59,8 +59,8 @@ def test_files_that_others_add_are_seen_and_repositories_take_no_outputs(
 
 
 def test_without_the_hub_there_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gwm.common.retries.GIVE_UP_AFTER_S", 0.0)
-    monkeypatch.setattr("gwm.common.retries.FIRST_CONTACT_S", 0.0)
+    monkeypatch.setattr("gwm.io.retries.GIVE_UP_AFTER_S", 0.0)
+    monkeypatch.setattr("gwm.io.retries.FIRST_CONTACT_S", 0.0)
     connect("http://127.0.0.1:9", monkeypatch)
     with pytest.raises(GwmError, match=f"Cannot reach the storage server of {ROOT}/a"):
         storage.exists(f"{ROOT}/a")

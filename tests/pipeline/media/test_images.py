@@ -12,7 +12,8 @@ from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
 from gwm.masks.load_chunk import LoadChunk
-from gwm.media.images import decode_image, encode_downscaled, read_downscaled, read_image
+from gwm.media.images import encode_downscaled, read_downscaled, read_image
+from gwm_model.images import decode_image
 
 PHONE = (
     "c-m!A%P#{#82@I5wvq-Bn#Q4CAs!dKG?9odDk0+J51@9pI!U*kY!`J9srUn&+$1=QM{sd-!PU*d!A;`AMbZRa-^?!YnCx%9*YA7md;k#5IIALSavk"

@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from gwm.extras.export.folders import encode_indexed_png
 from gwm.media.pictures import (
     REGION_COLOURS,
     colour_flow,
     colour_regions,
-    encode_indexed_png,
     encode_jpeg,
     encode_png,
     overlay,

@@ -15,16 +15,18 @@ from PIL import Image
 
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Failure
-from gwm.export.export import export
+from gwm.extras.export.export import export
+from gwm.extras.render.video_writer import VideoWriter
+from gwm.formats.dataset import Dataset
+from gwm.inputs.kinds import Source
+from gwm.inputs.sources import find_images, unpacked
 from gwm.masks.chunks import VideoChunk
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.frames import all_frames
 from gwm.media.images import downscale_fetched
-from gwm.media.sources import Source, find_images, unpacked, value_range
+from gwm.media.value_range import value_range
 from gwm.media.video import probe
-from gwm.media.video_writer import VideoWriter
+from gwm.resume.units import Failure
 from tests.numbered_videos import add_track, encoded, number_in, picture, plain_decode, shifted
 
 LIMITS = DecodeLimits()

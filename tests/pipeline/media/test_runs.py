@@ -1,13 +1,13 @@
 import numpy as np
 import pytest
 
-from gwm import planning
+from gwm.engine import planning
 from gwm.flow.decode_clip import DecodeClip
+from gwm.inputs.kinds import Source
 from gwm.masks import load_chunk
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media import frames
 from gwm.media.ffmpeg import streams
-from gwm.media.sources import Source
 from gwm.media.video import close_video, probe
 from gwm_model.config import RefineConfig
 

@@ -15,13 +15,13 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.common import storage
 from gwm.common.errors import GwmError, UnitError
-from gwm.common.retries import retried, seconds_to_wait
 from gwm.config import DecodeLimits
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import each_sandboxed, sandboxed
+from gwm.io import storage
+from gwm.io.retries import retried, seconds_to_wait
 from gwm.media.images import read_image
-from gwm.media.sandbox import each_sandboxed, sandboxed
-from gwm.media.sources import Source
 from gwm.media.video import probe
 
 LIMITS = DecodeLimits(timeout_s=60.0, max_bytes=64 * 2**20)
@@ -148,7 +148,7 @@ def test_a_forked_process_has_its_own():
 ORPHAN = """
 import os, re, signal, threading
 from gwm.config import DecodeLimits
-from gwm.media.sandbox import each_sandboxed, sandboxed
+from gwm.inputs.sandbox import each_sandboxed, sandboxed
 
 limits = DecodeLimits()
 print(sandboxed(limits, os.getpid), flush=True)

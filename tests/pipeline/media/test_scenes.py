@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from gwm.media.scenes import Scene, render_scene
+from gwm.extras.demo.scenes import Scene, render_scene
 
 
 @pytest.fixture(scope="module")

@@ -10,11 +10,12 @@ import pyarrow.parquet as pq
 import pytest
 from PIL.ExifTags import Base
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.inputs.kinds import Source
+from gwm.inputs.sources import find_images, find_videos, frame_urls
+from gwm.io import storage
 from gwm.media.images import read_image
-from gwm.media.scenes import render_scene, write_video
-from gwm.media.sources import Source, find_images, find_videos, frame_urls
 
 
 def touch(root: Path, *names: str) -> None:

@@ -11,20 +11,12 @@ import pytest
 from av.video.reformatter import Interpolation
 
 from gwm.common.errors import UnitError
+from gwm.inputs.kinds import Source
 from gwm.media import video
 from gwm.media.ffmpeg import streams
+from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import all_frames
-from gwm.media.sources import Source
-from gwm.media.video import (
-    EXACT,
-    Frames,
-    VideoIndex,
-    close_video,
-    decode_frames,
-    fitted_size,
-    kept_frames,
-    probe,
-)
+from gwm.media.video import EXACT, Frames, close_video, decode_frames, fitted_size, kept_frames, probe
 
 VARIABLE_MS = np.cumsum([0] + [40, 20, 70] * 10)[:30].tolist()
 
@@ -307,7 +299,7 @@ def test_memory_is_bounded_by_the_clip(make_video):
     script = r"""
 import re, sys
 from pathlib import Path
-from gwm.media.sources import Source
+from gwm.inputs.sources import Source
 from gwm.media.video import FROM_START, decode_frames, probe
 for path in sys.argv[1:]:
     index = probe(Source(url=path, name="v", kind="video"))

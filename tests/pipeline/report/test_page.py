@@ -11,12 +11,12 @@ import cv2
 import numpy as np
 import pytest
 
-from gwm.datasets.samples import Sample
 from gwm.media.pictures import encode_jpeg
 from gwm.report.curves import j_curve, loss_curve
 from gwm.report.page import (
     Failure,
     Report,
+    Sample,
     ScoreTables,
     SequenceScores,
     render,

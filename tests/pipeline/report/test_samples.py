@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 
 from gwm.config import DecodeLimits
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.masks import Inputs, MaskRow, encode_mask, mask_table
-from gwm.datasets.samples import Sample
-from gwm.media.images import decode_image
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry
+from gwm.formats.masks import Inputs, MaskRow, encode_mask, mask_table
 from gwm.report.draw import DrawSample
+from gwm.report.page import Sample
 from gwm.report.samples import (
     chosen_masks,
     images_without_mask,
     mask_to_draw,
     quarantined_units,
 )
+from gwm_model.images import decode_image
 
 LIMITS = DecodeLimits()
 

@@ -7,17 +7,17 @@ import cv2
 import numpy as np
 
 from gwm.config import DecodeLimits, EvaluateConfig, ReportConfig
-from gwm.evaluation.score_sequence import ScoreMasks
-from gwm.media.images import decode_image
-from gwm.media.scenes import render_scene, write_davis_layout
+from gwm.engine.resolve import resolve
+from gwm.extras.demo.scenes import render_scene, write_davis_layout
+from gwm.extras.evaluate.layouts import read_layout
+from gwm.extras.evaluate.plan import plan_scores
+from gwm.extras.evaluate.predictions import find_predictions
+from gwm.extras.evaluate.report import evaluation_report, extreme_frames, extreme_samples
+from gwm.extras.evaluate.score_sequence import ScoreMasks
+from gwm.extras.evaluate.table import protocol_means, score_summary, score_table
 from gwm.report.curves import j_curve, loss_curve
 from gwm.report.draw import DrawSample
-from gwm.report.scores import evaluation_report, extreme_frames, extreme_samples
-from gwm.runtime.job_run import resolve
-from gwm.scoring.layouts import read_layout
-from gwm.scoring.plan import plan_scores
-from gwm.scoring.predictions import find_predictions
-from gwm.scoring.table import protocol_means, score_summary, score_table
+from gwm_model.images import decode_image
 from tests.pipeline.conftest import pass_stages
 
 LIMITS = DecodeLimits()
@@ -50,7 +50,7 @@ def test_scored_masks_are_drawn_beside_the_truth_and_figures_are_those_of_the_sc
     truth = read_layout(config.dataset, config.data)
     predictions = find_predictions(str(config.masks), LIMITS)
     planned = plan_scores(config, truth, predictions)
-    scored = pass_stages([ScoreMasks(resolve("evaluate", config), predictions)], planned)
+    scored = pass_stages([ScoreMasks(resolve("evaluate", config, None), predictions)], planned)
     table = score_table(scored, config.protocol)
     samples = pass_stages([DrawSample(LIMITS, None)], extreme_samples(scored, table, 6))
     assert len(samples) == 6

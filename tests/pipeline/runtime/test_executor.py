@@ -22,21 +22,21 @@ from gwm.common.console import Progress
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacement, TaskPlacement
 from gwm.config import SegmentConfig
-from gwm.datasets import to_do
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Input, Outcome
+from gwm.engine import feed, ray_start
+from gwm.engine.executor import Executor
+from gwm.engine.failures import unwrap
+from gwm.engine.feed import Feed
+from gwm.engine.progress_relay import SECONDS_BETWEEN_REPORTS
+from gwm.engine.ray_start import start_ray
+from gwm.engine.resources import with_devices
+from gwm.engine.run import uses_ray
+from gwm.engine.stage import Stage
+from gwm.engine.workers import actor_pool, run_on_ray
+from gwm.engine.workload import Workload
+from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Kind, Source
-from gwm.run import uses_ray
-from gwm.runtime import feed, ray_start
-from gwm.runtime.executor import Executor
-from gwm.runtime.failures import unwrap
-from gwm.runtime.feed import Feed
-from gwm.runtime.progress_relay import SECONDS_BETWEEN_REPORTS
-from gwm.runtime.ray_start import start_ray
-from gwm.runtime.resources import with_devices
-from gwm.runtime.workers import actor_pool, run_on_ray
-from gwm.runtime.workload import Workload
-from gwm.stage import Stage
+from gwm.resume import to_do
+from gwm.resume.units import Input, Outcome
 
 NUM_INPUTS, PATIENCE_S = 60, 120.0
 
@@ -376,8 +376,8 @@ def test_one_process_works_one_unit_ahead_and_loses_neither_order_nor_errors() -
 def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("gwm.run.is_running", lambda: False)
-    monkeypatch.setattr("gwm.runtime.workload.has_driver", lambda: False)
+    monkeypatch.setattr("gwm.engine.run.is_running", lambda: False)
+    monkeypatch.setattr("gwm.engine.workload.has_driver", lambda: False)
     monkeypatch.setattr("joblib.cpu_count", lambda: 8)
     (tmp_path / "small.mp4").write_bytes(b"0" * 1000)
     photograph, video = Source(url="a", name="a", kind="image"), Source(url="b", name="b", kind="video")
@@ -403,11 +403,11 @@ def test_a_little_work_needs_no_ray_and_a_running_one_is_used(
         True,
         True,
     ]
-    for name, value in (("joblib.cpu_count", 3), ("gwm.runtime.workload.has_driver", True)):
+    for name, value in (("joblib.cpu_count", 3), ("gwm.engine.workload.has_driver", True)):
         with monkeypatch.context() as other_machine:
             other_machine.setattr(name, lambda value=value: value)
             assert uses_ray(Workload.of(long), here)
-    monkeypatch.setattr("gwm.run.is_running", lambda: True)
+    monkeypatch.setattr("gwm.engine.run.is_running", lambda: True)
     assert uses_ray(Workload.of([photograph]), here)
     assert [uses_ray(Workload(training_workers=count), here) for count in (1, 2)] == [False, True]
     assert uses_ray(Workload(training_workers=1), cluster)

@@ -15,12 +15,12 @@ from ray.exceptions import RaySystemError
 from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
+from gwm.engine import failures
+from gwm.engine.executor import Executor
+from gwm.engine.failures import failure_sentence, unwrap
+from gwm.engine.ray_start import start_ray, using_ray
+from gwm.engine.stage import Stage
 from gwm.flow.decode_clip import DecodeClip
-from gwm.runtime import failures
-from gwm.runtime.executor import Executor
-from gwm.runtime.failures import failure_sentence, unwrap
-from gwm.runtime.ray_start import start_ray, using_ray
-from gwm.stage import Stage
 from tests.few_workers import words_of
 
 TASK, POOL = TaskPlacement(num_cpus=0.5), StagePlacement(num_cpus=0.5, num_actors=1)

@@ -19,12 +19,12 @@ import torch
 from gwm.common import torch_setup
 from gwm.common.errors import GwmError
 from gwm.common.placement import StagePlacement
-from gwm.datasets.units import Clip
+from gwm.engine import device_faults, workers
+from gwm.engine.device_faults import is_fault_of_device
+from gwm.engine.executor import Executor
+from gwm.engine.stage import Stage
 from gwm.flow.estimate_flow import EstimateFlow
-from gwm.runtime import device_faults, workers
-from gwm.runtime.device_faults import is_fault_of_device
-from gwm.runtime.executor import Executor
-from gwm.stage import Stage
+from gwm.resume.units import Clip
 from tests.few_workers import words_of
 
 SCRIPT = """

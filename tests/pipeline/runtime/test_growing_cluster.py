@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gwm.runtime.bottleneck import Clocks, of_stages, of_training
-from gwm.runtime.waiting import Need
+from gwm.engine.bottleneck import Clocks, of_stages, of_training
+from gwm.engine.waiting import Need
 
 GROWS = """
 import json, sys, time
@@ -18,11 +18,11 @@ from ray.cluster_utils import Cluster
 from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, SegmentPlacement
 from gwm.config import SegmentConfig
-from gwm.runtime.executor import Executor
-from gwm.runtime.ray_start import using_ray
-from gwm.runtime.resources import with_devices
-from gwm.runtime.waiting import Need, saying_what_is_missing
-from gwm.stage import Stage
+from gwm.engine.executor import Executor
+from gwm.engine.ray_start import using_ray
+from gwm.engine.resources import with_devices
+from gwm.engine.waiting import Need, saying_what_is_missing
+from gwm.engine.stage import Stage
 
 class SegmentImages(Stage):
     has_network = True

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from mlflow import MlflowClient
 
-from gwm.common import storage
 from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, TrackingConfig
-from gwm.datasets.dataset import Dataset
-from gwm.job import Job
+from gwm.engine.job import Job
+from gwm.formats.dataset import Dataset
+from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
-from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.tracking.mlflow_logger import MlflowLogger
 from tests.fault_proxy import Faults, fault_proxy
 
 

@@ -19,7 +19,6 @@ from gwm.cli import dry_run
 from gwm.cli.jobs import submit
 from gwm.cli.last_words import result_lines
 from gwm.cli.main import main
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import (
     ExportConfig,
@@ -28,13 +27,14 @@ from gwm.config import (
     TrainConfig,
     TrainTrackingConfig,
 )
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.model import Model
-from gwm.job import Job
-from gwm.media.scenes import render_scene
-from gwm.runtime.mlflow_logger import MlflowLogger, artifact_location
-from gwm.runtime.mlflow_models import REQUIREMENTS, _requirement
-from gwm.runtime.registered_model import model_folder, with_model_at_hand
+from gwm.engine.job import Job
+from gwm.extras.demo.scenes import render_scene
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model
+from gwm.io import storage
+from gwm.tracking.mlflow_logger import MlflowLogger, artifact_location
+from gwm.tracking.mlflow_models import REQUIREMENTS, _requirement
+from gwm.tracking.registered_model import model_folder, with_model_at_hand
 
 
 @pytest.fixture(autouse=True)
@@ -204,8 +204,8 @@ def test_a_failed_registration_has_its_reason_and_a_rerun_repairs_it(
         raise FileNotFoundError("the working folder is gone")
 
     with monkeypatch.context() as patch:
-        patch.setattr("gwm.runtime.mlflow_models._save", fail)
-        patch.setattr("gwm.runtime.mlflow_logger.SECONDS_BEFORE_RETRY", 0.0)
+        patch.setattr("gwm.tracking.mlflow_models._save", fail)
+        patch.setattr("gwm.tracking.mlflow_logger.SECONDS_BEFORE_RETRY", 0.0)
         assert main(words) == 2
     summary = json.loads(capfd.readouterr().out.splitlines()[-1])
     said = "The model was not registered: FileNotFoundError: the working folder is gone."
@@ -245,7 +245,7 @@ def test_a_rerun_brings_a_model_into_a_bucket_and_it_segments_from_there(
     words = [command, *inputs, f"output={tmp_path}/out", f"tracking.experiment={s3.name}"]
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "boto3", None)
-        patch.setattr("gwm.runtime.mlflow_logger.SECONDS_BEFORE_RETRY", 0.0)
+        patch.setattr("gwm.tracking.mlflow_logger.SECONDS_BEFORE_RETRY", 0.0)
         _cached_get_s3_client.cache_clear()
         assert main(words) == 0
     assert "not stored in MLflow (boto3 is not installed" in capfd.readouterr().err

@@ -11,11 +11,11 @@ from gwm.cli.status import job_status, show_outputs
 from gwm.common import console
 from gwm.common.errors import GwmError
 from gwm.config import PrepareConfig
-from gwm.datasets.units import Input, Outcome, Status
-from gwm.media.sources import Source
-from gwm.runtime import progress as job_progress
-from gwm.runtime.job_run import resolve
-from gwm.runtime.progress import JobProgress, UnitTotals
+from gwm.engine import progress as job_progress
+from gwm.engine.progress import JobProgress, UnitTotals
+from gwm.engine.resolve import resolve
+from gwm.inputs.kinds import Source
+from gwm.resume.units import Input, Outcome, Status
 
 
 def outcome(status: Status, *, input_units: int = 0) -> Outcome:
@@ -35,7 +35,7 @@ def output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     for name in "abc":
         (tmp_path / "videos" / f"{name}.mp4").write_bytes(b"video")
     url = str(tmp_path / "flow")
-    resolve("prepare", PrepareConfig(videos=f"{tmp_path}/videos", output=url)).begin()
+    resolve("prepare", PrepareConfig(videos=f"{tmp_path}/videos", output=url), None).begin()
     return url
 
 

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from gwm.runtime import ray_start
+from gwm.engine import ray_start
 
 
 @pytest.mark.parametrize(("name", "is_kept"), [("short", True), ("slurm_jobdir/1355700/node-0017", False)])

@@ -11,7 +11,6 @@ import ray
 from ray.data import ActorPoolStrategy
 
 from gwm.cli.dry_run import describe
-from gwm.commands.evaluate import evaluate
 from gwm.commands.prepare import prepare
 from gwm.commands.segment import segment
 from gwm.commands.train import train
@@ -26,19 +25,13 @@ from gwm.config import (
     SegmentConfig,
     TrainConfig,
 )
-from gwm.media.scenes import render_scene, write_davis_layout
-from gwm.runtime import resources as found_resources
-from gwm.runtime.progress_relay import ProgressRelay
-from gwm.runtime.resources import (
-    Machines,
-    flow_network,
-    network_stage,
-    say_device,
-    torch_device,
-    with_devices,
-)
-from gwm.runtime.workers import _on_ray, actor_pool
-from gwm.stage import Stage
+from gwm.engine import resources as found_resources
+from gwm.engine.progress_relay import ProgressRelay
+from gwm.engine.resources import Machines, flow_network, network_stage, say_device, torch_device, with_devices
+from gwm.engine.stage import Stage
+from gwm.engine.workers import _on_ray, actor_pool
+from gwm.extras.demo.scenes import render_scene, write_davis_layout
+from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model import load_segmenter
 
 CPUS, GPUS = [{"CPU": 2.0}], [{"CPU": 4.0}, {"CPU": 16.0, "GPU": 2.0}]

@@ -12,17 +12,17 @@ import pytest
 from gwm.common.errors import GwmError
 from gwm.common.placement import PreparePlacement
 from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig, TrainTrackingConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.ledger import ShardEntry
-from gwm.datasets.units import Outcome, Postponed, Status
-from gwm.job import Job
+from gwm.engine import job_run as runs
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.engine.run import SharedOptions, open_run
+from gwm.engine.workload import Workload
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry
 from gwm.report import draw
-from gwm.run import SharedOptions, open_run
-from gwm.runtime import job_run as runs
-from gwm.runtime.executor import Executor
-from gwm.runtime.job_run import JobRun
-from gwm.runtime.mlflow_logger import MlflowLogger
-from gwm.runtime.workload import Workload
+from gwm.resume.units import Outcome, Postponed, Status
+from gwm.tracking.mlflow_logger import MlflowLogger
 
 
 def unit(status: Status, number: int = 0, **values: Any) -> Outcome:

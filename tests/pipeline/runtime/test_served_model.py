@@ -15,15 +15,15 @@ import gwm_model
 from gwm.common.fingerprint import flatten
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, SegmentConfig
-from gwm.datasets.masks import MaskRow, decode_mask, encode_mask
-from gwm.datasets.model import Model
-from gwm.evaluation.score_model import ScoreModel
-from gwm.media.scenes import render_scene
-from gwm.runtime.job_run import resolve
-from gwm.runtime.mlflow_models import REQUIREMENTS, served_values
-from gwm.runtime.served_model import _load_pyfunc
-from gwm.scoring.layouts import read_layout
-from gwm.scoring.plan import plan_scores
+from gwm.engine.resolve import resolve
+from gwm.extras.demo.scenes import render_scene
+from gwm.extras.evaluate.layouts import read_layout
+from gwm.extras.evaluate.plan import plan_scores
+from gwm.extras.evaluate.score_model import ScoreModel
+from gwm.extras.serve.served_model import _load_pyfunc
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask
+from gwm.formats.model import Model
+from gwm.tracking.mlflow_models import REQUIREMENTS, served_values
 from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 from tests.pipeline.conftest import pass_stages
@@ -107,7 +107,7 @@ def test_the_same_image_has_the_same_mask_everywhere(
     (data / "masks").mkdir()
     cv2.imwrite(str(data / "masks" / "photo.png"), mask.numpy() * np.uint8(255))
     config = EvaluateConfig(dataset="images", data=str(data), model=sharp_model, output="out")
-    stage = ScoreModel(resolve("evaluate", config, model=Model.open(sharp_model)))
+    stage = ScoreModel(resolve("evaluate", config, None, model=Model.open(sharp_model)))
     (scored,) = pass_stages([stage], plan_scores(config, read_layout("images", str(data)), None))
     assert [scores["j_label_free"] for scores in scored.scores] == [1.0]
 
@@ -184,7 +184,7 @@ class Finder:
 
 sys.meta_path[:] = map(Finder, sys.meta_path)
 from pathlib import Path
-from gwm.runtime.served_model import _load_pyfunc
+from gwm.extras.serve.served_model import _load_pyfunc
 (answer,) = _load_pyfunc({model!r}).predict({{"image": [Path({image!r}).read_bytes()]}})
 assert answer["mask_rle"]
 """

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from gwm.common.errors import GwmError, UnitError
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.units import Clip, Failure, Outcome, Unit
+from gwm.engine.stage import LastStage, Stage
 from gwm.flow.plan_clips import planned
+from gwm.formats.dataset import Dataset
 from gwm.media.frames import FrameList
-from gwm.stage import LastStage, Stage
+from gwm.resume.units import Clip, Failure, Outcome, Unit
 
 
 @dataclass(slots=True, kw_only=True)

@@ -10,14 +10,15 @@ import numpy as np
 import PIL.Image
 import pytest
 
-from gwm.common import storage
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
-from gwm.learning.example_images import ExampleSearch, read_example
-from gwm.media.images import Image, Mask
+from gwm.extras.adapt.example_files import examples_digest, read_example_masks
+from gwm.extras.adapt.example_images import ExampleSearch, read_example
+from gwm.inputs.sources import find_images
+from gwm.io import storage
+from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png
-from gwm.media.sources import find_images
-from gwm.scoring.example_files import examples_digest, read_example_masks
+from gwm_model.images import Image
 
 LIMITS = DecodeLimits()
 Y, X = np.mgrid[:96, :128]

@@ -3,8 +3,7 @@ import numpy as np
 import pytest
 
 from gwm.common.errors import GwmError
-from gwm.datasets.names import file_url
-from gwm.scoring.layouts import (
+from gwm.extras.evaluate.layouts import (
     LAYOUTS,
     dataset_mean,
     missing_sentence,
@@ -12,6 +11,7 @@ from gwm.scoring.layouts import (
     paper_positions,
     read_layout,
 )
+from gwm.formats.names import file_url
 
 PICTURE = cv2.imencode(".png", np.zeros((4, 6), np.uint8))[1].tobytes()
 

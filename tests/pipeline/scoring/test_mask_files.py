@@ -10,8 +10,8 @@ import PIL.Image
 import pytest
 
 from gwm.common.errors import UnitError
+from gwm.formats.mask_files import decode_mask_file, read_mask_file
 from gwm.media.pictures import voc_palette
-from gwm.scoring.mask_files import decode_mask_file, read_mask_file
 
 Pixels = npt.NDArray[np.generic]
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from sklearn.metrics import accuracy_score, fbeta_score, jaccard_score, precision_recall_curve
 
-from gwm.scoring.metrics import (
+from gwm.extras.evaluate.metrics import (
     THRESHOLDS,
     boundary_f,
     decay,

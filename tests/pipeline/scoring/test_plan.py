@@ -4,10 +4,10 @@ import pytest
 
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.extras.evaluate.layouts import read_layout
+from gwm.extras.evaluate.plan import check_inputs, plan_scores
+from gwm.extras.evaluate.predictions import find_predictions
 from gwm.media.frames import FrameList
-from gwm.scoring.layouts import read_layout
-from gwm.scoring.plan import check_inputs, plan_scores
-from gwm.scoring.predictions import find_predictions
 
 
 def config_of(**values):

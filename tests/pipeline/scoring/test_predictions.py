@@ -7,10 +7,10 @@ import pytest
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import DecodeLimits, SegmentConfig
-from gwm.datasets.dataset import Dataset
-from gwm.datasets.masks import MaskRow, encode_mask, mask_table
-from gwm.scoring.layouts import AnnotatedSequence
-from gwm.scoring.predictions import find_predictions, read_predictions
+from gwm.extras.evaluate.layouts import AnnotatedSequence
+from gwm.extras.evaluate.predictions import find_predictions, read_predictions
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MaskRow, encode_mask, mask_table
 
 LIMITS = DecodeLimits()
 
@@ -119,6 +119,6 @@ def test_a_damaged_or_exploding_zip_is_one_sentence(tmp_path, monkeypatch):
     path.write_bytes(data)
     with pytest.raises(GwmError, match="cannot be unpacked"):
         check(str(path), [0])
-    monkeypatch.setattr("gwm.scoring.predictions.MAX_PNG_BYTES", 1000)
+    monkeypatch.setattr("gwm.extras.evaluate.predictions.MAX_PNG_BYTES", 1000)
     with pytest.raises(GwmError, match=r"00000.png is no mask: it unpacks to 1000000 bytes"):
         check(write_zip(path, {"dog/00000.png": bytes(10**6)}), [0])

@@ -5,11 +5,10 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from gwm.media.frames import FrameList
-from gwm.scoring.layouts import LAYOUTS, GroundTruth
-from gwm.scoring.plan import FramesToScore, ScoredFrames
-from gwm.scoring.predictions import Place
-from gwm.scoring.table import (
+from gwm.extras.evaluate.layouts import LAYOUTS, GroundTruth
+from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
+from gwm.extras.evaluate.predictions import Place
+from gwm.extras.evaluate.table import (
     doubts,
     parquet_bytes,
     protocol_means,
@@ -18,6 +17,7 @@ from gwm.scoring.table import (
     score_summary,
     score_table,
 )
+from gwm.media.frames import FrameList
 
 NAN = math.nan
 

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.config import TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset
+from gwm.formats.flow_reader import open_flow_dataset
 from gwm_model.config import BackboneConfig, SegmenterConfig
 
 

@@ -13,8 +13,8 @@ import torch
 
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.config import SamplingConfig, TrainConfig
-from gwm.datasets.flow_reader import Frame, open_flow_dataset
-from gwm.datasets.model import fresh_segmenter
+from gwm.formats.flow_reader import Frame, open_flow_dataset
+from gwm.formats.model import fresh_segmenter
 from gwm.training.batches import BatchLoader, Share, flow_for_loss, made_ahead
 from gwm.training.sample_cache import Sample, SampleCache, nameless_file
 from gwm_model.config import ObjectiveConfig, SegmenterConfig

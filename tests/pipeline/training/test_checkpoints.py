@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from gwm.common import storage
 from gwm.config import TrainConfig
-from gwm.datasets.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
+from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes, step_of
+from gwm.io import storage
 from gwm_model.config import SegmenterConfig
 from gwm_model.networks.segmenter import Segmenter, build_segmenter
 

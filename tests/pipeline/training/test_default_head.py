@@ -15,9 +15,9 @@ from gwm.commands.train import train
 from gwm.common import torch_setup
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import CacheConfig, TrainConfig
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.media.scenes import render_scene, write_video
-from gwm.runtime.executor import Executor
+from gwm.engine.executor import Executor
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.flow_reader import open_flow_dataset
 from gwm.training import label_job
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.log import Listener
@@ -102,7 +102,7 @@ def test_on_the_pretended_gpu(on_cpu: TrainConfig, tmp_path: Path, monkeypatch: 
 
     monkeypatch.setattr(PseudoLabels, "label", noted)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
-    monkeypatch.setattr("gwm.runtime.resources.usable_gpus", lambda: 1)
+    monkeypatch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
     monkeypatch.setitem(sys.modules, "ray", None)
     with pretended_gpu() as waits:
         train(config)

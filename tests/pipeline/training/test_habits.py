@@ -20,10 +20,10 @@ from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
-from gwm.datasets.checkpoints import step_of
-from gwm.datasets.flow_reader import FrameReader, open_training_flow
-from gwm.datasets.model import Model
-from gwm.media.scenes import render_scene, write_video
+from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.formats.checkpoints import step_of
+from gwm.formats.flow_reader import FrameReader, open_training_flow
+from gwm.formats.model import Model
 from gwm.training import loop
 from gwm.training.job import begin_training
 from gwm.training.log import divergence_warning

@@ -6,8 +6,8 @@ import pytest
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError
-from gwm.datasets.checkpoints import TrainingState
-from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.formats.checkpoints import TrainingState
+from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training.log import TrainingLog
 
 

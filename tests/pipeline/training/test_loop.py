@@ -12,9 +12,9 @@ from safetensors.torch import load_file
 
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import CacheConfig, TrainConfig
-from gwm.datasets.checkpoints import TrainingState
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.datasets.model import Model
+from gwm.formats.checkpoints import TrainingState
+from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.model import Model
 from gwm.training import loop
 from gwm.training.log import Event, Listener
 from gwm_model import load_segmenter

@@ -17,16 +17,16 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.config import CacheConfig, ReportConfig, TrainConfig
-from gwm.datasets.comparison import read_comparison, write_comparison
-from gwm.datasets.flow_reader import open_flow_dataset
-from gwm.media.scenes import write_video
+from gwm.extras.demo.scenes import write_video
+from gwm.formats.comparison import read_comparison, write_comparison
+from gwm.formats.flow_reader import open_flow_dataset
 from gwm.report.training import no_gain_warning, write_training_report
-from gwm.runtime.mlflow_logger import MlflowLogger
+from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop, split
 from gwm.training.batches import BatchLoader
 from gwm_model import load_segmenter
 from gwm_model.config import OptimizerConfig, SegmenterConfig
-from gwm_model.inference.export import export_onnx
+from gwm_model.extras.export import export_onnx
 from tests.fixed_camera import footage, scenery
 
 NUM_VIDEOS = 8

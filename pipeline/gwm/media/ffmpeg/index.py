@@ -21,6 +21,7 @@ from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
 from gwm.config import FrameSelection
+from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg import streams
 from gwm.media.ffmpeg.clock import (
     UNSTATED,
@@ -35,7 +36,6 @@ from gwm.media.ffmpeg.clock import (
 from gwm.media.ffmpeg.mp4 import Tables
 from gwm.media.ffmpeg.pixels import is_deep, quarter_turns
 from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
-from gwm.media.sandbox import allow_more_time
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})

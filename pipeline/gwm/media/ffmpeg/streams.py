@@ -25,8 +25,8 @@ from av.video.frame import PictureType, VideoFrame
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
-from gwm.common.storage_errors import server_status
 from gwm.inputs.files import present
+from gwm.io.storage_errors import server_status
 from gwm.media.ffmpeg.mp4 import Tables
 from gwm.media.ffmpeg.pixels import decoder_of, deep_values, is_deep
 

@@ -1,0 +1,1 @@
+"""The methods of applications. Flow, training and inference import none of them."""

@@ -1,0 +1,1 @@
+"""Fits linear probes to still images, with or without example masks."""

@@ -1,0 +1,262 @@
+"""Learning from photographs: a linear probe on a frozen backbone's features, which finds the object in an image.
+
+Photographs do not move, but many of them together tell what an object is: its patches look like those of objects in
+other photographs. No label is used.
+
+1. Each photograph gets a pseudo-label: the mask of a model that has learned from motion, or else the inner side of a
+   normalised cut of its patches (`initial_pseudo_labels`), by the feature map that serves these photographs
+   (`choose_map`). Where the general model sees another object than the cut, its mask is taken (`confirmed_by`).
+2. A linear probe is fitted to all pseudo-labels. Photographs for which it does not confirm the pseudo-label are left
+   out from here.
+3. The probe is fitted to the rest. Similar patches in other photographs also vote: a patch gets the fraction of them
+   that belongs to objects (`votes_of_others`).
+4. The probe is fitted to the mean of both. It needs neither the pseudo-labels nor the other photographs any more.
+5. If its masks have a halo of background, it is fitted to what the colours leave of them (`without_halo`).
+
+Every fit is drawn towards the general model, the more the fewer the photographs are.
+
+All fits are least squares in closed form; logistic regression finds masks that are as good, in ten times the time.
+Choosing trustworthy pseudo-labels and comparing patches over a whole corpus follow FOUND (Simeoni et al., CVPR 2023)
+and RISE (ICCV 2025); the graph of patches is that of TokenCut (Wang et al., CVPR 2022).
+
+Photographs are seen in their own shapes. So their maps and masks come in lists, one for each, and not as one tensor.
+"""
+
+from collections.abc import Sequence
+from statistics import median
+
+import torch
+from jaxtyping import Bool, Float, Shaped
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import RefineConfig
+from gwm_model.cores import on_all_cores
+from gwm_model.images import Image
+from gwm_model.inference.stray_parts import border_of, cut_costs, sides_along
+from gwm_model.networks.appearance import affinity_of, unit_patches
+from gwm_model.networks.heads import LinearProbe
+from gwm_model.postprocessing.components import iou
+from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
+
+BORDER_COST = 3.0
+"""The cost that the whole border adds to the normalised cut of a pseudo-label."""
+AGREEMENT = 0.8
+"""A pseudo-label is trusted if its intersection over union with the first probe's mask is at least this."""
+SAME_OBJECT = 0.5
+"""Two masks show the same object if their intersection over union is at least this."""
+AREAS = (0.03, 0.7)
+"""A pseudo-label is trusted if it covers a fraction of the photograph between these two."""
+NEIGHBOURS = 128
+"""Number of patches in other photographs that vote on a patch; at most a quarter of all that are remembered."""
+STEEPNESS = 6.0
+"""A probe is fitted to 0 and 1; this many times its distance from one half is the object's logit."""
+REGULARISATION = 1e-3
+"""Added to the features' covariance, as a fraction of their mean variance."""
+PULL = 10.0
+"""The same, divided by the number of photographs, draws a probe to the one that it starts from.
+
+Without it, a probe of eight photographs loses 15 points of J on others. From 1 to 50 it matters little."""
+MOST_COMPARED = 100
+"""Photographs that decide between feature maps."""
+PICTURE_PATCH_PX = 6
+"""Side of a patch in the small pictures whose colours show a halo."""
+HALO = 0.08
+"""Masks have a halo if colours take more than this fraction from most of them. With DINOv2 they take about 0.13."""
+MOST_MASKS = 0.8
+"""An earlier model has a halo if more than this fraction of its masks is wide.
+
+The fraction is 0.96 or more with a halo, and mostly half or less without one. Four or five photographs can mislead."""
+
+Maps = Sequence[Float[Tensor, "C _ _"]]
+"""One feature map for each photograph, float16 or float32."""
+Masks = Sequence[Bool[Tensor, "_ _"]]
+
+
+@torch.no_grad()
+def initial_pseudo_labels(features: Float[Tensor, "N C h w"]) -> Bool[Tensor, "N h w"]:
+    """Pseudo-labels for photographs of one shape: what is distinct, and looks least like the border.
+
+    Patches are sorted by how rarely a walk of two steps, to patches that look alike, ends on the border. Of the splits
+    along this order, the one is taken whose normalised cut and fraction of the border are lowest together. The lowest
+    cut alone runs between sky and ground wherever the object is small.
+    """
+    patches = unit_patches(features)
+    affinity = affinity_of(patches, patches)
+    border = F.normalize(border_of(features), p=1, dim=0)[:, None]
+    walk = F.normalize(affinity.square(), p=1, dim=2)
+    order = -(walk @ (walk @ border))[..., 0]
+    sides = sides_along(order, torch.ones_like(order, dtype=torch.bool))
+    best = (cut_costs(sides, affinity) + BORDER_COST * (sides.float() @ border)[..., 0]).argmin(1)
+    return sides[torch.arange(len(sides), device=sides.device), best].view(-1, *features.shape[2:])
+
+
+def choose_map(maps: Sequence[Maps], pseudo_labels: Sequence[Masks]) -> tuple[Maps, Masks]:
+    """Chooses the feature map by which photographs are compared, and the best set of pseudo-labels.
+
+    A network's last block often knows best what people look at, but in some networks it has lost what tells objects
+    from their surroundings. So the shallowest map, which is less specialised, judges the pseudo-labels that others
+    gave, and the best pseudo-labels then judge the maps.
+    """
+    some = slice(None, None, -(-len(pseudo_labels[0]) // MOST_COMPARED))
+    best = max(pseudo_labels, key=lambda masks: agreement(maps[0][some], masks[some]))
+    return max(maps, key=lambda features: agreement(features[some], best[some])), best
+
+
+def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
+    """Each photograph's cut, or the general model's mask if that shows another object.
+
+    The general model knows better what the object is. In a field that it has not seen, the cut knows better where that
+    object ends.
+    """
+    masks = (logits > 0 for logits in object_logits(general, features))
+    return [
+        mask if mask.any() and iou(mask, cut, both_empty=0) < SAME_OBJECT else cut
+        for mask, cut in zip(masks, cuts, strict=True)
+    ]
+
+
+@torch.no_grad()
+def learn_linear_probe(
+    features: Maps, similarity_features: Maps, pseudo_labels: Masks, start: LinearProbe | None = None
+) -> LinearProbe:
+    """Learns the probe from photographs.
+
+    Args:
+        features: all maps of a frozen backbone, joined (`heads.joined`).
+        similarity_features: the map by which patches are compared.
+        pseudo_labels: where each photograph's object may be.
+        start: the probe towards which every fit is drawn.
+    """
+    first = [
+        predicted > 0.5 for predicted in object_maps(fit_probe(features, pseudo_labels, start), features)
+    ]
+    trusted = [
+        number
+        for number, (confirmed, pseudo_label) in enumerate(zip(first, pseudo_labels, strict=True))
+        if iou(confirmed, pseudo_label, both_empty=0) >= AGREEMENT
+        and AREAS[0] < pseudo_label.float().mean() < AREAS[1]
+    ] or [*range(len(pseudo_labels))]
+    probe = fit_probe(
+        [features[number] for number in trusted], [pseudo_labels[number] for number in trusted], start
+    )
+    targets = object_maps(probe, features)
+    if len(trusted) > 1:
+        votes = votes_of_others(similarity_features, pseudo_labels, trusted)
+        targets = [(predicted + voted) / 2 for predicted, voted in zip(targets, votes, strict=True)]
+    return fit_probe(features, targets, start)
+
+
+@torch.no_grad()
+def without_halo(
+    probe: LinearProbe, features: Maps, pictures: Sequence[Image], start: LinearProbe | None = None
+) -> LinearProbe:
+    """The probe, fitted anew to its masks along the colours of the pictures, where these are clearly smaller.
+
+    To the published DINOv2, a patch that an object only touches looks like the object, so that pseudo-labels are too
+    wide. Its features do tell how much of a patch is covered, once they are asked. A probe without a halo stays as it
+    is: it would only lose thin parts.
+    """
+
+    def covered(number: int) -> Float[Tensor, "_ _"]:
+        picture, own = pictures[number], logits[number]
+        regions = LinearProbe.regions(own[None, None]).softmax(1)[0]
+        output = NetworkOutput(regions, features[number], regions[1])
+        mask = postprocess(output, picture.shape[:2], picture, RefineConfig()).mask
+        return F.adaptive_avg_pool2d(torch.from_numpy(mask)[None].to(own), (own.shape[0], own.shape[1]))[0]
+
+    logits = object_logits(probe, features)
+    fractions = [*on_all_cores(covered, range(len(pictures)))]
+    areas = (int((each > 0).sum()) for each in logits)
+    lost = [1 - float(left.sum()) / area for left, area in zip(fractions, areas, strict=True) if area]
+    return fit_probe(features, fractions, start) if lost and median(lost) > HALO else probe
+
+
+def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
+    """Whether most masks are more like those of a probe with its halo than like those without it."""
+    nearer = (
+        iou(mask, one, both_empty=0) > iou(mask, other, both_empty=0)
+        for mask, one, other in zip(masks, wide, narrow, strict=True)
+    )
+    return sum(nearer) > MOST_MASKS * len(masks)
+
+
+def fit_probe(
+    features: Maps, targets: Sequence[Shaped[Tensor, "_ _"]], start: LinearProbe | None = None
+) -> LinearProbe:
+    """The probe whose output is nearest to the targets, 0 to 1, over all patches: least squares, drawn to `start`."""
+    channels, device = len(features[0]), features[0].device
+    moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=device)
+    for maps, wanted in zip(features, targets, strict=True):
+        target = wanted.flatten()[None].float()
+        rows = torch.cat([maps.flatten(1).float(), torch.ones_like(target), target])
+        moments += rows @ rows.T
+    moments /= moments[channels, channels].clone()  # the number of patches
+    means, wanted_mean = moments[:channels, channels], moments[channels, -1]
+    covariance = moments[:channels, :channels] - means.outer(means)
+    variance = covariance.diagonal().mean().clamp_min(1e-12)
+    ridge, right_side = REGULARISATION * variance, moments[:channels, -1] - means * wanted_mean
+    if start is not None:
+        pull = PULL / len(features) * variance
+        ridge += pull
+        right_side += pull * start.linear.weight.detach().flatten().to(right_side) / STEEPNESS
+    identity = torch.eye(channels, dtype=torch.float64, device=device)
+    slope = torch.linalg.solve(covariance + ridge * identity, right_side)
+    probe = LinearProbe(channels)
+    bias = wanted_mean - means @ slope - 0.5
+    weights = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1)}
+    probe.linear.load_state_dict({name: STEEPNESS * each.float() for name, each in weights.items()})
+    return probe.to(device)
+
+
+@torch.no_grad()
+def object_maps(probe: LinearProbe, features: Maps) -> list[Float[Tensor, "_ _"]]:
+    """The object's probability in every patch."""
+    return [logits.sigmoid() for logits in object_logits(probe, features)]
+
+
+@torch.no_grad()
+def object_logits(probe: LinearProbe, features: Maps) -> list[Float[Tensor, "_ _"]]:
+    """The object's logit in every patch, as `ObjectFinder.cached_logits` holds them."""
+    return [probe.linear(maps[None].float())[0, 0] for maps in features]
+
+
+def votes_of_others(features: Maps, objects: Masks, trusted: Sequence[int]) -> list[Float[Tensor, "_ _"]]:
+    """For every patch, the fraction of objects among the patches most like it in other photographs.
+
+    Four patches of each trusted photograph are remembered: the mean of the object, the mean of the background, and from
+    each of the two the patch that is least like the other.
+    """
+    prototypes, sides, owners = [], [], []
+    for number in trusted:
+        patches, inside = unit_patches(features[number][None])[0], objects[number].flatten()
+        means = [F.normalize(patches[side].sum(0), dim=0) for side in (~inside, inside)]
+        for is_object, side in enumerate((~inside, inside)):
+            if side.any():
+                members = patches[side]
+                prototypes += [means[is_object], members[(members @ means[1 - is_object]).argmin()]]
+                sides += [float(is_object)] * 2
+                owners += [number] * 2
+    remembered = torch.stack(prototypes)
+    is_object_patch, owner = (torch.tensor(each, device=remembered.device) for each in (sides, owners))
+    votes = []
+    for number, maps in enumerate(features):
+        others = owner != number
+        similarity = unit_patches(maps[None])[0] @ remembered[others].T
+        nearest = similarity.topk(min(NEIGHBOURS, max(1, similarity.shape[1] // 4)), 1, sorted=False).indices
+        votes.append(is_object_patch[others][nearest].mean(1).view(maps.shape[1:]))
+    return votes
+
+
+def agreement(features: Maps, masks: Masks) -> float:
+    """How well masks agree with each other, 0 to 1: a measure of their quality without labels.
+
+    The mean overlap of each photograph's mask with what the masks of the others say of it (`votes_of_others`). Votes
+    have a halo where the features do, and then favour masks with one: compare two sets that both have it, or neither.
+    """
+    if len(masks) < 2:
+        return 0.0
+    votes = votes_of_others(features, masks, range(len(masks)))
+    return sum(iou(voted > 0.5, mask, both_empty=0) for voted, mask in zip(votes, masks, strict=True)) / len(
+        masks
+    )

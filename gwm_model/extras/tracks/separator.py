@@ -1,0 +1,84 @@
+"""The network that tells objects apart: each pixel of a mask votes for the whole box of its object.
+
+Boxes are regressed as in FCOS (Tian et al., ICCV 2019). The weights beside this file have learned from drawn figures.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import numpy as np
+import torch
+from jaxtyping import Float
+from safetensors.numpy import load_file
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gwm_model.extras.tracks.composites import OBJECT_PX
+from gwm_model.networks.small_unet import SmallUNet
+
+WEIGHTS_FILE = Path(__file__).with_name("separator.safetensors")
+BATCH_SIZE = 8
+
+
+class Separator(nn.Module):
+    """A masked frame -> the votes of every second pixel."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = SmallUNet(4, 5, (16, 32, 48, 64)).to(memory_format=torch.channels_last)
+
+    def forward(self, maps: Float[Tensor, "B H W 4"]) -> Float[Tensor, "B h w 5"]:
+        """Distances to the left, top, right and bottom of the box, and the logit of the IoU to be expected."""
+        found = self.network(maps.permute(0, 3, 1, 2)).permute(0, 2, 3, 1)
+        return torch.cat([F.softplus(found[..., :4]) * (OBJECT_PX / 2), found[..., 4:]], -1)
+
+    @staticmethod
+    def of(weights: Mapping[str, np.ndarray] | None = None) -> "Separator":
+        """That with these weights, or the general one."""
+        with torch.random.fork_rng([]):
+            separator = Separator()
+        separator.load_state_dict(
+            {name: torch.tensor(each) for name, each in (weights or load_file(WEIGHTS_FILE)).items()}
+        )
+        return separator.eval()
+
+    def weights(self) -> dict[str, np.ndarray]:
+        """What `of` takes."""
+        return {name: each.contiguous().numpy() for name, each in self.state_dict().items()}
+
+    def votes(self, maps: Float[np.ndarray, "H W 4"]) -> Float[np.ndarray, "h w 5"]:
+        """As `forward` for one frame, with the IoU itself. Few sizes are used, for each takes time and memory."""
+        height, width = maps.shape[:2]
+        with torch.inference_mode():
+            found: Tensor = self(
+                F.pad(torch.from_numpy(maps), (0, 0, 0, -width % 32, 0, -height % 32))[None]
+            )[0]
+            found[..., 4].sigmoid_()
+        return found.numpy()
+
+    def fit(
+        self, sample: Callable[[], tuple[np.ndarray, np.ndarray]], steps: int, rate: float
+    ) -> Iterator[float]:
+        """Learns from composites; yields the loss of each step."""
+        optimizer = torch.optim.AdamW(self.parameters(), rate, betas=(0.9, 0.98), fused=True)
+        for step in range(steps):
+            optimizer.param_groups[0]["lr"] = rate * min((step + 1) / 10, 1, 1.5 * (1 - step / steps))
+            batch = zip(*(sample() for _ in range(BATCH_SIZE)), strict=True)
+            maps, targets = (torch.from_numpy(np.stack(each)) for each in batch)
+            inside = targets[..., 4] > 0
+            loss = _loss(self(maps)[inside], targets[inside])
+            optimizer.zero_grad()
+            loss.backward()  # type: ignore[no-untyped-call]
+            nn.utils.clip_grad_norm_(self.parameters(), 1.0)
+            optimizer.step()
+            yield loss.item()
+
+
+def _loss(votes: Float[Tensor, "N 5"], targets: Float[Tensor, "N 5"]) -> Tensor:
+    def area(distances: Tensor) -> Tensor:
+        return (distances[:, 0] + distances[:, 2]) * (distances[:, 1] + distances[:, 3])
+
+    both = area(torch.minimum(votes, targets))
+    iou = both / (area(votes) + area(targets) - both)
+    doubt = F.binary_cross_entropy_with_logits(votes[:, 4], iou.detach(), reduction="none")
+    return ((doubt - ((iou + 0.2) / 1.2).log()) * targets[:, 4]).sum() / (targets[:, 4].sum() + 1e-6)

@@ -1,4 +1,0 @@
-"""What gwm writes and reads back: shards, their records and lists, and trained models.
-
-Files that users bring are read by media/.
-"""

@@ -1,0 +1,85 @@
+"""How busy each stage of a job was, which one limited it, and what to change if its GPUs mostly waited."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import mean
+from typing import Any
+
+from gwm.resume.units import WAITING
+
+MOSTLY = 0.5
+SATURATED = 0.75
+"""A driver or a listing that is at work for this share of the time limits the job."""
+MIN_WAIT_S = 30.0
+"""A shorter wait is not worth any advice."""
+_MORE_CPUS = "add CPU machines, or lower placement.{stage}.num_cpus if the CPUs are reserved but idle"
+_MORE_REQUESTS = "lower placement.{stage}.num_cpus, so that more requests to the storage run at once"
+ADVICE = {
+    "driver": "raise chunk_images (decode.clip_frames in gwm prepare), or split the job with part=1/2 and part=2/2",
+    "listing": "name the inputs in a list or pack them into tars, or split the job with part=1/2 and part=2/2",
+    "decode_clip": f"{_MORE_CPUS}; smaller videos with more keyframes decode faster",
+    "load_chunk": _MORE_CPUS,
+    "refine_masks": f"{_MORE_CPUS}; refine.method=none skips this stage's work",
+    "data": "raise placement.train_worker.num_cpus, and cache.max_bytes if frames are read more than once",
+}
+"""By bottleneck; all other stages wait for storage."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Clocks:
+    """The driver's seconds while its stages ran."""
+
+    wall_s: float = 0.0
+    cpu_s: float = 0.0
+    listing_s: float = 0.0
+
+
+def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_gpu: bool) -> dict[str, Any]:
+    """The summary's `busy_workers`, `network_busy`, `bottleneck` and `advice`, from the stages' summed seconds.
+
+    `busy_workers` is the mean number of workers that were at work in each stage. `network_busy` is the share of their
+    time in which the workers of the `network` stage did not wait for the others.
+    """
+    stages = {name: each for name, each in seconds.items() if name != WAITING}
+    if not stages.get(network) or not clocks.wall_s:
+        return {}
+    on_ray = WAITING in seconds
+    waited_s = seconds[WAITING] if on_ray else max(0.0, clocks.wall_s - stages[network])
+    share = stages[network] / (stages[network] + waited_s)
+    if share >= MOSTLY:
+        bottleneck = network
+    elif on_ray and max(clocks.listing_s, clocks.cpu_s) > SATURATED * clocks.wall_s:
+        bottleneck = "listing" if clocks.listing_s > SATURATED * clocks.wall_s else "driver"
+    else:
+        bottleneck = max(stages.keys() - {network} or {network}, key=stages.__getitem__)
+    busy = {name: each / clocks.wall_s for name, each in stages.items()}
+    busy |= {"driver": clocks.cpu_s / clocks.wall_s} if on_ray else {}
+    return _summary(busy, share, bottleneck, waited_s if on_gpu else 0.0)
+
+
+def of_training(history: Sequence[Mapping[str, float]], *, on_gpu: bool) -> dict[str, Any]:
+    """The same for a training, whose workers either compute a step or wait for its batch."""
+    if not (logged := [each for each in history if "data_wait_s" in each]):
+        return {}
+    step_s, wait_s = (mean(each[name] for each in logged) for name in ("step_s", "data_wait_s"))
+    share = step_s / (step_s + wait_s)
+    waited_s = wait_s * logged[-1]["step"] if on_gpu else 0.0
+    return _summary(
+        {"training": share, "data": 1 - share}, share, "training" if share >= MOSTLY else "data", waited_s
+    )
+
+
+def _summary(
+    busy: Mapping[str, float], share: float, bottleneck: str, gpus_waited_s: float
+) -> dict[str, Any]:
+    found = {
+        "busy_workers": {name: round(each, 3) for name, each in busy.items()},
+        "network_busy": round(share, 3),
+        "bottleneck": bottleneck,
+    }
+    if share < MOSTLY and gpus_waited_s >= MIN_WAIT_S:
+        remedy = ADVICE.get(bottleneck, _MORE_REQUESTS).format(stage=bottleneck)
+        found["advice"] = (
+            f"The GPU workers waited {100 * (1 - share):.0f} % of the time, mostly for {bottleneck}: {remedy}."
+        )
+    return found

@@ -1,0 +1,62 @@
+"""Recognises errors of a device, such as a failed GPU or a lack of memory, and decides what becomes of the unit."""
+
+import re
+from typing import Any
+
+from gwm.common.errors import UnitError
+from gwm.engine.stage import Stage, failed
+from gwm.resume.units import Failure, Postponed, unit_of
+from gwm_model.errors import first_line
+
+OWN_SHARE = 0.8
+"""Share of a GPU's memory that one process can have; the driver takes some."""
+
+DEVICE_WORDS = re.compile(
+    r"CUDA|cuda[A-Z]|CUDNN|cuDNN|CUBLAS|cuBLAS|cusolver|NVIDIA|can't allocate memory|unable to find an engine"
+)
+DEVICE_ERRORS = ("RuntimeError", "AcceleratorError", "OutOfMemoryError")
+"""Types of torch's errors; others that it derives from RuntimeError are mistakes of the code."""
+
+
+def is_fault_of_device(error: Exception) -> bool:
+    """Whether a GPU, its driver or its libraries failed, or memory is missing: the same work may succeed elsewhere."""
+    if isinstance(error, MemoryError):
+        return True
+    name, says = type(error).__name__, DEVICE_WORDS.search(str(error))
+    return name in DEVICE_ERRORS[1:] or (name == DEVICE_ERRORS[0] and says is not None)
+
+
+def is_too_large(error: Exception) -> bool:
+    """Whether a GPU has no memory left though this process has almost all of it: no other worker would do better."""
+    if type(error).__name__ != "OutOfMemoryError":
+        return False
+    import torch
+
+    free, total = torch.cuda.mem_get_info()
+    return free + torch.cuda.memory_reserved() > OWN_SHARE * total
+
+
+def after_device_fault(
+    error: Exception, unit: object, stage: Stage[Any, Any], *, on_gpu: bool, device: str
+) -> Failure | Postponed:
+    """Postpones a unit whose device failed, or quarantines it if it is too large for any such GPU."""
+    work = unit_of(unit)
+    if work is not None and on_gpu and is_too_large(error):
+        reason = f"it needs more memory than {device} has: {first_line(error)}"
+        return failed(work, stage.name(), UnitError(reason))
+    return Postponed(
+        source=str(getattr(work or unit, "source", "a unit")),
+        reason=first_line(error),
+        is_out_of_memory=is_out_of_memory(error),
+        device=device,
+        device_id=device,
+        worker=device,
+        num_workers=1,
+        shares_gpu=False,
+    )
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Whether an error says that a GPU or the machine lacks memory."""
+    is_of_torch = type(error).__name__ == "OutOfMemoryError" or "can't allocate memory" in str(error)
+    return is_of_torch or isinstance(error, MemoryError)

@@ -1,0 +1,258 @@
+"""The executor runs units of work through stages, on Ray or in this process. Every stage of gwm runs through it.
+
+In both places it loads each stage before its first unit, retries units whose device failed, and stops a job in which
+most units fail.
+"""
+
+import gc
+import socket
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from itertools import chain, count, islice
+from typing import Any
+
+import joblib
+
+from gwm.common.errors import GwmError
+from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
+from gwm.engine.device_faults import after_device_fault, is_fault_of_device
+from gwm.engine.resources import torch_device
+from gwm.engine.stage import Stage
+from gwm.resume.units import Ended, Outcome, Postponed
+
+Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
+"""A job's stages, or a function that builds them once there is work: some import torch, which takes seconds."""
+Pending = Iterable[Any] | Callable[[], Iterable[Any]]
+"""The units to do, or a function that lists those that are still to do. Only a function allows retries."""
+
+UNITS_COUNTED = 2_500
+"""Without Ray, this many units are listed before the first one runs, so that progress knows the total."""
+MAX_ROUNDS_WITHOUT_PROGRESS = 5
+"""A healthy worker that starts late may get no unit in the first rounds."""
+FAILURES_OF_A_FAULTY_DEVICE = 3
+"""A device counts as faulty after this many failed units in a row: a single unit may just be too large for it."""
+
+
+class DeviceError(GwmError):
+    """The remaining units failed on every device, also when they were retried."""
+
+    def __init__(self, last: Postponed) -> None:
+        super().__init__(
+            f"The remaining work failed on every device that tried it, last {last.source} on {last.device}: "
+            f"{last.reason}. Completed work is saved; rerun the command to resume."
+        )
+        self.is_out_of_memory = last.is_out_of_memory
+
+
+@dataclass(frozen=True, slots=True)
+class Executor:
+    """Runs stages on a Ray that is already started, or in this process."""
+
+    placement: object = None
+    """The `placement` section of a config: each stage's resources under its name, and the limits of failures."""
+    on_ray: bool = False
+
+    def local_if(self, is_little_work: bool) -> "Executor":
+        """This executor, or one without Ray for work that is done before Ray's workers would start."""
+        return replace(self, on_ray=False) if is_little_work else self
+
+    def run(self, stages: Stages, pending: Pending) -> Iterator[Any]:
+        """Yields the results of the last stage. Units that are not in a list are listed while the stages work.
+
+        Raises:
+            DeviceError: retries did not get some units done.
+            GwmError: most of the last `placement.watched_units` units failed.
+        """
+        faulty_devices = Counter[str]()
+        limits = self.placement if isinstance(self.placement, ClusterPlacement) else ClusterPlacement()
+        results = with_retries(
+            lambda: self.run_once(stages, pending() if callable(pending) else pending, faulty_devices),
+            faulty_devices,
+            limits.no_progress_timeout_s,
+            may_retry=callable(pending),
+        )
+        return _with_failure_limit(results, limits.watched_units)
+
+    def run_once(
+        self, stages: Stages, units: Iterable[Any], faulty_devices: Mapping[str, int]
+    ) -> Iterator[Any]:
+        """One round of `run`, which yields `Postponed` for each unit whose device failed."""
+        if isinstance(units, Sequence) and not units:
+            return
+        if not (self.on_ray and isinstance(units, Sequence)):
+            # Until there is work, no stage is built and no worker asked for: a cluster would start machines for it.
+            others = iter(units)
+            while first := [*islice(others, 1 if self.on_ray else UNITS_COUNTED)]:
+                if not all(isinstance(unit, Ended) for unit in first):
+                    break
+                yield from first
+            else:
+                return
+            units = chain(first, others)
+        placed = [(stage, self._resources_of(stage)) for stage in (stages() if callable(stages) else stages)]
+        if self.on_ray:
+            from gwm.engine.workers import run_on_ray
+
+            yield from run_on_ray(placed, units, faulty_devices)
+            return
+        for stage, resources in placed:
+            units = _LocalWorker(stage, resources).run(units)
+        yield from units
+
+    def _resources_of(self, stage: Stage[Any, Any]) -> TaskPlacement | StagePlacement:
+        """A stage's entry in the placement; one CPU by default. ValueError if a network has no entry there."""
+        name = stage.placed_as or stage.name()
+        if stage.has_network and self.placement is None:
+            return StagePlacement()
+        resources = getattr(self.placement, name, TaskPlacement())
+        if stage.has_network and not isinstance(resources, StagePlacement):
+            raise ValueError(
+                f"the stage {name} has a network, so the placement needs a StagePlacement for it"
+            )
+        return resources
+
+
+class _LocalWorker:
+    """Runs one stage in this process."""
+
+    def __init__(self, stage: Stage[Any, Any], resources: TaskPlacement | StagePlacement) -> None:
+        self._stage, self._is_loaded = stage, False
+        self._device = torch_device(resources) if isinstance(resources, StagePlacement) else "cpu"
+
+    def run(self, units: Iterable[Any]) -> Iterator[Any]:
+        """Yields the stage's results for units, and for lists of consecutive units."""
+        if self._stage.is_shared and self._device == "cpu":
+            from gwm_model.cores import chained_on_all_cores  # torch takes seconds to import
+
+            self._load()
+            yield from chained_on_all_cores(self._do, units)
+            return
+        for item in units:
+            group = item if isinstance(item, list) else [item]
+            left = [unit for unit in group if not isinstance(unit, Ended)]
+            if len(left) > 1 and all(map(self._stage.works_ahead, left)):
+                yield from self._prefetched(group)
+            else:
+                yield from chain.from_iterable(map(self._do, group))
+
+    def _load(self) -> None:
+        if not self._is_loaded:
+            self._stage.load(self._device, joblib.cpu_count(only_physical_cores=True))
+            self._is_loaded = True
+
+    def _do(self, unit: object) -> Iterator[Any]:
+        try:
+            if not isinstance(unit, Ended):
+                self._load()
+            yield from self._stage(unit)
+        except Exception as error:
+            if not (self._stage.has_network and is_fault_of_device(error)):
+                raise
+            machine = socket.gethostname()
+            result = after_device_fault(
+                error, unit, self._stage, on_gpu=self._device == "cuda", device=machine
+            )
+        else:
+            return
+        gc.collect()  # the error's traceback held the tensors
+        yield result
+
+    def _prefetched(self, group: Sequence[Any]) -> Iterator[Any]:
+        """Does each unit in a thread, while later stages work on the one before it."""
+        self._load()
+        with ThreadPoolExecutor(1, thread_name_prefix="gwm-ahead") as thread:
+            upcoming = thread.submit(list, self._do(group[0]))
+            for unit in group[1:]:
+                results, upcoming = upcoming.result(), thread.submit(list, self._do(unit))
+                yield from results
+            yield from upcoming.result()
+
+
+def with_retries(
+    run_round: Callable[[], Iterable[Any]],
+    faulty_devices: Counter[str],
+    timeout_s: float,
+    *,
+    may_retry: bool = True,
+) -> Iterator[Any]:
+    """Repeats a round until no unit is postponed, and yields all other results.
+
+    `faulty_devices` counts the rounds in which each device failed: in the next round its workers start last.
+    DeviceError if a retry gets nothing done although every worker had its chance.
+    """
+    rounds_without_progress = 0
+    for number in count():
+        this = _Round()
+        for result in run_round():
+            if not isinstance(result, Postponed):
+                this.count(result)
+                yield result
+                continue
+            this.postpone(result)
+            if this.is_hopeless(timeout_s):
+                break
+        if this.postponed is None:
+            return
+        faulty_devices.update(this.devices)
+        rounds_without_progress = 0 if this.has_progress else rounds_without_progress + 1
+        retry_has_failed = number > 0 and not this.has_progress and this.has_tried_all()
+        if not may_retry or retry_has_failed or rounds_without_progress == MAX_ROUNDS_WITHOUT_PROGRESS:
+            raise DeviceError(this.postponed)
+
+
+@dataclass(slots=True)
+class _Round:
+    """What has succeeded and failed in one round."""
+
+    has_progress: bool = False
+    postponed: Postponed | None = None
+    """The latest postponed unit."""
+    in_a_row: Counter[str] = field(default_factory=Counter)
+    """Units that each worker has postponed since any worker completed one."""
+    devices: set[str] = field(default_factory=set)
+    """The devices that have postponed a unit."""
+    failing_since_s: float = 0.0
+
+    def count(self, result: object) -> None:
+        is_done = not isinstance(result, Outcome) or result.status == "done"
+        if is_done:
+            self.in_a_row.clear()
+        self.has_progress |= is_done or (isinstance(result, Outcome) and result.entry is not None)
+
+    def postpone(self, unit: Postponed) -> None:
+        if not self.in_a_row:
+            self.failing_since_s = time.monotonic()
+        self.postponed = unit
+        self.in_a_row[unit.worker] += 1
+        self.devices.add(unit.device_id)
+
+    def has_tried_all(self) -> bool:
+        """Whether every worker has failed since the last completed unit, and had its GPU to itself."""
+        last = self.postponed
+        return last is not None and not last.shares_gpu and len(self.in_a_row) >= last.num_workers
+
+    def is_hopeless(self, timeout_s: float) -> bool:
+        """Whether all workers fail. Workers that have yet to start are waited for until the timeout."""
+        num_failing = sum(failures >= FAILURES_OF_A_FAULTY_DEVICE for failures in self.in_a_row.values())
+        is_late = 0 < timeout_s < time.monotonic() - self.failing_since_s
+        return is_late or (self.postponed is not None and num_failing >= self.postponed.num_workers)
+
+
+def _with_failure_limit(results: Iterator[Any], watched_units: int) -> Iterator[Any]:
+    """Passes results on, and raises GwmError once most of the last units failed: their inputs are not the cause."""
+    failures = deque[bool](maxlen=watched_units)
+    for result in results:
+        yield result
+        if not watched_units or not isinstance(result, Outcome) or result.entry is None:
+            continue
+        lacks_most_masks = 2 * (result.num_errors - result.num_noai) > result.entry.num_rows
+        failures.append(result.status == "quarantined" or lacks_most_masks)
+        if failures[-1] and len(failures) == watched_units and 2 * sum(failures) > watched_units:
+            raise GwmError(
+                f"{sum(failures)} of the last {watched_units} units failed, the latest for this reason: "
+                f"{result.reason.rstrip('.')}. The cause may not be the inputs. Completed shards are saved: rerun with "
+                "retry_quarantined=true to try these units again, or with placement.watched_units=0 to ignore failures."
+            )

@@ -1,0 +1,224 @@
+"""Feeds a stream of units to Ray Data, no faster than its results come back.
+
+Ray's own backpressure counts bytes in the object store. Planned units are small and live in the driver, so Ray would
+plan all of a job at once. It also keeps statistics of every block until a dataset ends. So the listing runs ahead only
+into a file, a read task takes pages from there up to a limit that follows the results, and a long job is several
+datasets.
+"""
+
+import pickle
+import time
+import traceback
+import zlib
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from threading import Event, Thread
+from typing import Any
+
+import pyarrow as pa
+import ray
+import ray.data
+from ray.data import Datasource
+from ray.data.block import Block, BlockMetadata
+from ray.data.datasource import ReadTask
+
+from gwm.common.errors import GwmError
+from gwm.resume.units import Input
+
+MAX_PAGE_INPUTS = 64
+PAGE_BYTES = 2**28
+"""Size of the videos that one task plans one after another: some seconds of work."""
+PAGE_S = 2.0
+"""Units of a slow listing wait no longer for others: the watchdog sees only what has reached Ray."""
+SECONDS_BETWEEN_LOOKS = 0.1
+LONGEST_REST_S = 60.0
+UNITS_AHEAD_OF_A_CPU, MIN_UNITS_AHEAD, MIN_INPUTS_AHEAD = 8, 256, 16
+"""How far planning may be ahead of the results. A waiting chunk of 256 images takes 60 kB of the driver."""
+FAR_AHEAD, REST_FACTOR = 512, 4.0
+"""A listing that is so many units beyond the limit rests so many times as long as it works.
+
+It shares the interpreter with Ray's scheduler, which hardly gets to hand out work while a listing runs at full speed.
+"""
+RESULTS_OF_A_DATASET = 100_000
+"""Ray keeps 1 kB for each of these in each stage. A new dataset starts the pool's workers again."""
+SECONDS_BETWEEN_COUNTS = 5.0
+
+
+class Feed:
+    """The units of one pass, as datasets whose rows have pickled `units` and the `position` after their page."""
+
+    def __init__(self, folder: Path) -> None:
+        self._pages, self._limit_file = folder / "units", folder / "limit"
+        self._pages.touch()
+        self._starts: list[tuple[int, int]] = []
+        """For each page, the number of inputs before it, and its offset in the file."""
+        self._has_result, self._is_over = Event(), Event()
+        self._reached = self._limit = self._num_results = self._ends_at = 0
+        self._units_ahead, self._counted_s = 0, -SECONDS_BETWEEN_COUNTS
+
+    @staticmethod
+    @contextmanager
+    def of(units: Iterable[Any]) -> Iterator["Feed"]:
+        """A feed, while a thread lists the units."""
+        with TemporaryDirectory(prefix="gwm-") as folder:
+            feed = Feed(Path(folder))
+            writer = Thread(target=feed.write_pages, args=[units], name="gwm-inputs", daemon=True)
+            writer.start()
+            try:
+                yield feed
+            except GeneratorExit:  # the next round lists the same inputs, which one thread at a time can do
+                feed.stop()
+                writer.join()
+                raise
+            finally:
+                feed.stop()
+
+    def stop(self) -> None:
+        """Ends the listing."""
+        self._is_over.set()
+        self._has_result.set()
+
+    def datasets(self) -> Iterator[ray.data.Dataset]:
+        """Yields each dataset when the one before it has ended."""
+        start = 0, 0
+        while True:
+            self._reached, self._ends_at = start[0], self._num_results + RESULTS_OF_A_DATASET
+            self._set_limit(start[0] + max(MIN_INPUTS_AHEAD, self._inputs_ahead() // UNITS_AHEAD_OF_A_CPU))
+            # A reader that waits for the stages would hold a CPU for as long as the job runs.
+            reader = _Pages(self._pages, self._limit_file, start)
+            yield ray.data.read_datasource(reader, override_num_blocks=1, ray_remote_args={"num_cpus": 0})
+            following = bisect_left(self._starts, (self._limit, 0))
+            if following == len(self._starts):
+                return
+            start = self._starts[following]
+
+    def note_result(self, position: int) -> None:
+        """Lets more inputs in, after a result of the page that ends at this position."""
+        self._has_result.set()
+        self._num_results += 1
+        if self._num_results == self._ends_at:
+            self._set_limit(self._limit, is_last=True)
+        elif self._num_results < self._ends_at:
+            self._reached = max(self._reached, position)
+            if (limit := self._reached + self._inputs_ahead()) > self._limit:
+                self._set_limit(limit)
+
+    def _inputs_ahead(self) -> int:
+        if time.monotonic() - self._counted_s >= SECONDS_BETWEEN_COUNTS:
+            num_cpus = int(ray.cluster_resources().get("CPU", 0))  # type: ignore[no-untyped-call]
+            self._units_ahead = max(MIN_UNITS_AHEAD, UNITS_AHEAD_OF_A_CPU * num_cpus)
+            self._counted_s = time.monotonic()
+        units_each = max(1.0, self._num_results / max(1, self._reached))
+        return max(MIN_INPUTS_AHEAD, int(self._units_ahead / units_each))
+
+    def _set_limit(self, limit: int, *, is_last: bool = False) -> None:
+        self._limit = limit
+        temporary = self._limit_file.with_suffix(".new")
+        temporary.write_text(f"{limit} {is_last:d}")
+        temporary.replace(self._limit_file)
+
+    def write_pages(self, units: Iterable[Any]) -> None:
+        """Writes pages of 1, 1, 2, 4, ... units, which end early by their videos' PAGE_BYTES, or after PAGE_S.
+
+        None comes last, or what went wrong. A long listing rests until the first result, or it would slow down the
+        start of the workers.
+        """
+        page: list[Any] = []
+        number, num_bytes, written_s = 0, 0, time.monotonic()
+        with self._pages.open("ab") as pages:
+
+            def write(content: object) -> None:
+                if isinstance(content, list):
+                    self._starts.append((number - len(content), pages.tell()))
+                pages.write(pickle.dumps(_packed(content)))
+                pages.flush()
+
+            try:
+                for unit in units:
+                    if number == MAX_PAGE_INPUTS:
+                        self._has_result.wait(LONGEST_REST_S)
+                    if self._is_over.is_set():
+                        return
+                    page.append(unit)
+                    number, num_bytes = number + 1, num_bytes + _video_bytes(unit)
+                    is_full = len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES
+                    if is_full or time.monotonic() - written_s >= PAGE_S:
+                        write(page)
+                        if number - self._limit > FAR_AHEAD:
+                            self._is_over.wait(REST_FACTOR * min(PAGE_S, time.monotonic() - written_s))
+                        page, num_bytes, written_s = [], 0, time.monotonic()
+                write(page or None)
+                write(None)
+            except Exception as error:
+                said = f"{type(error).__name__}: {error}\n{traceback.format_exc()}"
+                write(error if isinstance(error, GwmError) else RuntimeError(said))
+
+
+def _packed(content: object) -> object:
+    """A page as its length and its compressed pickle: the disk holds all inputs."""
+    if not isinstance(content, list):
+        return content
+    return len(content), zlib.compress(pickle.dumps(content, protocol=5), 1)
+
+
+def _video_bytes(unit: object) -> int:
+    """The size of the video in an input; one of unknown size fills a page."""
+    if not isinstance(unit, Input) or not unit.is_video:
+        return 0
+    size = unit.sources[0].size_bytes
+    return PAGE_BYTES if size is None else size
+
+
+class _Pages(Datasource):
+    """One read task that gives the pages of a file while this process still writes it."""
+
+    def __init__(self, file: Path, limit_file: Path, start: tuple[int, int]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._arguments = file, limit_file, *start
+
+    def get_name(self) -> str:
+        return "list_inputs"
+
+    @property
+    def supports_distributed_reads(self) -> bool:
+        """The file lies on the machine on which the command was given."""
+        return False
+
+    def estimate_inmemory_data_size(self) -> int | None:
+        return None
+
+    def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:  # noqa: ARG002
+        unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
+        return [ReadTask(lambda: read_pages(*self._arguments), unknown)]
+
+
+def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iterator[Block]:
+    """Yields the pages from an offset on, each once the limit is beyond the `position` at which it begins."""
+    with file.open("rb") as pages:
+        pages.seek(offset)
+        while True:
+            start = pages.tell()
+            try:
+                page = pickle.load(pages)  # noqa: S301  made by `write_pages`
+            except (EOFError, pickle.UnpicklingError):  # the rest of it is still to come
+                pages.seek(start)
+                time.sleep(SECONDS_BETWEEN_LOOKS)
+                continue
+            if isinstance(page, Exception):
+                raise page
+            if page is None or not _is_let_in(position, limit_file):
+                return
+            position += page[0]
+            yield pa.table({"units": [zlib.decompress(page[1])], "position": [position]})
+
+
+def _is_let_in(position: int, limit_file: Path) -> bool:
+    """Waits until a page may go; False if it belongs to the next dataset."""
+    while True:
+        limit, is_last = map(int, limit_file.read_text().split())
+        if position < limit or is_last:
+            return position < limit
+        time.sleep(SECONDS_BETWEEN_LOOKS)

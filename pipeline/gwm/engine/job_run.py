@@ -1,0 +1,124 @@
+"""Runs the units of one job, records them in the manifest, and writes the job's summary."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from gwm.common.console import say, say_once
+from gwm.config import PrepareConfig, SegmentConfig
+from gwm.engine.bottleneck import Clocks, of_stages
+from gwm.engine.executor import Executor, Stages
+from gwm.engine.job import Job
+from gwm.engine.progress import JobProgress, UnitTotals, write_summary
+from gwm.engine.resources import network_stage
+from gwm.formats.manifest import PartWriter, ShardEntry
+from gwm.formats.manifest import totals as sums_of
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import WAITING, Outcome
+from gwm.tracking.mlflow_logger import MlflowLogger
+
+T = TypeVar("T")
+
+SECONDS_BETWEEN_SUMS = 5.0
+"""MLflow takes no value for each of a million units."""
+
+
+@dataclass(slots=True, kw_only=True)
+class JobRun:
+    """A job at work, as `gwm.engine.run.Run.start` gives it."""
+
+    job: Job[Any]
+    logger: MlflowLogger
+    progress: JobProgress
+    executor: Executor
+    totals: UnitTotals = field(default_factory=UnitTotals)
+    entries: Sequence[ShardEntry] = ()
+    """The output's shards, once `sum_up` has listed them."""
+    began: float = field(default_factory=time.monotonic)
+    clocks: Clocks = field(default_factory=Clocks)
+    has_planned: bool = False
+    is_main: bool = True
+    """Whether it makes the command's output. MLflow gets the sums and datasets of no other job."""
+    _stage_seconds: Counter[str] = field(default_factory=Counter)
+    """Those of `units` alone: later steps add theirs to the totals."""
+
+    def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
+        """Runs the stages on the inputs that are still to do, and records each outcome in the ledger and the totals."""
+        config: PrepareConfig | SegmentConfig = self.job.config
+        ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
+
+        def pending() -> Iterable[Any]:
+            """Lists the inputs that are missing now. What has failed in this run is not tried again."""
+            ledger.write()
+            retry, self.has_planned = config.retry_quarantined and not self.has_planned, True
+            known = inputs.take_up(self.job.output, retry=retry)
+            self.totals.plan_anew()
+            left = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
+            return self.progress.counted(self.totals, self._timed(left))
+
+        began_s, cpu_s = time.monotonic(), time.process_time()
+        try:
+            for outcome in self.executor.run(stages, pending):
+                if outcome.entry is not None:
+                    ledger.add(outcome.entry)
+                    self.progress.forget(outcome.entry.unit)
+                elif outcome.reason:
+                    say(
+                        f"gwm: {outcome.source} is skipped, and the next run tries it again: {outcome.reason}."
+                    )
+                for note in outcome.notes:
+                    say_once(note)
+                self.totals.add(outcome)
+                self._stage_seconds.update(outcome.seconds)
+                reached = max(reached, self.totals.units.total())  # a retry begins to count anew
+                self.progress.reach(reached, **self.totals.metrics())
+                if time.monotonic() - sent_s >= SECONDS_BETWEEN_SUMS:
+                    self._send_sums()
+                    if self.executor.on_ray:  # glibc keeps what each of the driver's many threads has freed
+                        pa.system_memory_pool().release_unused()
+                    sent_s = time.monotonic()
+                yield outcome
+        finally:
+            ledger.write()
+            inputs.forget_ledger(self.job.output)
+            self._send_sums()
+            self.clocks.wall_s += time.monotonic() - began_s
+            self.clocks.cpu_s += time.process_time() - cpu_s
+
+    def _timed(self, listed: Iterable[T]) -> Iterator[T]:
+        began_s = time.monotonic()
+        for each in listed:
+            self.clocks.listing_s += time.monotonic() - began_s
+            yield each
+            began_s = time.monotonic()
+
+    def _send_sums(self) -> None:
+        if self.is_main:
+            self.logger.log_metrics(self.totals.metrics(), step=self.totals.units.total())
+
+    def sum_up(self) -> dict[str, Any]:
+        """What the summary says of the output, with what this run and others have added."""
+        self.entries = entries = self.job.output.table()
+        if self.is_main:
+            self.logger.log_dataset(self.job.output.url, entries, context="output")
+        counts = {"gone": self.totals.num_gone, "noai": self.totals.num_noai}
+        counts = {name: count for name, count in counts.items() if count}
+        return {"bytes": self.totals.num_bytes, **counts, "dataset": asdict(sums_of(entries))}
+
+    def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
+        """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""
+        seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
+        seconds.pop(WAITING, None)
+        busy = self._bottleneck()
+        if self.is_main:
+            self.logger.log_bottleneck(busy)
+        return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values, **busy)
+
+    def _bottleneck(self) -> dict[str, Any]:
+        network, place = network_stage(self.job.config)
+        return of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))

@@ -1,0 +1,223 @@
+"""What the flow job and the masks job share when they cut videos and archives into units of work."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import count, pairwise, zip_longest
+from typing import Any, TypeVar
+
+import numpy as np
+
+from gwm.common.errors import NothingToDoError, UnitError
+from gwm.config import DecodeLimits, FrameSelection
+from gwm.engine.stage import failed
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry, checked_url
+from gwm.inputs.files import Contents, read_contents
+from gwm.inputs.kinds import Source
+from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex
+from gwm.media.runs import Numbers, continued
+from gwm.media.video import probe
+from gwm.resume.units import Failure, Input, Outcome, Settled, Status, Unit
+
+T = TypeVar("T")
+U = TypeVar("U", bound=Unit)
+UnitGroup = Sequence[U | Failure | Outcome]
+"""Units that one worker decodes, one after another."""
+Plan = tuple[list[U], list[Failure], Numbers | None]
+"""A video's units, those that have failed already, and where the decoding of each frame begins; without the latter,
+the units are one run."""
+GOLDEN_RATIO = (5**0.5 - 1) / 2
+STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
+
+
+def index_as_begun(
+    source: Source, decode: FrameSelection, output: Dataset, units: Callable[[VideoIndex], Iterable[str]]
+) -> VideoIndex:
+    """A video's index at its true rate. If an earlier version has begun its `units`, it selects the frames of then."""
+    index = sandboxed(decode, probe, source).at_rate(decode.frame_rate)
+    former = replace(index, selects_as_before=True)
+    if not output.record.has_old_times or np.array_equal(index.selected(decode), former.selected(decode)):
+        return index
+    is_begun = any(output.is_done(unit) or output.is_quarantined(unit) for unit in units(former))
+    return former if is_begun else replace(index, is_retimed=True)
+
+
+def revision(index: VideoIndex) -> tuple[str, ...]:
+    """A part of the names of a video's units, where those of earlier versions stand for other frames."""
+    return ("as shown",) * index.is_revised + ("retimed",) * index.is_retimed
+
+
+def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> int:
+    """Removes the units in which an earlier version numbered frames otherwise; returns how many there were."""
+    if not video.is_unchecked:
+        return 0
+    is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
+    failures = [failure for _, own, _ in plans for failure in own]
+    planned = {unit.unit for units, _, _ in plans for unit in units} | {each.unit.unit for each in failures}
+    others = [entry for entry in video.begun if entry.unit not in planned]
+    outdated = [
+        each for each in others if each.source in is_revised and (is_revised[each.source] or not each.is_done)
+    ]
+    output.remove(dict.fromkeys(entry.unit for entry in outdated))
+    unread = {entry.source for entry in others if entry.is_done} - is_revised.keys()
+    unchecked = [failure for failure in failures if failure.unit.source in unread]
+    for failure in unchecked:  # what is done of it stays, and the next run looks again
+        failure.is_passing = True
+    if not unchecked:
+        storage.write_bytes(checked_url(output.url, video.name), b"\n")
+    return len(outdated)
+
+
+def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:
+    """The frames that a video has lost as a unit that has failed: where it is cut off, or FFmpeg shows none."""
+    listed, readable, lost = index.declared_frames, len(index.pts), index.num_undecodable
+    losses = [f"is cut off: it lists {listed} frames and only {readable} can be read"] * (listed > readable)
+    losses += [f"has {lost} frame{'s' * (lost > 1)} that cannot be decoded, beside {readable} that can"] * (
+        lost > 0
+    )
+    return [failed(end, stage, UnitError(f"{end.source} {', and '.join(losses)}"))] if losses else []
+
+
+def clip_spans(num_frames: int, clip_frames: int) -> list[tuple[int, int]]:
+    """[start, stop) of the clips; a remainder under a quarter of a clip is joined to the last one."""
+    starts = list(range(0, num_frames, clip_frames))
+    if len(starts) > 1 and num_frames - starts[-1] < clip_frames / 4:
+        starts.pop()
+    return list(pairwise([*starts, num_frames]))
+
+
+def check_size(source: Source, height_px: int, width_px: int, limits: DecodeLimits) -> None:
+    """UnitError if frames of that size are not to be decoded."""
+    if height_px * width_px > limits.max_pixels:
+        size = f"{height_px} x {width_px} pixels"
+        raise UnitError(f"{source.name} has frames of {size}, more than decode.max_bytes allows")
+
+
+def opened(
+    stage: str,
+    whole: Unit,
+    archive: Source,
+    limits: DecodeLimits,
+    keep_columns: Sequence[str] = (),
+    frames: bool | None = False,
+) -> tuple[Contents, list[Plan[Any]]]:
+    """What an archive holds, and the failure of `whole` if it cannot be read to its end."""
+    contents, failures = Contents([], "", 1), []
+    try:
+        slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
+        contents = sandboxed(
+            replace(limits, timeout_s=limits.timeout_s + slow_s),
+            read_contents,
+            archive,
+            keep_columns,
+            None,
+            limits,
+            frames,
+        )
+        whole.notes = contents.notes
+        if contents.damage:
+            raise UnitError(contents.damage)  # noqa: TRY301
+    except UnitError as error:
+        failures = [failed(whole, stage, error)]
+    return contents, [([], failures, None)] if failures else []
+
+
+def frames_as_begun(begun: Sequence[ShardEntry], frames: bool | None) -> bool | None:
+    """Whether an archive's numbered images are videos: as its shards have them, or else as `frames` says."""
+    done = [entry for entry in begun if entry.num_rows]
+    return any(entry.source.endswith(FRAMES_SUFFIX) for entry in done) if done else frames
+
+
+def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
+    """A video's plan; `video` is the unit that fails where planning raises a UnitError."""
+    try:
+        return plan()
+    except UnitError as error:
+        return [], [failed(video, stage, error)], None
+
+
+def in_runs(
+    stage: str,
+    whole: Unit,
+    plans: Sequence[Plan[U]],
+    settled: Settled,
+    max_units: int | None = None,
+    *,
+    is_ordered: bool = False,
+) -> Iterator[UnitGroup[U]]:
+    """The units of a video or an archive in runs, and counts of those that earlier runs have `settled`.
+
+    Of the others it takes `max_units`, spread evenly; or the first ones of each plan if that `is_ordered`, which then
+    are decoded one by one. What comes first also counts the input, `whole`.
+    """
+    plans = plans or [
+        ([], [failed(whole, stage, NothingToDoError("it contains no file that this command reads"))], None)
+    ]
+    failures: list[Failure] = [failure for _, own, _ in plans for failure in own]
+    every: list[Unit] = [
+        *(unit for units, _, _ in plans for unit in units),
+        *(each.unit for each in failures),
+    ]
+    for unit in every:
+        unit.keys, unit.versions, unit.video_units = whole.keys, whole.versions, len(every)
+    by_turns: Iterator[tuple[Unit | None, ...]] = zip_longest(
+        *spread([units if is_ordered else spread(units) for units, _, _ in plans])
+    )
+    wanted: set[str] = {
+        *[unit.unit for turn in by_turns for unit in turn if unit and unit.unit not in settled][:max_units]
+    }
+    failures = [failure for failure in failures if failure.unit.unit not in settled]
+    known: list[tuple[Status, int]] = [settled[unit.unit] for unit in every if unit.unit in settled]
+    counts: list[Outcome] = [*_counts(whole.source, known)]
+    own: list[Unit] = [
+        *(unit for unit in every if unit.unit in wanted),
+        *(failure.unit for failure in failures),
+    ]
+    if own:
+        own[0].input_units = len(own) + len(known)
+    else:
+        counts[0].num_inputs, counts[0].input_units = 1, len(known)
+    for units, _, keyframes in plans:
+        taken = [unit for unit in units if unit.unit in wanted]
+        yield from ([unit] for unit in taken) if is_ordered else _runs(taken, keyframes)
+    yield from ([failure] for failure in failures)
+    yield from ([each] for each in counts)
+    if whole.notes:
+        yield [Outcome(status="skipped", source=whole.source, num_units=0, notes=whole.notes)]
+
+
+def spread(items: Sequence[T]) -> list[T]:
+    """The items in an order of which every beginning is spread over all; the last, of another length, stays last."""
+    places: dict[int, None] = {}
+    for step in count():
+        if len(places) >= len(items) - 1:
+            break
+        places[int((0.5 + step * GOLDEN_RATIO) % 1 * (len(items) - 1))] = None
+    return [*(items[place] for place in places), *items[-1:]]
+
+
+def _runs(units: list[Any], keyframes: Numbers | None) -> Iterator[list[Any]]:
+    """Groups units for the workers that decode them. With `keyframes`, they are clips or chunks of one video."""
+    if keyframes is None:
+        yield from [units] if units else []
+        return
+    spans = [(unit.frame_index[0], unit.frame_index[-1] + 1) for unit in units]
+    run = []
+    for unit, goes_on in zip(
+        units, continued(spans, [unit.window_start for unit in units], keyframes), strict=True
+    ):
+        unit.is_continued = goes_on
+        run.append(unit)
+        if not goes_on:
+            yield run
+            run = []
+
+
+def _counts(source: str, settled: Sequence[tuple[Status, int]]) -> Iterator[Outcome]:
+    """One outcome for each status, which counts the units that have it."""
+    for status in STATUSES:
+        if errors := [num_errors for other, num_errors in settled if other == status]:
+            yield Outcome(status=status, source=source, num_units=len(errors), num_errors=sum(errors))

@@ -1,0 +1,306 @@
+"""A command's progress where others can see it: progress.json beside its results, and Ray's metrics."""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import Any, Literal
+
+from gwm.common.console import Field, Progress, Rate, say_once, version
+from gwm.common.local_ray import is_running
+from gwm.engine.job import Job
+from gwm.io import storage
+from gwm.io.storage import write_json
+from gwm.resume.units import Input, Outcome
+
+RATED = ("rows", "bytes", "steps", "images")
+
+
+def write_summary(
+    job: Job[Any], *, counts: Mapping[str, int], seconds: Mapping[str, float], **extra: Any
+) -> dict[str, Any]:
+    """Writes and returns summary.json; a job that does a part keeps a copy under that part's name.
+
+    `counts` are units done, skipped and quarantined; `seconds` has one entry for each stage, and `total` for
+    the wall clock, by which the rates are taken.
+    """
+    units = {"done": 0, "skipped": 0, "quarantined": 0} | dict(counts)
+    summary = {
+        "command": job.command,
+        "version": version(),
+        "fingerprint": job.fingerprint,
+        "output": job.output.url,
+        **({"part": job.part} if job.part else {}),
+        "units": units,
+        **extra,
+        "seconds": {stage: round(value, 3) for stage, value in seconds.items()},
+        "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
+    }
+    for name in {"summary.json", _of_part("summary.json", job.part)}:
+        write_json(storage.join(job.output.url, name), summary)
+    return summary
+
+
+def _of_part(name: str, part: str | None) -> str:
+    """The name of a job's own file: `summary-3-of-8.json`."""
+    return name if part is None else name.replace(".", f"-{part.replace('/', '-of-')}.")
+
+
+def _rates(values: Mapping[str, Any], seconds: float) -> dict[str, float]:
+    counted = {name: values[name] for name in ("units", *RATED) if isinstance(values.get(name), int | float)}
+    return {f"{name}_per_s": round(value / seconds, 3) for name, value in counted.items() if seconds > 0}
+
+
+@dataclass(slots=True)
+class UnitTotals:
+    """Counts of units by status, rows and bytes written, and seconds by stage (summed over workers)."""
+
+    units: Counter[str] = field(default_factory=Counter)
+    """Under done, skipped and quarantined."""
+    num_inputs: int = 0
+    """Inputs that were planned: an input's first row counts it."""
+    input_units: int = 0
+    """Units that these inputs have."""
+    num_rows: int = 0
+    num_pairs: int = 0
+    """Pairs of frames with flow."""
+    num_bytes: int = 0
+    num_errors: int = 0
+    """Images without a mask."""
+    num_gone: int = 0
+    """Inputs of earlier runs that are there no more."""
+    seconds: Counter[str] = field(default_factory=Counter)
+    num_noai: int = 0
+    """Images of this run whose servers have opted out."""
+
+    def add(self, outcome: Outcome) -> None:
+        """Adds what became of a unit."""
+        self.units[outcome.status] += outcome.num_units
+        self.num_inputs += outcome.num_inputs
+        self.input_units += outcome.input_units
+        self.num_errors += outcome.num_errors
+        self.num_noai += outcome.num_noai
+        self.num_gone += outcome.num_gone
+        self.num_pairs += outcome.num_pairs
+        self.seconds.update(outcome.seconds)
+        if outcome.entry is not None:
+            self.num_rows += outcome.entry.num_rows
+            self.num_bytes += outcome.entry.num_bytes
+
+    def plan_anew(self) -> None:
+        """Forgets what planning counts, before all inputs are planned again: what was done counts as skipped there."""
+        done = self.units["done"]
+        self.units = Counter({"done": done, "skipped": -done} if done else {})
+        self.num_inputs = self.input_units = self.num_errors = self.num_gone = 0
+
+    def metrics(self) -> dict[str, float]:
+        """The sums so far, as tracked over time."""
+        units = {f"units_{status}": float(max(0, count)) for status, count in self.units.items()}
+        errors = {"errors": float(self.num_errors)} if self.num_errors else {}
+        return {"rows": float(self.num_rows), "bytes": float(self.num_bytes)} | errors | units
+
+    def progress(self) -> dict[str, int]:
+        """What is needed to say how far a job is: units by outcome, and how many its inputs have so far."""
+        units = {status: max(0, self.units[status]) for status in ("done", "skipped", "quarantined")}
+        counts = {f"units_{status}": number for status, number in units.items()}
+        return counts | {"inputs": self.num_inputs, "input_units": self.input_units}
+
+
+ROWS_OF = {"prepare": "frames", "segment": "images"}
+"""What the rows of a command's shards are."""
+COUNTERS = {
+    "gwm_frames": "Frames written with their flow.",
+    "gwm_pairs": "Pairs of frames whose flow was written.",
+    "gwm_images": "Images and frames whose masks were written.",
+    "gwm_bytes": "Bytes of shards written.",
+    "gwm_units": "Units of work by outcome: done, skipped, quarantined.",
+    "gwm_stage_seconds": "Time that workers spent in a stage.",
+}
+GAUGES = {
+    "gwm_progress": "Units of work that the running command has finished.",
+    "gwm_progress_total": "Units of work that the running command has in all, where that is known.",
+    "gwm_loss": "Training loss of the latest logged step.",
+}
+LABELS = {"gwm_units": ("command", "status"), "gwm_stage_seconds": ("command", "stage")}
+
+
+class JobMetrics:
+    """Counters and gauges of one command on its driver; without a running Ray they are not kept."""
+
+    def __init__(self, command: str) -> None:
+        self._command = command
+        self._counted: dict[tuple[str, ...], float] = {}
+        self._counters: dict[str, Any] = {}
+        self._gauges: dict[str, Any] = {}
+        if is_running():
+            from ray.util.metrics import Counter, Gauge
+
+            self._counters = {
+                name: Counter(name, text, LABELS.get(name, ("command",))) for name, text in COUNTERS.items()
+            }
+            self._gauges = {name: Gauge(name, text, ("command",)) for name, text in GAUGES.items()}
+
+    def count(self, totals: UnitTotals) -> None:
+        """Adds what the sums have grown by since the last call."""
+        if not self._counters:
+            return
+        rows = f"gwm_{ROWS_OF[self._command]}"
+        self._add(rows, totals.num_rows)
+        self._add("gwm_pairs", totals.num_pairs)
+        self._add("gwm_bytes", totals.num_bytes)
+        for status, number in totals.units.items():
+            self._add("gwm_units", number, status=status)
+        for stage, seconds in totals.seconds.items():
+            self._add("gwm_stage_seconds", seconds, stage=stage)
+
+    def show(self, **values: float | None) -> None:
+        """Sets gauges by their names without the prefix; those of no value stay as they are."""
+        for name, value in values.items():
+            if self._gauges and value is not None:
+                self._gauges[f"gwm_{name}"].set(value, {"command": self._command})
+
+    def _add(self, name: str, total: float, **label: str) -> None:
+        key = (name, *label.values())
+        grown = total - self._counted.get(key, 0)
+        if grown > 0:
+            self._counters[name].inc(grown, {"command": self._command, **label})
+            self._counted[key] = total
+
+
+STAGES = {
+    "prepare": "optical flow",
+    "train": "training",
+    "adapt": "learning",
+    "segment": "masks",
+    "evaluate": "scores",
+}
+"""What a command's progress is called on the screen."""
+PROGRESS_FILE = "progress.json"
+PROGRESS_FILES = re.compile(r"progress(-\d+-of-\d+)?\.json")
+"""Jobs that share the inputs (`part=`) each have one of their own."""
+SECONDS_BETWEEN_FILES = 10.0
+
+
+State = Literal["running", "finished"]
+"""A run that failed or was killed stays `running` and falls silent: what ended it may be the storage itself."""
+
+
+def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
+    """About how many units all inputs have: as many each as those have that were planned so far."""
+    return round(input_units * inputs_in_all / max(1, num_inputs))
+
+
+class JobProgress(Progress):
+    """Progress that is also written into the command's output every few seconds, for `gwm status`.
+
+    Where the command has units, `counted` says about how many there are. A job that does a `part` of the inputs, as
+    3/8, has a file of its own.
+    """
+
+    def __init__(
+        self,
+        command: str,
+        output: str,
+        *,
+        unit: str,
+        total: int | None = None,
+        part: str | None = None,
+    ) -> None:
+        super().__init__(STAGES.get(command, command), unit=unit, total=total)
+        self._command = command
+        self._url = storage.join(output, _of_part(PROGRESS_FILE, part))
+        self._totals: UnitTotals | None = None
+        self._num_inputs: int | None = None
+        self._photographs_each = 0.0
+        """In a unit, where all that is to do are photographs."""
+        self._metrics = JobMetrics(command)
+        self.is_last = True
+        """Whether the output is finished when this progress ends."""
+        self.frames_were_asked = False
+        """Whether the user has said that folders of pictures are videos, and so need not be told."""
+
+    def __enter__(self) -> "JobProgress":
+        super().__enter__()
+        self._metrics.show(progress_total=self._total)
+        self._write("running")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        super().__exit__(kind, error, trace)
+        if kind is None:
+            self._write("finished" if self.is_last else "running")
+
+    def write_finished(self) -> None:
+        """Marks the output as finished without showing any progress."""
+        self._done = self._total or 0
+        self._write("finished")
+
+    def reach(self, done: int, **fields: Field) -> None:
+        """Sets the number of units done, as a resumed training does."""
+        if self._totals is not None and self._num_inputs is not None:
+            self._total = max(
+                done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
+            )
+        if self._totals is not None and not self._totals.units["done"]:
+            self._rate = Rate()  # what earlier runs have done says nothing of the time left
+        super().reach(done, **fields)
+        loss = fields.get("loss")
+        self._metrics.show(
+            progress=done, progress_total=self._total, loss=loss if isinstance(loss, float) else None
+        )
+        if self._totals is not None:
+            self._metrics.count(self._totals)
+        if time.monotonic() - self._written >= SECONDS_BETWEEN_FILES:
+            self._write("running")
+
+    def counted(self, totals: UnitTotals, inputs: Iterable[Input | Outcome]) -> Iterator[Input | Outcome]:
+        """The inputs of a job as they are listed; once all are, it is known how many there are.
+
+        `totals` count what is done of them. Where the stages run again, the first listing counts.
+        """
+        self._totals = totals
+        num_inputs, kinds, num_photographs, folder = 0, Counter[str](), 0, ""
+        for each in inputs:
+            if isinstance(each, Input):
+                kinds[each.sources[0].kind] += each.num_chunks
+                num_photographs += len(each.sources)
+                folder = each.name if each.sources[0].kind == "frames" else folder
+            num_inputs += 1 if isinstance(each, Input) else each.num_inputs
+            yield each
+        if self._num_inputs is None:
+            self._photographs_each = num_photographs / kinds["image"] if {*kinds} == {"image"} else 0.0
+            self._num_inputs = num_inputs
+            if folder and not self.frames_were_asked:
+                count = "a folder" if kinds["frames"] == 1 else f"{kinds['frames']:,} folders"
+                say_once(
+                    f"gwm: {count} of numbered images counted as a video ({folder}); frames=false reads them as still "
+                    "images."
+                )
+
+    def _counted_as(self) -> tuple[float, str] | None:
+        """A clip or a chunk as its frames or photographs: by their number, or as many as those had that are done."""
+        if self._totals is None:
+            return super()._counted_as()
+        if self._photographs_each:
+            return self._photographs_each, "photographs"
+        num_done = self._totals.units["done"]
+        return (self._totals.num_rows / num_done, "frames") if num_done else None
+
+    def _write(self, state: State) -> None:
+        self._written = time.monotonic()
+        values = {
+            "command": self._command,
+            "state": state,
+            "unit": self._unit,
+            "done": self._done,
+            "total": self._total,
+            "seconds": round(self._written - self._began, 3),
+            "updated": round(time.time(), 3),
+            **self._pace(),
+        }
+        totals = {} if self._totals is None else self._totals.progress()
+        write_json(self._url, values | totals | {"shown": self._fields})

@@ -1,0 +1,95 @@
+"""Carries `Progress.within_unit` from Ray's workers to the driver, which otherwise sees only units that have ended.
+
+The reports pass through the job's `SharedState` actor. They are best effort.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from threading import Event, Lock, Thread
+from uuid import uuid4
+
+import ray
+
+from gwm.common.console import Progress
+from gwm.engine.shared_state import shared_state
+
+SECONDS_BETWEEN_REPORTS = 2.0
+"""A unit that is done sooner, as on a GPU, reports nothing once the stages are under way."""
+STARTING_S = 60.0
+"""For so long quick units report too: they may wait for workers that are yet to start."""
+TIMEOUT_S = 10.0
+
+_sent_s = -math.inf
+"""When this process last reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProgressRelay:
+    """The reports of one pass through the stages; it travels to their workers."""
+
+    name: str = field(default_factory=lambda: uuid4().hex)
+    began_s: float = field(default_factory=time.time)
+
+    @contextmanager
+    def sending(self) -> Iterator[Callable[[], bool]]:
+        """In a worker, around its work on a unit; yields a function that tells whether anything was reported.
+
+        A unit without a name is reported under the worker's, until it ends.
+        """
+        context = ray.get_runtime_context()
+        worker, has_sent = context.get_actor_id() or context.get_task_id(), False
+        quiet_since_s = -math.inf if time.time() - self.began_s < STARTING_S else time.monotonic()
+
+        def put(fraction: float, unit: str) -> None:
+            with suppress(Exception):
+                ray.get(shared_state().report.remote(self.name, unit or worker, fraction), timeout=TIMEOUT_S)
+
+        def send(fraction: float, unit: str) -> None:
+            global _sent_s
+            nonlocal has_sent
+            if time.monotonic() - max(_sent_s, quiet_since_s) >= SECONDS_BETWEEN_REPORTS:
+                _sent_s, has_sent = time.monotonic(), True
+                put(fraction, unit)
+
+        Progress.relay = send
+        try:
+            yield lambda: has_sent
+        finally:
+            Progress.relay = None
+            if has_sent:
+                put(0.0, "")
+
+    def announce_worker(self) -> None:
+        """In a worker with a network: notes that Ray has placed it."""
+        with suppress(Exception):
+            shared_state().add_worker.remote(self.name)
+
+    def has_worker(self) -> bool:
+        """Whether any worker was announced."""
+        return bool(ray.get(shared_state().has_worker.remote(self.name), timeout=TIMEOUT_S))
+
+    @contextmanager
+    def receiving(self) -> Iterator[Callable[[], None]]:
+        """On the driver. Yields what to call before a result is counted: no report of its unit may come after that."""
+        is_over, lock, state = Event(), Lock(), shared_state()
+
+        def receive() -> None:
+            with lock, suppress(Exception):
+                for unit, fraction in ray.get(
+                    state.take_reports.remote(self.name), timeout=TIMEOUT_S
+                ).items():
+                    if not is_over.is_set():
+                        Progress.within_unit(fraction, unit)
+
+        def keep_receiving() -> None:
+            while not is_over.wait(SECONDS_BETWEEN_REPORTS / 2):
+                receive()
+
+        Thread(target=keep_receiving, name="gwm-reports", daemon=True).start()
+        try:
+            yield receive
+        finally:
+            is_over.set()

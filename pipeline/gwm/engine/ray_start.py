@@ -1,0 +1,217 @@
+"""Ray's start, in a cluster or on this machine, and its settings."""
+
+import contextlib
+import logging
+import os
+import signal
+import socket
+import sys
+import tempfile
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.data import DataContext
+from ray.exceptions import RayError
+from ray.job_config import JobConfig
+
+from gwm.common import local_ray
+from gwm.common.errors import GwmError
+from gwm.common.placement import ClusterPlacement
+from gwm.common.torch_setup import SPIN_COUNT, usable_gpus
+from gwm.engine.failures import LOCAL_ENVIRONMENT, set_data_context
+from gwm.io import config_paths
+from gwm_model.config import BACKBONE_VARIABLE, RAFT_VARIABLE
+from gwm_model.errors import first_line
+
+CONNECT_TIMEOUT_S = 10.0
+LOGGERS = ("ray.data", "ray.train")
+JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""Ray sets it in a job that runs on the cluster; its workers have the job's environment."""
+
+NO_DASHBOARD: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1}
+"""Arguments of ray.init for a local Ray that asks nobody outside this machine.
+
+Without a dashboard, Ray still starts the dashboard's process, for nothing but statistics of usage. Even where these are
+off, it asks the metadata addresses of clouds in which of them it runs. Ray goes on without the process where it cannot
+have its port, and there is no port -1.
+"""
+
+LONGEST_TMPDIR = 36
+"""Characters: Ray makes sockets some folders below it, and Linux allows 107 for a socket's path."""
+
+
+class _Job(JobConfig):
+    """A job whose workers look for modules where this process does.
+
+    Ray adds the current folder, and before all others: a user's `gwm.py` there would be executed instead of ours. The
+    only public way to keep it out is a `working_dir`, which moves the workers to another folder.
+    """
+
+    def _serialize(self) -> str:
+        own = {str(Path(folder).absolute()) for folder in sys.path}
+        self._py_driver_sys_path = [folder for folder in self._py_driver_sys_path if folder in own]
+        return super()._serialize()
+
+
+@contextlib.contextmanager
+def using_ray(at: ClusterPlacement) -> Iterator[None]:
+    """Ray with gwm's settings. A program that uses Ray itself gets its own back afterwards; Ray goes on running."""
+    loggers = {logger: ([*logger.handlers], logger.propagate) for logger in map(logging.getLogger, LOGGERS)}
+    connect(at)
+    with DataContext.current(DataContext.get_current().copy()), warnings.catch_warnings():
+        start_ray(at)
+        try:
+            yield
+        finally:
+            for logger, (handlers, propagate) in loggers.items():
+                logger.propagate = propagate
+                for handler in handlers:
+                    logger.addHandler(handler)
+
+
+def start_ray(at: ClusterPlacement) -> None:
+    """`connect`, and gwm's settings of Ray Data and of Ray's loggers, which stay."""
+    connect(at)
+    set_data_context(DataContext.get_current(), at.no_progress_timeout_s)
+    for name in LOGGERS:
+        silence(name)
+
+
+def connect(at: ClusterPlacement) -> None:
+    """Joins the cluster at `at.address` or RAY_ADDRESS, or starts a local Ray; a running one is used as it is.
+
+    Raises GwmError where the cluster does not answer.
+    """
+    if not ray.is_initialized():
+        cluster = at.address or os.environ.get("RAY_ADDRESS")
+        # Ray's C++ core writes warnings about its own internals to the terminal; its log files stay complete.
+        os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")
+        on_terminate = signal.getsignal(signal.SIGTERM)
+        with _stderr_kept_back():
+            if cluster:
+                _join(cluster)
+            else:
+                _start_local()
+        if callable(on_terminate):
+            # ray.init takes SIGTERM for itself; the command line's handler says that a rerun continues.
+            signal.signal(signal.SIGTERM, on_terminate)
+
+
+def machines() -> list[dict[str, float]]:
+    """What each machine of the running cluster has, as Ray names and counts it."""
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    return [node["Resources"] for node in nodes if node["Alive"]]
+
+
+def silence(name: str) -> None:
+    """Takes a logger off the terminal; its log file stays."""
+    logger = logging.getLogger(name)
+    for handler in list(logger.handlers):
+        if isinstance(handler, logging.StreamHandler) and not isinstance(handler, logging.FileHandler):
+            logger.removeHandler(handler)
+    logger.propagate = False
+
+
+def _join(cluster: str) -> None:
+    _check_answers(cluster)
+    variables = _spin_waits() | ({} if JOB_VARIABLE in os.environ else _weights_for_workers())
+    try:
+        ray.init(
+            address=cluster,
+            job_config=_Job(),
+            runtime_env={"env_vars": variables} if variables else None,  # its machines do not inherit them
+            log_to_driver=False,
+            logging_level=logging.WARNING,
+        )
+    except (RayError, ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
+        raise GwmError(f"Cannot join the Ray cluster at {cluster}: {first_line(error)}.") from error
+
+
+def _spin_waits() -> dict[str, str]:
+    """How the workers' idle threads wait: as this process says, or else briefly; nothing where the job has said it."""
+    names = ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")
+    if any(f'"{name}"' in os.environ.get(JOB_VARIABLE, "") for name in names):
+        return {}
+    return {name: os.environ[name] for name in names if name in os.environ} or {names[0]: str(SPIN_COUNT)}
+
+
+def _weights_for_workers() -> dict[str, str]:
+    """The variables that name weights, with absolute paths: workers have folders of their own."""
+    named = {name: os.environ.get(name) for name in (BACKBONE_VARIABLE, RAFT_VARIABLE)}
+    found = {name: config_paths.absolute_weights(weights) for name, weights in named.items() if weights}
+    os.environ.update(found)
+    return found
+
+
+def _check_answers(cluster: str) -> None:
+    """Raises GwmError where nothing listens; Ray itself would try for minutes and then end the process."""
+    host, _, port = cluster.rsplit("/", 1)[-1].rpartition(":")
+    if not port.isdigit():
+        return
+    try:
+        socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise GwmError(f"Cannot join the Ray cluster at {cluster}: {reason}.") from error
+
+
+def _start_local() -> None:
+    local_ray.keep_ray_to_this_machine(None)
+    _weights_for_workers()
+    for name, value in LOCAL_ENVIRONMENT.items():
+        os.environ.setdefault(name, value)
+    # Ray says that there is no such port.
+    logging.getLogger("ray._private.services").addFilter(
+        lambda record: not isinstance(record.msg, OverflowError)
+    )
+    try:
+        ray.init(
+            address="local",
+            job_config=_Job(),
+            num_gpus=usable_gpus(),  # Ray would count those, too, that torch cannot use
+            **NO_DASHBOARD,
+            **_short_folder(),
+            log_to_driver=False,
+            logging_level=logging.WARNING,
+        )
+    except Exception as error:
+        if "AF_UNIX" in str(error):
+            raise GwmError(
+                "RAY_TMPDIR is too long for Ray's sockets: name a folder with a shorter path."
+            ) from error
+        if "timed out" not in str(error):  # Ray raises a bare Exception for it
+            raise
+        raise GwmError(
+            "Ray did not start in time; this machine may be too busy. Run the command again later."
+        ) from error
+    local_ray.is_own = True
+
+
+def _short_folder() -> dict[str, Any]:
+    """Arguments of ray.init where TMPDIR is too long for its sockets, as in jobs of Slurm; large data stays there."""
+    folder = tempfile.gettempdir()
+    if len(os.fsencode(folder)) <= LONGEST_TMPDIR or "RAY_TMPDIR" in os.environ:
+        return {}
+    return {"_temp_dir": "/tmp/ray", "object_spilling_directory": folder}  # noqa: S108
+
+
+@contextlib.contextmanager
+def _stderr_kept_back() -> Iterator[None]:
+    """Keeps what Ray's C++ core prints while it starts, and shows it only if the start fails."""
+    shown = os.dup(2)
+    with tempfile.TemporaryFile() as kept:
+        os.dup2(kept.fileno(), 2)
+        try:
+            yield
+        except GwmError:
+            raise
+        except Exception:
+            kept.seek(0)
+            os.write(shown, kept.read())
+            raise
+        finally:
+            os.dup2(shown, 2)
+            os.close(shown)

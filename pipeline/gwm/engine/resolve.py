@@ -1,0 +1,95 @@
+"""Turns a config into a `Job`: absolute paths, devices, and the settings that an existing output keeps."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from gwm.common.console import say_once
+from gwm.common.fingerprint import Scalar, result_values
+from gwm.common.local_ray import is_one_machine
+from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.engine.job import Job
+from gwm.engine.resources import network_stage, torch_device, with_devices
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model, check_precision, with_shared_weights
+from gwm.formats.record import DatasetRecord
+from gwm.inputs.archives import ALL_FIELDS
+from gwm.inputs.kinds import Source
+from gwm.io import config_paths, storage
+from gwm.media.value_range import value_range
+from gwm.resume.moves import with_moved_files
+
+Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
+Inference = TypeVar("Inference", SegmentConfig, EvaluateConfig)
+
+
+def resolve(
+    command: str,
+    config: Config,
+    existing: DatasetRecord | None,
+    contents: Mapping[str, Scalar] | None = None,
+    *,
+    has_network: bool = True,
+    model: Model | None = None,
+    sources: Iterable[Source] = (),
+) -> Job[Config]:
+    """Makes the job of a config, and writes nothing; GwmError if the devices that it asks for are missing.
+
+    `existing` is the dataset.json of its output, if there is one. `contents` are digests of the files that the config
+    names, such as a model: they decide the result too.
+    """
+    config = with_original_decoding(config, sources, existing)
+    values = {**result_values(config), **(contents or {})}
+    if existing is not None:
+        if values.get("decode.tar_field") == ALL_FIELDS and not existing.has_samples:
+            del values["decode.tar_field"]
+        values = with_moved_files(values, existing)
+    return Job(
+        command=command,
+        config=config_paths.with_absolute_paths(with_devices(config) if has_network else config),
+        output=Dataset(url=storage.absolute(config.output)),
+        values=values,
+        model=model,
+    )
+
+
+def with_original_decoding(
+    config: Config, sources: Iterable[Source], existing: DatasetRecord | None
+) -> Config:
+    """Fills in the `decode` options that the config leaves open, as an existing output had them in its first run.
+
+    For a new output, it measures which values are black and white in inputs with more than 8 bits.
+    """
+    if isinstance(config, TrainConfig):  # it reads flow shards, and decodes no input
+        return config
+    decode: Any = config.decode
+    if existing:
+        tar_field, skip_noai = existing.text("decode.tar_field"), decode.skip_noai
+        if not existing.has_samples:
+            tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
+        decode = replace(decode, tar_field=decode.tar_field or tar_field, skip_noai=skip_noai)
+        decode = existing.list_options(decode) if existing.knows_layouts else decode
+    if not decode.value_range and (
+        found := existing.value_range if existing else value_range(sources, decode)
+    ):
+        black, white = found
+        say_once(
+            f"gwm: in images with more than 8 bits, {black:g} is black and {white:g} is white (decode.value_range)."
+        )
+        decode = replace(decode, value_range=(black, white))
+    return replace(config, decode=decode)
+
+
+def check_job_precision(job: Job[Any]) -> None:
+    """Raises a GwmError if the job's model cannot run at its `precision` on its workers' device."""
+    if job.model is not None:
+        check_precision(job.config.precision, job.model, torch_device(network_stage(job.config)[1]))
+
+
+def for_workers(job: Job[Inference]) -> Job[Inference]:
+    """The job as workers get it: on a cluster, with the driver's copy of weights that the model does not contain."""
+    if is_one_machine(job.config.placement) or (job.model is not None and not job.model.needs_anchors):
+        return job
+    return replace(
+        job, config=replace(job.config, merge=with_shared_weights(job.config.merge, job.output.url))
+    )

@@ -1,0 +1,246 @@
+"""Which CPUs and GPUs the workers of each stage get. It is found out when a command begins."""
+
+import logging
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+import joblib
+
+from gwm.common import local_ray
+from gwm.common.console import say_once
+from gwm.common.errors import GwmError, as_gwm_error
+from gwm.common.local_ray import is_one_machine
+from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement, WorkerPlacement
+from gwm.common.torch_setup import usable_gpus
+from gwm.config import Device, SegmentConfig, TrainConfig
+from gwm_model.config import RAFT_VARIABLE
+
+if TYPE_CHECKING:
+    from gwm_model.flow.raft_weights import RaftName
+
+T = TypeVar("T")
+Machines = Sequence[Mapping[str, float]]
+"""CPU and GPU of each, as Ray names and counts them."""
+Config = TypeVar("Config")
+"""Of a command; one stage in its `placement` has a network."""
+
+MAX_TRAINING_CPUS = 8
+"""For each training worker."""
+MAX_CPUS_BESIDE_A_GPU = 4
+"""For the threads that decode and encode beside a network; never more than half of the machine's. A worker of
+`segment_images` has one, because other stages do that for it."""
+WORKERS_OF_A_GPU = {"estimate_flow": 2, "see_photographs": 4, "segment_images": 4, "score_sequence": 4}
+"""At most, by stage: while one works on its CPUs, another one computes. Flow takes a third as long to encode as to
+compute. Counted on a CPU, the tensors of a worker take 1 GB for masks and 2 GB for flow."""
+CPUS_OF_A_WORKER = 2
+"""At least, where several workers share a GPU."""
+
+
+def with_devices(config: Config) -> Config:
+    """The configuration with CPUs and GPUs for the workers that have the network, where `placement` names none.
+
+    On a cluster that lacks the machines by which to decide, it waits for the first one. GwmError if this machine is the
+    only one, and can never hold the workers.
+    """
+    command: Any = config
+    name, place = network_stage(command)
+    at = ClusterPlacement(address=command.placement.address)
+    machines, is_alone = machines_at(at), is_one_machine(at)
+    if not is_alone and place.num_gpus is None:
+        machines = _with_first_machine(machines, command.device, command.placement)
+    num_gpus = _gpus_for_each(place.num_gpus, command.device, machines, is_alone=is_alone)
+    if num_gpus and isinstance(place, StagePlacement) and place.num_gpus is place.num_actors is None:
+        num_gpus /= _workers_of_a_gpu(WORKERS_OF_A_GPU[name], place.num_cpus, machines)
+    num_cpus = place.num_cpus
+    if num_cpus is None and isinstance(config, TrainConfig):
+        num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines)
+    elif num_cpus is None:
+        only_predicts = isinstance(config, SegmentConfig)
+        num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus and not only_predicts else 1.0
+    place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
+    if is_alone and isinstance(place, StagePlacement):
+        _refuse_to_fill(place, machines)
+    if is_alone and isinstance(config, TrainConfig):
+        _refuse_too_many(config.num_workers, place, machines)
+    changed: dict[str, Any] = {name: place}
+    result: Config = replace(command, placement=replace(command.placement, **changed))
+    return result
+
+
+def say_device(config: Any) -> None:
+    """Says where a placed configuration computes; once, for the demo runs several commands."""
+    _, place = network_stage(config)
+    if place.num_gpus is None:
+        return  # it was not placed, for it needs no network
+    machines = machines_at(ClusterPlacement(address=config.placement.address))
+    resource = "GPU" if place.num_gpus else "CPU"
+    number, has_gpus = _sum(machines, resource), _sum(machines, "GPU") > 0
+    hint = " (device=cpu uses the CPUs)" if place.num_gpus else ""
+    if not has_gpus:
+        hint = "; no GPU was found (device=cuda requires one)"
+    if not number:
+        say_once(f"gwm: computing on {resource}s, once the Ray cluster has any.", logging.INFO)
+        return
+    say_once(f"gwm: computing on {number:g} {resource}{'' if number == 1 else 's'}{hint}.", logging.INFO)
+
+
+def num_cpus_at(at: ClusterPlacement) -> float:
+    """CPUs of all machines that a command computes on."""
+    return _sum(machines_at(at), "CPU")
+
+
+def flow_network(on_gpu: bool) -> "RaftName":
+    """The network for flow that somebody waits for: the better one on a GPU, and on CPUs the one three times as fast.
+
+    Where GWM_RAFT_WEIGHTS names weights, it is theirs; GwmError if they are of neither.
+    """
+    weights = os.environ.get(RAFT_VARIABLE)
+    if not weights:
+        return "raft_large" if on_gpu else "raft_small"
+    from gwm_model.flow.raft_weights import network_of
+    from gwm_model.networks.weights import WeightsError  # torchvision takes seconds to import
+
+    with as_gwm_error(WeightsError, RAFT_VARIABLE):
+        return network_of(weights)
+
+
+def network_stage(config: Any) -> tuple[str, WorkerPlacement]:
+    """The name and the placement of a command's stage with a network."""
+    stages = {field.name: getattr(config.placement, field.name) for field in fields(config.placement)}
+    return next((name, place) for name, place in stages.items() if isinstance(place, WorkerPlacement))
+
+
+def machines_at(at: ClusterPlacement) -> Machines:
+    """This machine, where there is no other; else those that the Ray cluster has now, which is joined for it."""
+    if is_one_machine(at):
+        return [{"CPU": joblib.cpu_count(), "GPU": usable_gpus()}]
+    from gwm.engine import ray_start
+
+    ray_start.connect(at)
+    return ray_start.machines()
+
+
+def _with_first_machine(machines: Machines, device: Device, placement: object) -> Machines:
+    """A cluster's machines, once there is one of the kind that `device` asks for."""
+    if _sum(machines, "GPU") or (device != "cuda" and _sum(machines, "CPU")) or device == "cpu":
+        return machines
+    from gwm.engine import ray_start, waiting
+
+    default_s = ClusterPlacement().no_progress_timeout_s
+    waiting.wait_for_first_machine(device, getattr(placement, "no_progress_timeout_s", default_s))
+    return ray_start.machines()
+
+
+def _gpus_for_each(stated: float | None, device: Device, machines: Machines, *, is_alone: bool) -> float:
+    """GPUs of each worker that shares none: as stated, else one where there are any and `device` allows it.
+
+    GwmError where this machine is the only one, and has none.
+    """
+    are_there = _sum(machines, "GPU") > 0
+    wanted = float(device == "cuda" or (device == "auto" and are_there)) if stated is None else stated
+    if wanted and not are_there and is_alone:
+        import torch  # takes seconds, and a command with nothing to do needs none
+
+        asked = "device=cuda" if stated is None else f"num_gpus={stated:g}"
+        raise GwmError(f"{asked}, but torch {torch.__version__} finds no GPU on this machine.")
+    return wanted
+
+
+def _sum(machines: Machines, resource: str) -> float:
+    return sum(machine.get(resource, 0) for machine in machines)
+
+
+def _workers_of_a_gpu(at_most: int, stated_cpus: float | None, machines: Machines) -> int:
+    """Workers that share a GPU, 1, 2 or 4, so that Ray counts their shares exactly; they take half of its CPUs."""
+    room = _cpus_of_each_gpu(machines) / 2 / (stated_cpus or CPUS_OF_A_WORKER)
+    return next(count for count in (4, 2, 1) if count <= min(at_most, max(1, room)))
+
+
+def _cpus_beside_gpus(num_gpus: float, machines: Machines) -> float:
+    """CPUs of a worker with so many GPUs, or with a part of one."""
+    half = int(num_gpus * _cpus_of_each_gpu(machines) / 2)
+    return float(max(1, min(MAX_CPUS_BESIDE_A_GPU, half)))
+
+
+def _cpus_of_each_gpu(machines: Machines) -> float:
+    """CPUs for each GPU, on the machine that has the fewest."""
+    return min(
+        (machine.get("CPU", 0) / machine["GPU"] for machine in machines if machine.get("GPU")), default=0
+    )
+
+
+def _cpus_for_training(num_workers: int, num_gpus: float, machines: Machines) -> float:
+    """CPUs of a training worker: as many as the machines have for all workers, up to a few."""
+
+    def room(num_cpus: int) -> float:
+        by_cpus = [machine.get("CPU", 0) // num_cpus for machine in machines]
+        by_gpus = [machine.get("GPU", 0) // num_gpus if num_gpus else num_workers for machine in machines]
+        return sum(map(min, by_cpus, by_gpus))
+
+    return float(next((count for count in range(MAX_TRAINING_CPUS, 1, -1) if room(count) >= num_workers), 1))
+
+
+def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
+    """GwmError where the stated workers hold all CPUs: they would wait for the stages around them for ever."""
+    total, taken = _sum(machines, "CPU"), (place.num_actors or 0) * (place.num_cpus or 0)
+    if taken and total - taken < 1:
+        raise GwmError(
+            f"The actors of one stage reserve {taken:g} of this machine's {total:g} CPUs, and 1 must stay free for the "
+            "stages around it: lower that stage's num_actors or num_cpus in placement."
+        )
+
+
+def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machines) -> None:
+    """GwmError for training workers that Ray could never start together. A single one needs no Ray."""
+    for name, each in (("GPU", place.num_gpus or 0), ("CPU", cpus_of(place))) if num_workers > 1 else ():
+        if num_workers * each > (total := _sum(machines, name)):
+            raise GwmError(
+                f"num_workers={num_workers} needs {num_workers * each:g} {name}s, and this machine has {total:g}: give "
+                f"num_workers={max(1, int(total / each))}, or train on a cluster."
+            )
+
+
+def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]]:
+    """Stages with their placements, lowered to what a Ray of this machine alone can run at once."""
+    if not local_ray.is_own:
+        return stages
+    (machine,), fitted = machines_at(ClusterPlacement()), [place for _, place in stages]
+    free = machine["CPU"]
+    for number, place in enumerate(fitted):
+        if isinstance(place, StagePlacement) and place.num_gpus and machine["GPU"]:
+            num_gpus = min(place.num_gpus, machine["GPU"])
+            count = min(place.num_actors or sys.maxsize, int(machine["GPU"] / num_gpus))
+            num_cpus = min(cpus_of(place), max(0.0, free - 1) / count)
+            fitted[number] = replace(
+                place, num_gpus=num_gpus, num_cpus=num_cpus, num_actors=place.num_actors and count
+            )
+            free -= count * num_cpus
+        elif isinstance(place, StagePlacement):
+            free = free - place.num_actors * cpus_of(place) if place.num_actors else max(1.0, free // 8)
+    fitted = [
+        replace(each, num_cpus=min(each.num_cpus, max(1.0, free)))
+        if isinstance(each, TaskPlacement)
+        else each
+        for each in fitted
+    ]
+    if fitted != [place for _, place in stages]:
+        say_once("gwm: placement asks for more CPUs or GPUs than this machine has, so the workers get fewer.")
+    return [(stage, place) for (stage, _), place in zip(stages, fitted, strict=True)]
+
+
+def torch_device(place: WorkerPlacement) -> Literal["cuda", "cpu"]:
+    """The device of a stage: CUDA exactly where a GPU is reserved for it."""
+    return "cuda" if place.num_gpus else "cpu"
+
+
+def torch_threads(place: WorkerPlacement) -> int:
+    """Threads that a stage's worker gives to torch: its CPUs, so that workers do not fight for cores."""
+    return max(1, int(cpus_of(place)))
+
+
+def cpus_of(place: TaskPlacement | WorkerPlacement) -> float:
+    """CPUs reserved for a worker."""
+    return 1.0 if place.num_cpus is None else place.num_cpus

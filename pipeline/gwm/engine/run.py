@@ -1,0 +1,185 @@
+"""A command from its start to its end: the options, the MLflow run and the Ray that all its jobs share.
+
+with open_run(job, options, workload) as run:        after everything has been checked
+    with run.start(job, workload, unit="clips"):     once for each job: flow, training, photographs, masks
+        ...
+"""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, fields, replace
+from importlib.util import find_spec
+from typing import Any
+
+from gwm.common.console import Progress
+from gwm.common.local_ray import is_one_machine, is_running
+from gwm.common.placement import ClusterPlacement, StagePlacement, WorkerPlacement
+from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection, TrainTrackingConfig
+from gwm.engine.executor import Executor
+from gwm.engine.failures import unwrap
+from gwm.engine.job import Job
+from gwm.engine.job_run import JobRun
+from gwm.engine.progress import JobProgress
+from gwm.engine.resolve import Config
+from gwm.engine.resources import network_stage, say_device
+from gwm.engine.workload import Workload
+from gwm.formats.model import Model
+from gwm.tracking.mlflow_logger import MlflowLogger, Status, store_model
+from gwm.tracking.registered_model import tracking_uri
+
+ALWAYS_TRACKED = ("prepare", "train")
+"""Other commands may be done sooner than a new MLflow store is made, which takes seconds."""
+
+
+def uses_ray(workload: Workload, cluster: ClusterPlacement) -> bool:
+    """Whether a job runs on Ray's workers, or else in the command's own process. Nothing else decides this."""
+    if not is_one_machine(cluster):
+        return True
+    if workload.training_workers:  # around a single one, Ray Train would start six processes, in 17 to 20 s
+        return workload.training_workers > 1
+    return is_running() or (find_spec("ray") is not None and not workload.suits_one_process())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SharedOptions:
+    """The options that hold for every job of a command, as the user gave them."""
+
+    device: Device
+    decode: FrameSelection
+    frames: bool | None
+    cluster: ClusterPlacement
+    workers: StagePlacement
+    """Resources of the workers that have a network."""
+    tracking: TrainTrackingConfig
+
+    @staticmethod
+    def of(config: Config, learning: Job[AdaptConfig] | None = None) -> "SharedOptions":
+        """Those of a command's config, with the `decode.value_range` that the job of its `learning` has found."""
+        decode = learning.config.decode if learning else getattr(config, "decode", DecodeLimits())
+        return SharedOptions(
+            device=config.device,
+            decode=_overridden(FrameSelection(), decode),
+            frames=getattr(config, "frames", None),
+            cluster=_overridden(ClusterPlacement(), config.placement),
+            workers=_overridden(StagePlacement(), network_stage(config)[1]),
+            tracking=_overridden(TrainTrackingConfig(), config.tracking),
+        )
+
+    def applied_to(self, config: Config) -> Config:
+        """The config of a job inside the command, with each of these options that it has."""
+        stage, workers = network_stage(config)
+        if isinstance(workers, StagePlacement):
+            workers = self.workers
+        elif self.workers.num_gpus is not None:
+            # CPUs and shares of a GPU were meant for one worker of a pool.
+            workers = WorkerPlacement(num_gpus=float(self.workers.num_gpus > 0))
+        own: Any = config
+        changed = {
+            "device": self.device,
+            "placement": replace(_overridden(own.placement, self.cluster), **{stage: workers}),
+            "tracking": _overridden(own.tracking, self.tracking),
+            **({"decode": _overridden(own.decode, self.decode)} if hasattr(own, "decode") else {}),
+            **({"frames": self.frames} if hasattr(own, "frames") else {}),
+        }
+        result: Config = replace(own, **changed)
+        return result
+
+
+def _overridden(section: Any, by: Any) -> Any:
+    """A config section with the values of all fields that another one has too."""
+    return replace(section, **{f.name: getattr(by, f.name) for f in fields(section) if hasattr(by, f.name)})
+
+
+class Run:
+    """One command at work. `job` makes its output, and `workload` is that job's; other jobs may come before it."""
+
+    def __init__(self, job: Job[Any], options: SharedOptions, workload: Workload) -> None:
+        self.job, self.options, self._workload = job, options, workload
+        self._logger: MlflowLogger | None = None
+        self._ray: ExitStack | None = None
+
+    @property
+    def logger(self) -> MlflowLogger:
+        """The command's MLflow run, opened at its first use; a small job on one machine has one only if asked."""
+        if self._logger is None:
+            tracking, workload = self.options.tracking, self._workload
+            is_tracked = (
+                tracking_uri(tracking)
+                or tracking.registered_model
+                or self.job.command in ALWAYS_TRACKED
+                or uses_ray(workload, self.options.cluster)
+                or not workload.is_small()
+            )
+            self._logger = MlflowLogger.start(self.job) if is_tracked else MlflowLogger(None)
+        return self._logger
+
+    @contextmanager
+    def start(
+        self, job: Job[Any], workload: Workload, *, unit: str, total: int | None = None, is_last: bool = True
+    ) -> Iterator[JobRun]:
+        """One job, on Ray if `uses_ray` says so. Its progress counts in `unit`, of which there may be a known `total`.
+
+        Unless it `is_last`, more is written into its output afterwards, which so does not count as finished yet.
+        """
+        executor, logger = self.executor(workload, job), self.logger
+        progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
+        progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
+        with progress:
+            yield JobRun(
+                job=job,
+                logger=logger,
+                progress=progress,
+                executor=executor,
+                is_main=job.command == self.job.command,
+            )
+
+    def executor(self, workload: Workload, job: Job[Any] | None = None) -> Executor:
+        """The executor for some work of a job, by default the command's own; starts Ray if the work needs it."""
+        cluster = self.options.cluster
+        on_ray = uses_ray(workload, cluster)
+        if on_ray and self._ray is None:
+            progress = Progress("starting Ray", unit="steps", total=2)
+            starts = is_one_machine(cluster) and not is_running()
+            with progress if starts else nullcontext():
+                from gwm.engine.ray_start import using_ray  # Ray takes seconds to import
+
+                progress.advance()
+                if starts:
+                    progress.flush()  # stderr is kept back while Ray starts
+                self._ray = ExitStack()
+                self._ray.enter_context(using_ray(cluster))
+                progress.advance()
+        return Executor((job or self.job).config.placement, on_ray)
+
+    def continue_with(self, job: Job[Any]) -> None:
+        """Takes the command's job with the model that was learned for it: a rerun finds the MLflow run by that."""
+        self.job = job
+        if self._logger is not None:
+            self._logger.set_tags({"gwm.fingerprint": job.fingerprint})
+
+    def store_model(self, model: Model, step: int, *, is_new: bool = True) -> dict[str, str]:
+        """Logs a model in MLflow; returns `registration_error` for the summary if an asked registration fails."""
+        return store_model(self.logger, model, self.options.tracking, step, is_new=is_new)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Ends the MLflow run, and gives the process its own settings of Ray back."""
+        if self._ray is not None:
+            self._ray.close()
+        if self._logger is not None:
+            failed: Status = "FAILED" if isinstance(error, Exception) else "KILLED"
+            self._logger.finish("FINISHED" if error is None else failed)
+
+
+@contextmanager
+def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Iterator[Run]:
+    """Says where a command computes, and closes its `Run` whatever happens; raises a GwmError that Ray has wrapped."""
+    say_device(job.config)
+    run = Run(job, options, workload)
+    try:
+        yield run
+    except BaseException as error:
+        run.close(error)
+        if (known := unwrap(error)) is error:
+            raise
+        raise known from error
+    run.close()

@@ -1,0 +1,118 @@
+"""The base class of all stages, each of which is one operator of a job.
+
+    class DecodeClip(Stage[Clip, Clip]):
+        def __init__(self, job: Job[PrepareConfig]) -> None:    takes its config; it is pickled to the workers
+        def load(self, device: str, num_threads: int) -> None:  loads its model, if it has one
+        def work(self, clip: Clip) -> Iterator[Clip]:           processes one unit of work
+
+A job is a list of stages, and the executor passes the units through them, on Ray or in one process.
+"""
+
+import re
+import time
+import traceback
+from collections.abc import Iterable, Iterator
+from typing import Any, ClassVar, Generic, TypeVar
+
+from gwm.common.console import printable, without_secrets
+from gwm.common.errors import NothingToDoError, UnitError
+from gwm.formats.dataset import Dataset
+from gwm.resume.units import Ended, Failure, Outcome, Timed, Unit, bare, unit_of
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+
+class Stage(Generic[In, Out]):
+    """One step of a command."""
+
+    has_network: ClassVar[bool] = False
+    """Whether it holds a network: then it runs on a pool of workers that keep it, on GPUs where there are any."""
+    is_shared: ClassVar[bool] = False
+    """Whether several threads may work on its units at once, in a process that has all cores for itself."""
+    placed_as: ClassVar[str] = ""
+    """The stage whose placement it has, if it has none of its own."""
+
+    @classmethod
+    def name(cls) -> str:
+        """`decode_clip` of DecodeClip: in placements, summaries and records of quarantine."""
+        return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", cls.__name__).lower()
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Loads the stage's model, if it has one. The executor calls this in every worker, before its first unit."""
+
+    def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
+        """Whether one process may do this unit in a thread, while later stages have the one before it in its run."""
+        return False
+
+    def work(self, unit: In) -> Iterable[Out]:
+        """Processes one unit and yields its results. A UnitError sends the unit to quarantine.
+
+        A list that it makes is done by one worker in the next stage, one after another. Any other error than a
+        UnitError says nothing about the unit, so it ends the command.
+        """
+        raise NotImplementedError
+
+    def __call__(self, unit: In | Ended) -> Iterator[Any]:
+        """`work` on a unit that is still to be done, with its time; all others pass unchanged."""
+        if isinstance(unit, Ended):
+            yield unit
+            return
+        began = time.monotonic()
+        for result in self._work_or_failure(unit):
+            first = result[0] if isinstance(result, list) else result
+            first = unit_of(first) or first
+            if isinstance(first, Timed):
+                first.seconds[self.name()] = time.monotonic() - began
+            yield result
+            began = time.monotonic()
+
+    def _work_or_failure(self, unit: In) -> Iterator[Any]:
+        try:
+            yield from self.work(unit)
+        except UnitError as error:
+            if (work := unit_of(unit)) is None:
+                raise
+            yield failed(work, self.name(), error)
+
+
+def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
+    """What is left of a unit that cannot be done."""
+    return Failure(
+        unit=bare(unit),
+        stage=stage,
+        reason=printable(without_secrets(str(error))),
+        traceback="".join(traceback.format_exception(error)),
+        attempts=error.attempts,
+        is_passing=error.is_passing,
+        is_skipped=isinstance(error, NothingToDoError),
+    )
+
+
+class LastStage(Stage[In, Outcome]):
+    """A stage that writes the shards of units, and the reasons of those that cannot be done."""
+
+    def __init__(self, output: Dataset) -> None:
+        self.output = output
+
+    def __call__(self, unit: In | Ended) -> Iterator[Any]:
+        """The unit's outcome."""
+        for result in super().__call__(unit):
+            yield self._quarantined(result) if isinstance(result, Failure) else result
+
+    def _quarantined(self, failure: Failure) -> Outcome:
+        entry = failure.unit.entry()
+        if failure.is_skipped:
+            return Outcome.of(failure.unit, "done", self.output.skip(entry, failure.reason))
+        if not failure.is_passing:
+            self.output.quarantine(
+                entry,
+                stage=failure.stage,
+                reason=failure.reason,
+                traceback=failure.traceback,
+                attempts=failure.attempts,
+            )
+        outcome = Outcome.of(failure.unit, "quarantined", entry, reason=failure.reason)
+        if failure.is_passing:
+            outcome.entry = None
+        return outcome

@@ -1,0 +1,117 @@
+"""Jobs that wait for a cluster's machines: they ask for the first one, and say what they are waiting for."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+from typing import Any, NamedTuple
+
+import ray
+
+from gwm.common import local_ray
+from gwm.common.console import counted, say
+from gwm.common.errors import GwmError
+from gwm.engine.ray_start import machines
+
+SECONDS_BETWEEN_LOOKS = 1.0
+PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 60.0, 300.0
+"""Workers may take the first time to start, before a job says that others hold what it needs."""
+GPU_HEAD_START_S = 300.0
+"""With device=auto, an empty cluster is asked for a GPU for this long before it is asked for a CPU too."""
+
+
+class Need(NamedTuple):
+    """Workers that a job cannot begin without."""
+
+    name: str
+    num_workers: int
+    num_cpus: float
+    num_gpus: float
+    """Both for each worker."""
+    is_lasting: bool = True
+    """False for short tasks, whose own job may be what keeps all CPUs busy."""
+
+    def room_on(self, nodes: Iterable[Mapping[str, float]]) -> int:
+        """How many such workers fit onto these machines."""
+        wanted = {name: amount for name, amount in (("CPU", self.num_cpus), ("GPU", self.num_gpus)) if amount}
+        fitting = (min((node.get(name, 0) / wanted[name] for name in wanted), default=1) for node in nodes)
+        return sum(int(count + 1e-6) for count in fitting)
+
+    def __str__(self) -> str:
+        gpus = f" and {self.num_gpus:g} GPU" * bool(self.num_gpus)
+        each = " each" * (self.num_workers > 1)
+        return f"{counted(self.num_workers, 'worker')} with {self.num_cpus:g} CPU{gpus}{each}"
+
+
+def wait_for_first_machine(device: str, timeout_s: float) -> None:
+    """Returns once the cluster has a worker node, with a GPU if `device` is cuda; GwmError after the timeout.
+
+    Meanwhile a pending task tells the cluster's autoscaler, if it has one, which machine to start.
+    """
+    wanted = {"cuda": ["GPU"], "cpu": ["CPU"], "auto": ["GPU", "CPU"]}[device]
+    advice = " With device=cpu, gwm does not wait for a GPU." * (device == "auto")
+    what = f"a machine with a {' or else a '.join(wanted)}"
+    demands: list[Any] = []
+    began_s = said_s = time.monotonic()
+    say(f"gwm: waiting for {what} to join the Ray cluster.{advice}")
+    try:
+        while not any(node.get(name) for node in machines() for name in wanted):
+            waited_s = time.monotonic() - began_s
+            if 0 < timeout_s < waited_s:
+                raise GwmError(
+                    f"The Ray cluster did not get {what} within {timeout_s:g} s (placement.no_progress_timeout_s): add "
+                    "one, or check the worker groups of its autoscaler."
+                )
+            for name in wanted[len(demands) : 1 + (waited_s > GPU_HEAD_START_S)]:
+                task: Any = ray.remote(lambda: None)
+                demands.append(
+                    task.options(num_cpus=int(name == "CPU"), num_gpus=int(name == "GPU")).remote()
+                )
+            if time.monotonic() - said_s >= SECONDS_BETWEEN_MESSAGES:
+                say(f"gwm: still waiting for {what} to join the Ray cluster.")
+                said_s = time.monotonic()
+            time.sleep(SECONDS_BETWEEN_LOOKS)
+    finally:
+        for demand in demands:
+            ray.cancel(demand)
+
+
+@contextmanager
+def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Event]:
+    """Says which of these workers the cluster has no room for, until the yielded event is set."""
+    has_begun = Event()
+
+    def watch() -> None:
+        began_s, said_s = time.monotonic(), -SECONDS_BETWEEN_MESSAGES
+        while not has_begun.wait(SECONDS_BETWEEN_LOOKS):
+            if (now_s := time.monotonic() - began_s) - said_s >= SECONDS_BETWEEN_MESSAGES:
+                with suppress(Exception):  # the job itself reports a cluster that is gone
+                    if (missing := _missing(needs(), is_late=now_s > PATIENCE_S)) and not has_begun.is_set():
+                        say(missing)
+                        said_s = now_s
+
+    if not local_ray.is_own:  # there, work is fitted to the machine or refused
+        Thread(target=watch, name="gwm-waiting", daemon=True).start()
+    try:
+        yield has_begun
+    finally:
+        has_begun.set()
+
+
+def _missing(needs: Sequence[Need], *, is_late: bool) -> str:
+    """The message about the first of these needs that the cluster cannot meet now; empty if it can meet all."""
+    nodes = machines()
+    for need in needs:
+        if (room := need.room_on(nodes)) < need.num_workers:
+            return (
+                f"gwm: waiting for machines: {need.name} needs {need}, and the Ray cluster has room for {room}. If it "
+                "does not autoscale, add machines or ask for less."
+            )
+    free = ray.available_resources()  # type: ignore[no-untyped-call]
+    for need in needs if is_late else ():
+        if need.is_lasting and need.room_on([free]) < need.num_workers:
+            return (
+                f"gwm: waiting for free resources: {need.name} needs {need}, and the Ray cluster has only "
+                f"{free.get('CPU', 0):g} CPU and {free.get('GPU', 0):g} GPU free."
+            )
+    return ""

@@ -1,0 +1,333 @@
+"""Ray's workers: they get the units of each stage, and survive GPUs that fail while a command runs.
+
+An error of a GPU may last as long as the process. So the worker's process ends, and Ray starts a new one, which begins
+with the same unit (`DeviceWorker`). Where a new process fails too, the unit is postponed, and a later round gives it to
+other workers (`executor.with_retries`).
+"""
+
+import math
+import pickle
+import socket
+import time
+import traceback
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
+from functools import wraps
+from threading import Event
+from typing import Any, ClassVar
+
+import ray
+import ray.data
+from ray.data import ActorPoolStrategy, TaskPoolStrategy
+from ray.data._internal.block_batching.iter_batches import BatchIterator
+
+from gwm.common import local_ray
+from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
+from gwm.engine.device_faults import after_device_fault, is_fault_of_device
+from gwm.engine.failures import actor_options, task_options
+from gwm.engine.feed import Feed
+from gwm.engine.progress_relay import ProgressRelay
+from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
+from gwm.engine.shared_state import num_restarts
+from gwm.engine.stage import Stage
+from gwm.engine.waiting import Need, saying_what_is_missing
+from gwm.resume.units import WAITING, Ended, Failure, Postponed, Timed, unit_of
+
+Place = TaskPlacement | StagePlacement
+Row = dict[str, Any]
+"""A row of a Ray dataset: units that one worker does, one after another."""
+
+MAX_BLOCKS = 1024
+"""Of more units than this, some go to the same worker."""
+SHARE_OF_OTHER_STAGES = 1 / 8
+"""Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
+WORKER_BYTES = 2 * 2**30
+"""Memory counted for such a worker."""
+
+MAX_NEW_PROCESSES = 10
+"""For the faults of one worker's device; beyond MAX_WORKER_RESTARTS, Ray would end the job."""
+NEW_PROCESS_AFTER_S = 3 * 3600.0
+"""How old a process must be for another one beyond these: so the restarts that are left last for eleven days."""
+LONGEST_WAIT_S = 60.0
+HEAD_START_S = 30.0
+SECONDS_TO_END = 60.0
+"""For Ray to end a process; it takes a moment."""
+
+
+def run_on_ray(
+    stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
+) -> Iterator[Any]:
+    """What the last stage makes of the units, each stage at its place; `faulty_devices` failed in earlier rounds."""
+    stages, relay = fitted_to_machine([*stages]), ProgressRelay()
+    datasets: Iterator[ray.data.Dataset]
+    with ExitStack() as stack:
+        if isinstance(units, Sequence):
+            feed, rows = None, [*map(_row, units)]
+            datasets = iter([ray.data.from_items(rows, override_num_blocks=min(len(rows), MAX_BLOCKS))])
+        else:
+            feed = stack.enter_context(Feed.of(units))
+            datasets = feed.datasets()
+        stack.enter_context(_without_iteration_metrics())
+        receive = stack.enter_context(relay.receiving())
+        has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
+        for first in datasets:
+            dataset = first
+            if feed is not None and stages[0][0].has_network:  # a pool takes one unit at a time
+                dataset = dataset.flat_map(
+                    split_page, compute=TaskPoolStrategy(size=1), num_cpus=0, **task_options()
+                )
+            for stage, place in stages:
+                dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
+            for row in dataset.iter_rows():
+                has_begun.set()
+                if feed is not None:
+                    feed.note_result(int(row["position"]))
+                if row["has_reported"]:
+                    receive()
+                yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+
+
+@contextmanager
+def _without_iteration_metrics() -> Iterator[None]:
+    """Keeps Ray's iterator from sending its statistics to the dashboard before a dataset has ended.
+
+    It would pickle those of every block so far, every five seconds: a third of a core after 7,000 units, and more with
+    each one. The metrics of the stages are not affected. Ray has no public setting for this, so a test checks it.
+    """
+    interval_s, BatchIterator.UPDATE_METRICS_INTERVAL_S = BatchIterator.UPDATE_METRICS_INTERVAL_S, math.inf
+    try:
+        yield
+    finally:
+        BatchIterator.UPDATE_METRICS_INTERVAL_S = interval_s
+
+
+def split_page(row: Row) -> list[Row]:
+    """A row for each unit of a page."""
+    return [_row(unit, row) for unit in pickle.loads(row["units"])]  # noqa: S301
+
+
+def _saying_what_is_missing(
+    stages: Sequence[tuple[Stage[Any, Any], Place]], relay: ProgressRelay
+) -> AbstractContextManager[Event]:
+    """Until the first result, says which stage the cluster has no room for."""
+
+    def needs() -> list[Need]:
+        has_worker = relay.has_worker()
+        return [
+            Need(stage.name(), 1, cpus_of(place), getattr(place, "num_gpus", 0) or 0, stage.has_network)
+            for stage, place in stages
+            if not (stage.has_network and has_worker)
+        ]
+
+    return saying_what_is_missing(needs)
+
+
+def _on_ray(
+    stage: Stage[Any, Any],
+    dataset: ray.data.Dataset,
+    place: Place,
+    faulty_devices: Mapping[str, int],
+    relay: ProgressRelay,
+) -> ray.data.Dataset:
+    """The stage as an operator, which Ray calls by the stage's name, and so its processes and errors."""
+    if stage.has_network and isinstance(place, StagePlacement):
+        pool = actor_pool(place, is_shared=not faulty_devices)
+        return dataset.map(
+            type(type(stage).__name__, (_NetworkWorker,), {}),
+            fn_constructor_kwargs={
+                "stage": stage,
+                "device": torch_device(place),
+                "num_threads": torch_threads(place),
+                "pool": {
+                    "num_workers": pool["compute"].min_size,
+                    "shares_gpu": 0 < pool.get("num_gpus", 0) < 1,
+                },
+                "faulty": dict(faulty_devices),
+                "relay": relay,
+            },
+            **pool,
+        )
+
+    @wraps(stage.work)
+    def operator(row: Row) -> Iterator[Row]:
+        stage.load("cpu", max(1, int(cpus_of(place))))
+        for unit in pickle.loads(row["units"]):  # noqa: S301
+            with relay.sending() as has_sent:
+                yield from (_row(made, row, has_reported=has_sent()) for made in stage(unit))
+
+    operator.__name__ = operator.__qualname__ = stage.name()
+    return dataset.flat_map(operator, **tasks(place))
+
+
+def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
+    """Keyword arguments of Dataset.map or flat_map for a stateless stage.
+
+    Resources are stated even where they are Ray's default: neighbours without any would be fused into the
+    next stage's actors.
+    """
+    return {"num_cpus": cpus_of(place)} | task_options()
+
+
+def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
+    """Keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
+
+    A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster, and grows
+    with the cluster. On CPUs the workers reserve a little less than they use: an eighth of the CPUs, and at least one,
+    stays for the other stages, which mostly wait. Unless it `is_shared`, a GPU has one worker: what a device has failed
+    at may have lacked memory.
+    """
+    place = place if is_shared else _alone_on_gpus(place)
+    num_actors, num_cpus = place.num_actors, cpus_of(place)
+    if num_actors is None:
+        num_actors, num_cpus = _filled(place)
+    resources = {"num_cpus": num_cpus} | ({"num_gpus": place.num_gpus} if place.num_gpus else {})
+    may_grow = place.num_actors is None and not local_ray.is_own
+    compute = ActorPoolStrategy(min_size=num_actors, max_size=None if may_grow else num_actors)
+    return {"compute": compute, **resources, **actor_options()}
+
+
+def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
+    """The same GPUs with one worker each, where several share one."""
+    share = place.num_gpus or 0
+    if not 0 < share < 1:
+        return place
+    num_actors = None if place.num_actors is None else max(1, int(place.num_actors * share))
+    return replace(place, num_gpus=1.0, num_actors=num_actors)
+
+
+def _filled(place: StagePlacement) -> tuple[int, float]:
+    """Workers that fill the cluster, and the CPUs that each reserves."""
+    cluster: dict[str, float] = ray.cluster_resources()  # type: ignore[no-untyped-call]
+    if place.num_gpus:
+        return max(1, int(cluster.get("GPU", 0.0) / place.num_gpus)), cpus_of(place)
+    num_cpus = cluster.get("CPU", 0.0)
+    if not num_cpus:
+        return 1, cpus_of(place)  # machines come with the work
+    room = min(num_cpus / torch_threads(place), cluster.get("memory", 0.0) / WORKER_BYTES)
+    num_actors = max(1, int(room))
+    free = max(0.0, num_cpus - max(1.0, num_cpus * SHARE_OF_OTHER_STAGES))
+    return num_actors, min(cpus_of(place), math.floor(100 * free / num_actors) / 100)
+
+
+class DeviceWorker:
+    """A worker of a stage with a network, which survives the faults of its device.
+
+    Between units that its device fails at it waits for a while that doubles each time: healthy workers get most of the
+    units.
+    """
+
+    head_start_s: ClassVar[float] = HEAD_START_S
+    """What other workers have in a new round, where this one's device has failed in an earlier one."""
+    longest_wait_s: ClassVar[float] = LONGEST_WAIT_S
+
+    def __init__(
+        self,
+        stage: Stage[Any, Any],
+        device: str,
+        num_threads: int,
+        pool: Mapping[str, int],
+        faulty: Mapping[str, int],
+    ) -> None:
+        self._stage, self._resources, self._pool = stage, (device, num_threads), pool
+        self._began_s, self._num_starts = time.monotonic(), num_restarts()
+        self._num_faults = self._num_starts
+        """Faults in a row, also of the processes before this one."""
+        self._is_loaded = self._is_proven = self._is_spent = False
+        """Whether this process holds its network, has done a unit, and has postponed one since."""
+        if not self._num_starts and (num_rounds := faulty.get(device_id())):
+            time.sleep(self.head_start_s * 2.0 ** (num_rounds - 1))
+        try:
+            self._load()
+        except Exception as error:
+            if not is_fault_of_device(error):
+                raise  # else the first unit tries again
+
+    def do(self, unit: object) -> object:
+        """What the stage makes of a unit; `Postponed` where the device fails."""
+        if isinstance(unit, Ended):
+            return unit
+        if self._is_spent:
+            self._start_anew()
+        if self._num_faults:
+            time.sleep(min(2.0**self._num_faults, self.longest_wait_s))
+        try:
+            self._load()
+            (made,) = self._stage(unit)
+        except Exception as error:
+            if not is_fault_of_device(error):
+                raise
+            traceback.print_exc()  # into the worker's log
+            if self._is_proven:
+                self._start_anew()
+            return self._given_up(unit, error)
+        self._num_faults, self._is_proven, self._is_spent = 0, True, False
+        return made
+
+    def _load(self) -> None:
+        if not self._is_loaded:
+            self._stage.load(*self._resources)
+            self._is_loaded = True
+
+    def _start_anew(self) -> None:
+        """Ends this process, so that Ray starts another one for the same unit; not if that was in vain too often."""
+        if self._num_starts < MAX_NEW_PROCESSES or time.monotonic() - self._began_s > NEW_PROCESS_AFTER_S:
+            ray.kill(ray.get_runtime_context().current_actor, no_restart=False)
+            time.sleep(SECONDS_TO_END)
+
+    def _given_up(self, unit: object, error: Exception) -> Failure | Postponed:
+        self._num_faults, self._is_spent = self._num_faults + 1, True
+        result = after_device_fault(
+            error, unit, self._stage, on_gpu=self._resources[0] == "cuda", device=device_name()
+        )
+        if isinstance(result, Failure):
+            return result
+        return replace(
+            result,
+            device_id=device_id(),
+            worker=str(ray.get_runtime_context().get_actor_id()),
+            num_workers=self._pool["num_workers"],
+            shares_gpu=bool(self._pool["shares_gpu"]),
+        )
+
+
+def device_id() -> str:
+    """This worker's GPU and its node of the cluster: two nodes may have one name."""
+    context = ray.get_runtime_context()
+    return f"{context.get_node_id()} {context.get_accelerator_ids().get('GPU', [])}"
+
+
+def device_name() -> str:
+    """This worker's GPU and machine, for people."""
+    gpus = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
+    return f"GPU {' and '.join(gpus)} of {socket.gethostname()}" if gpus else socket.gethostname()
+
+
+class _NetworkWorker(DeviceWorker):
+    """A worker of a pool: one unit after another. Each unit carries back how long the worker had waited for it."""
+
+    def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
+        relay.announce_worker()
+        super().__init__(**arguments)
+        self._relay = relay
+        self._idle_since_s: float | None = None
+
+    def __call__(self, row: Row) -> Row:
+        waited_s = 0.0 if self._idle_since_s is None else time.monotonic() - self._idle_since_s
+        (unit,) = pickle.loads(row["units"])  # noqa: S301
+        with self._relay.sending() as has_sent:
+            made = self.do(unit)
+        if isinstance(timed := unit_of(made) or made, Timed):
+            timed.seconds[WAITING] = timed.seconds.get(WAITING, 0.0) + waited_s
+        self._idle_since_s = time.monotonic()
+        return _row(made, row, has_reported=has_sent())
+
+
+def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
+    """The row of what a stage has made of the row `before`."""
+    before = before or {}
+    return {
+        "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),
+        "position": int(before.get("position", 0)),
+        "has_reported": bool(has_reported or before.get("has_reported")),
+    }

@@ -1,0 +1,100 @@
+"""How much work a job has left, which decides whether starting Ray is worth its time."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import cache
+from itertools import islice
+
+import joblib
+
+from gwm.common.torch_setup import has_driver
+from gwm.config import PrepareConfig, SegmentConfig
+from gwm.engine.job import Job
+from gwm.formats.dataset import Dataset
+from gwm.inputs.kinds import Source
+from gwm.io import storage
+from gwm.resume.to_do import MOST_KEPT, USUAL_PHOTOGRAPH_BYTES, JobInputs
+from gwm.resume.units import Input
+
+FEW_PHOTOGRAPHS = 512
+"""One process does so many on all its cores before Ray's workers have caught up: these take 20 s to start."""
+FEW_VIDEO_BYTES = 8 * 2**20
+"""The same of videos, all together: clips of some seconds. With fewer than FEW_CORES and no GPU, it is so many times
+as much: there one process keeps the cores nearly as busy as Ray does."""
+FEW_CORES = 8
+FEWEST_CORES_FOR_VIDEOS = 3
+"""With fewer and no GPU, Ray's workers never catch up on videos: on two, they have 3/4 of the speed of one process."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """How much a job has to do, by which `gwm.engine.run.uses_ray` decides where it runs."""
+
+    is_small: Callable[[], bool] = lambda: False
+    """Whether one process is done before Ray's workers would be. It may list inputs, so a cluster never asks."""
+    training_workers: int = 0
+    is_small_but_for_videos: Callable[[], bool] = lambda: False
+    """Whether it would be small if its videos were short."""
+
+    def suits_one_process(self) -> bool:
+        """Whether Ray's workers would be slower on this machine."""
+        has_few_cores = joblib.cpu_count() < FEWEST_CORES_FOR_VIDEOS and not has_driver()
+        return self.is_small() or (has_few_cores and self.is_small_but_for_videos())
+
+    @staticmethod
+    def of(sources: Iterable[Source]) -> "Workload":
+        """That of these photographs and videos."""
+        return Workload(
+            is_small=cache(lambda: are_few(sources)),
+            is_small_but_for_videos=cache(lambda: _are_few_but_for_videos(sources)),
+        )
+
+    @staticmethod
+    def of_images(count: int) -> "Workload":
+        """That of so many photographs or frames."""
+        return Workload(is_small=lambda: count <= FEW_PHOTOGRAPHS)
+
+    @staticmethod
+    def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
+        """That of the inputs which the job's output, begun or not, does not hold yet."""
+
+        def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
+            if job.config.retry_quarantined:
+                return False
+            output = Dataset.found(job.output.url) or job.output
+            known = inputs.ledger()
+            if len(known) > MOST_KEPT:  # to list them twice would take longer than Ray does
+                return False
+            left = (each for each in inputs.to_do(output, known) if isinstance(each, Input))
+            return test(source for each in left for source in each.sources)
+
+        return Workload(
+            is_small=cache(lambda: is_left(are_few)),
+            is_small_but_for_videos=cache(lambda: is_left(_are_few_but_for_videos)),
+        )
+
+
+def are_few(sources: Iterable[Source]) -> bool:
+    """Whether one process does all of these sooner than Ray's workers."""
+    photographs = num_bytes = 0
+    most_bytes = FEW_VIDEO_BYTES * (1 if has_driver() else max(1, FEW_CORES // max(2, joblib.cpu_count())))
+    for source in sources:
+        if source.kind == "image":
+            photographs += 1
+        elif source.kind == "archive" and source.size_bytes is not None:
+            photographs += 1 + source.size_bytes // USUAL_PHOTOGRAPH_BYTES
+        elif source.size_bytes is not None:
+            num_bytes += source.size_bytes
+        elif storage.is_local(source.url) and not storage.is_folder(source.url):
+            num_bytes += storage.size_bytes(source.url)
+        else:
+            return False
+        if photographs > FEW_PHOTOGRAPHS or num_bytes > most_bytes:
+            return False
+    return True
+
+
+def _are_few_but_for_videos(sources: Iterable[Source]) -> bool:
+    first = [*islice(sources, FEW_PHOTOGRAPHS + 1)]
+    others = (each for each in first if each.kind != "video" or not storage.is_local(each.url))
+    return len(first) <= FEW_PHOTOGRAPHS and are_few(others)

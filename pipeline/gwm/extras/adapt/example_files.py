@@ -1,0 +1,179 @@
+"""The masks of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
+
+import hashlib
+import posixpath
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+import numpy as np
+from pycocotools import mask as coco
+
+from gwm.common.console import printable, say_once
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
+from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask, read_annotations
+from gwm.formats.mask_files import read_mask_file
+from gwm.formats.masks import encode_mask
+from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+
+MASK_MARK = re.compile(r"[_-]mask(?=\.\w+$)", re.IGNORECASE)
+"""`photo_mask.png` may be the mask of `photo.jpg`."""
+IMAGES_TRIED = 8
+"""Images of a folder that tell whether it has photographs."""
+NEAR_THE_END = 0.15
+"""Tones that lie within this share of all from the darkest or the brightest are background or object."""
+
+
+def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
+    """All masks, sorted by path; GwmError names what cannot be read."""
+    if not storage.exists(spec):
+        raise GwmError(f"examples={spec}: there is no such folder or file.")
+    url = storage.absolute(spec)
+    is_folder = storage.is_folder(url)
+    try:
+        masks = _of_folder(url, limits) if is_folder else sandboxed(limits, read_annotations, url)
+        masks = _with_copies(masks, url if is_folder else posixpath.dirname(url))
+    except UnitError as error:
+        raise GwmError(f"examples: {printable(str(error))}.") from error
+    if not masks:
+        raise GwmError(
+            f"examples={spec} has no mask{', only photographs' * (is_folder and bool(mask_paths(url)))}: it takes "
+            "masks that are named like their images, or outlines of COCO, LabelMe or YOLO."
+        )
+    if all(map(is_empty, masks)):
+        raise GwmError(f"All masks of examples={spec} are empty: at least one must show the object.")
+    return sorted(_without_unlabelled(masks))
+
+
+def mask_paths(folder: str) -> list[str]:
+    """The paths of the images below a folder."""
+    return [path for path in _paths(folder) if suffix_of(path) in IMAGE_SUFFIXES]
+
+
+def read_example_mask(folder: str, path: str) -> ExampleMask:
+    """One image of a folder as a mask; UnitError if it cannot be read. A photograph is one that is not used.
+
+    Even soft masks are mostly background or object. So are photographs of something before black or white: only their
+    likeness to an input tells these.
+    """
+    url = storage.join(storage.absolute(folder), path)
+    file = read_mask_file(url)
+    low, between, high = 1, 0, 1
+    if file.found.dtype != np.bool_:
+        tones = (file.found - file.found.min()) / np.ptp(file.found)
+        low, between, high = np.histogram(tones, (0, NEAR_THE_END, 1 - NEAR_THE_END, 1))[0].tolist()
+    return ExampleMask(
+        path,
+        (file.found.shape[0], file.found.shape[1]),
+        encode_mask(file.mask),
+        url=url,
+        may_be_photograph=4 * between > min(low, high),
+        is_used=between <= low + high,
+    )
+
+
+def has_only_masks(spec: str, limits: DecodeLimits) -> bool:
+    """Whether examples may be written into a folder, and deleted there: it has no photographs and no annotations."""
+    if not storage.is_folder(spec):
+        return False
+    try:
+        masks = _of_folder(storage.absolute(spec), limits)
+    except UnitError as error:
+        raise GwmError(f"examples: {printable(str(error))}.") from error
+    are_files = not any(mask.is_annotation or mask.may_be_photograph for mask in masks)
+    return are_files and len(masks) == len(mask_paths(spec))
+
+
+def is_empty(mask: ExampleMask) -> bool:
+    """Whether it says that nothing is there."""
+    return not coco.area({"size": [*mask.size_px], "counts": mask.rle})
+
+
+def examples_digest(masks: Sequence[ExampleMask]) -> str:
+    """Equal for the same masks of the same images, wherever they lie."""
+    return hashlib.sha256(repr([tuple(mask[:3]) for mask in masks]).encode()).hexdigest()
+
+
+def _paths(folder: str) -> list[str]:
+    paths = (storage.relative(url, folder) for url in storage.list_files(storage.absolute(folder)))
+    return [path for path in paths if not SIDE_FILES.search(path)]
+
+
+def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
+    """Its annotations, if it has any and its images are not their masks; else those of its images that are masks."""
+    paths = _paths(folder)
+    images = [path for path in paths if suffix_of(path) in IMAGE_SUFFIXES]
+    texts = [storage.join(folder, path) for path in paths if suffix_of(path) in (".json", ".txt")]
+    if texts and not _are_masks(folder, images[:IMAGES_TRIED], texts, limits):
+        masks = _limited(mask for url in texts for mask in sandboxed(limits, read_annotations, url, folder))
+        if not all(map(is_empty, masks)):
+            return masks
+    have_masks = {_stem(MASK_MARK.sub("", path)) for path in images if MASK_MARK.search(path)}
+    files = (sandboxed(limits, read_example_mask, folder, path) for path in images)
+    masks = _limited(
+        mask
+        for mask in files
+        if mask.is_used and not (mask.may_be_photograph and _stem(mask.path) in have_masks)
+    )
+    if masks and (count := len(images) - len(masks)):
+        say_once(
+            f"gwm: {count:,} of the files among the examples are ordinary images, not masks, and are left out."
+        )
+    return masks
+
+
+def _are_masks(folder: str, images: Sequence[str], texts: Sequence[str], limits: DecodeLimits) -> bool:
+    """Whether there are images, and neither their folder, nor their tones, nor an annotation says otherwise."""
+    if not images or any("images" in path.split("/") for path in images):
+        return False
+    if any(sandboxed(limits, read_example_mask, folder, path).may_be_photograph for path in images):
+        return False
+    names = [f'{posixpath.basename(path)}"'.encode(errors="replace") for path in images]
+    contents = (storage.read_bytes(url) for url in texts if suffix_of(url) == ".json")
+    return not any(name in content for content in contents for name in names)
+
+
+def _limited(masks: Iterable[ExampleMask]) -> list[ExampleMask]:
+    """The masks; UnitError as soon as too many of them show something."""
+    taken, count = [], 0
+    for mask in masks:
+        taken.append(mask)
+        if (count := count + (not is_empty(mask))) > MOST_EXAMPLES:
+            raise UnitError(f"there are more than the {MOST_EXAMPLES} masks that gwm takes: choose some")
+    return taken
+
+
+def _with_copies(masks: Sequence[ExampleMask], folder: str) -> list[ExampleMask]:
+    """The masks with the URLs of the images that Roboflow exports beside them, all as JPEG."""
+    stems = [_stem(MASK_MARK.sub("", mask.path)) for mask in masks]
+    return [
+        mask._replace(fit="stretch", drawn_on=storage.join(folder, f"{stem}.jpg")) if ".rf." in stem else mask
+        for mask, stem in zip(masks, stems, strict=True)
+    ]
+
+
+def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
+    """Tools export all images of a task: where most have no annotation, nobody has looked at them.
+
+    These stay in the list, unused, because they are part of the digest in existing outputs.
+    """
+    used = [mask for mask in masks if mask.is_used]
+    count = sum(map(is_empty, used))
+    are_unlabelled = len(used) > MOST_EXAMPLES or (used[0].is_annotation and 2 * count > len(used))
+    if are_unlabelled:
+        say_once(
+            f"gwm: {count:,} of the {len(used):,} images of the examples have no annotation. Because they are so "
+            "many, they count as not labelled, and are left out."
+        )
+    elif count:
+        say_once(
+            f"gwm: {count} of the {len(used)} examples are empty, so they train the model to find nothing in such "
+            "images."
+        )
+    return (mask._replace(is_used=False) if are_unlabelled and is_empty(mask) else mask for mask in masks)
+
+
+def _stem(path: str) -> str:
+    return posixpath.splitext(path)[0] if suffix_of(path) in IMAGE_SUFFIXES else path

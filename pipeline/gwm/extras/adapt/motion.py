@@ -1,0 +1,272 @@
+"""Learns from videos: their flow is computed, a head is trained on it, and the better model is kept."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import cast
+
+import numpy as np
+import torch
+
+from gwm.common.console import inform
+from gwm.common.errors import GwmError
+from gwm.config import AdaptConfig, DecodeConfig, PrepareConfig, TrainConfig
+from gwm.engine.job import Job
+from gwm.engine.run import Run
+from gwm.engine.workload import Workload
+from gwm.extras.adapt.photographs import Measured
+from gwm.extras.adapt.plan import CLIP_FRAMES, LearningPlan, flow_estimator
+from gwm.extras.adapt.sampled_motion import LARGER_SCALE, has_small_objects, lengths
+from gwm.flow.job import compute_flow, flow_job
+from gwm.formats.dataset import SKIPPED, Dataset
+from gwm.formats.flow_reader import FlowDataset, open_flow_dataset
+from gwm.formats.model import Model, fresh_segmenter, write_segmenter
+from gwm.formats.validation import read_validation, write_validation
+from gwm.inputs.kinds import Source
+from gwm.inputs.web import public_url
+from gwm.io import storage
+from gwm.resume.to_do import JobInputs
+from gwm.roi import RegionsOfInterest
+from gwm.training.batches import BatchLoader, Share
+from gwm.training.job import begin_training, train_segmenter
+from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.validation import Validation
+from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
+from gwm_model.learning.objective import training_loss
+from gwm_model.networks.general import general_probe
+from gwm_model.networks.heads import LinearProbe
+from gwm_model.networks.segmenter import Segmenter
+
+FINE_TUNING = OptimizerConfig(learning_rate=3e-4, warmup_steps=10)
+"""For a model that has learned from motion already."""
+SHORT_FRAMES, SHORT_BATCH, SHORT_SHARE = 64, 4, 0.6
+"""So few frames of videos are learned in batches of this size and in this share of the steps. That takes two fifths of
+the time, and J is about the same: 76.8 and 77.2 on three clips of 48 frames."""
+LONG_FRAMES = 512
+FLOW_SIDE_PX = 240
+MOVING_SHARE = 0.75
+CANDIDATES = 16
+"""So many times the clips that are needed may be decoded, to find those in which something moves."""
+CHECKPOINTS = 10
+"""In the course of training: what a kill may cost is a tenth of it."""
+FRAMES_COMPARED = 32
+"""Frames, spread over the videos, whose flow tells two models apart."""
+CLEAR_GAIN = 0.1
+"""A smaller difference in `motion_agreement` may be chance, for few frames are held out: the motion loss decides."""
+
+
+def learn_from_motion(
+    run: Run, job: Job[AdaptConfig], objective: ObjectiveConfig, videos: Sequence[Source], scale: float = 1.0
+) -> tuple[Model, Measured]:
+    """A model that was trained by the videos' motion, or the job's own where that is better; `scale` is its input's."""
+    work, usual = storage.join(job.output.url, "work"), job.config.segmenter
+    flow = flow_of_videos(run, job.config, videos, work, scale)
+    larger = replace(usual, height_px=round(scale * usual.height_px), width_px=round(scale * usual.width_px))
+    job = replace(job, config=replace(job.config, segmenter=larger))
+    config = run.options.applied_to(train_config(job, objective, flow, work))
+    config = in_small_steps(config) if is_short(flow.num_frames, config.output) else config
+    training = begin_training(config, adds_probe=False)
+    if not training.is_finished:
+        train_segmenter(run, training)
+    return better_model(job, Model.open(config.output), flow, objective)
+
+
+def input_scale(plan: LearningPlan) -> float:
+    """The scale of the input: larger where all that moves is small, unless the user has chosen a model or a size."""
+    config = plan.job.config
+    if begun := Dataset.found(storage.join(plan.job.output.url, "work", "flow")):
+        return float(begun.record.number("decode.short_side_px") / FLOW_SIDE_PX)
+    if config.model or plan.photographs or config.segmenter != SegmenterConfig():
+        return 1.0
+    if not has_small_objects(plan.videos, fresh_segmenter(config.segmenter), config.decode):
+        return 1.0
+    inform(
+        f"gwm: the moving objects are small, so the network's input is enlarged {LARGER_SCALE:g} times. Training and "
+        "inference then take about three times as long; gwm adapt with segmenter.architecture=residual keeps the "
+        "usual size."
+    )
+    return LARGER_SCALE
+
+
+def flow_of_videos(
+    run: Run, config: AdaptConfig, videos: Sequence[Source], work: str, scale: float = 1.0
+) -> FlowDataset:
+    """The flow of some clips of each video, in the folder `work`; GwmError if no video gives any.
+
+    In most clips something moves, however rare these are. The others show the scene at rest, if it ever is. Where only
+    a sample is taken, the clips have half the length: neighbouring frames add little to what other clips teach.
+    """
+    clips_each = CANDIDATES * max(1, config.max_frames // (CLIP_FRAMES * len(videos)))
+    decode = DecodeConfig(
+        clip_frames=CLIP_FRAMES, max_clips=clips_each, short_side_px=round(scale * FLOW_SIDE_PX)
+    )
+    prepare = run.options.applied_to(
+        PrepareConfig(
+            videos=storage.join(work, "videos.txt"),
+            output=storage.join(work, "flow"),
+            decode=decode,
+            estimate_flow=flow_estimator(config),
+            max_frames=config.max_frames,
+        )
+    )
+    if is_useless(prepare):
+        storage.delete_folder(work)
+    if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
+        return open_flow_dataset(prepare.output)
+    if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
+        clips = {key: begun.record.section("decode")[key] for key in ("max_clips", "clip_frames")}
+    else:
+        clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
+    prepare = replace(prepare, decode=replace(prepare.decode, **clips))
+    max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
+    storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
+
+    urls = [video.url for video in videos]  # with the signatures that no file may hold
+    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), urls)
+    storage.delete_folder(storage.join(prepare.output, SKIPPED))  # these clips come first now
+    output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), urls)
+    if next(output.shards(), None) is None:
+        first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
+        raise GwmError(
+            f"None of the videos gave optical flow{first}: {prepare.output}/quarantine has the reasons."
+        )
+    return open_flow_dataset(prepare.output)
+
+
+def are_sampled(videos: Sequence[Source], config: AdaptConfig) -> bool:
+    """Whether short clips do: for long videos, and where each gets two and they cannot cover all frames."""
+    if not (found := lengths(videos, config.decode)):
+        return False
+    num_frames = config.max_frames // 2
+    gets_two = CLIP_FRAMES * len(videos) <= num_frames
+    return min(found) >= LONG_FRAMES or (gets_two and float(np.mean(found)) * len(videos) > num_frames)
+
+
+def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:
+    """Computes the flow of more clips of these videos, if `max_frames` allows any."""
+    inputs = JobInputs(config, urls)
+    job = flow_job(config, inputs).begin(inputs.root)
+    RegionsOfInterest.given(config.decode).keep_in(job.output)
+    if inputs.clips_allowed(job.output.take_up()):
+        compute_flow(run, job, inputs, Workload.left_of(job, inputs))
+    return job.output
+
+
+def is_useless(prepare: PrepareConfig) -> bool:
+    """Whether the flow that an earlier run left is to be computed anew, so that today's `decode` options hold.
+
+    That is so if all of it failed, perhaps for too low a limit, or if an earlier version ignored `value_range`.
+    """
+    begun = Dataset.found(prepare.output)
+    if begun is None:
+        return False
+    differs = bool(prepare.decode.value_range) and begun.record.value_range != tuple(
+        prepare.decode.value_range
+    )
+    return differs or (next(begun.shards(), None) is None and bool(begun.quarantined()))
+
+
+def train_config(
+    job: Job[AdaptConfig], objective: ObjectiveConfig, flow: FlowDataset, work: str
+) -> TrainConfig:
+    """The training that starts from the job's model, if it has one."""
+    config = job.config
+    start, segmenter, optimizer = None, config.segmenter, OptimizerConfig()
+    if job.model is not None:
+        start, segmenter, optimizer = job.model.url, job.model.segmenter().config, FINE_TUNING
+        if segmenter.architecture == "linear":
+            start, optimizer = storage.join(work, "start"), OptimizerConfig()
+            fresh = with_fresh_head(job.model.segmenter(), config.segmenter)
+            segmenter = fresh.config
+            if not storage.exists(storage.join(start, CONFIG_FILE)):  # a rerun goes on from the same head
+                write_segmenter(fresh, start)
+    output = storage.join(work, "model")
+    begun, may_quantise = Dataset.found(output), config.precision in ("auto", "int8")
+    return TrainConfig(
+        flow=flow.dataset.url,
+        output=output,
+        int8_features=bool(begun.record.number("int8_features")) if begun else may_quantise,
+        initial_model=start,
+        segmenter=segmenter,
+        objective=objective,
+        optimizer=optimizer,
+        num_steps=config.num_steps,
+        checkpoint_every_steps=max(1, config.num_steps // CHECKPOINTS),
+        picture_every_steps=config.num_steps,
+    )
+
+
+def better_model(
+    job: Job[AdaptConfig], trained: Model, flow: FlowDataset, objective: ObjectiveConfig
+) -> tuple[Model, Measured]:
+    """The trained or the given model, whichever agrees better with the motion; its validation goes into the output."""
+    model, validation, found = trained, read_validation(trained.url), Measured()
+    if job.model is not None:
+        models = {"before": job.model, "after": trained}
+        found = {name: unexplained_flow(each.segmenter(), flow, objective) for name, each in models.items()}
+        with uncached_loader(job.model.segmenter(), flow, objective) as loader:
+            earlier = Validation(loader).run()
+        gain = validation.get("motion_agreement", 0.0) - earlier.get("motion_agreement", 0.0)
+        is_better = gain > 0 if abs(gain) > CLEAR_GAIN else found["after"] < found["before"]
+        if not is_better:
+            model, validation = job.model, earlier
+    write_validation(job.output.url, validation)
+    return model, found
+
+
+def is_short(num_frames: int, trained: str) -> bool:
+    """Whether small steps are enough; a training that an earlier version has begun in large ones goes on in these."""
+    begun = Dataset.found(trained)
+    return num_frames <= SHORT_FRAMES and (begun is None or begun.record.number("batch_size") == SHORT_BATCH)
+
+
+def in_small_steps(config: TrainConfig) -> TrainConfig:
+    """The training for a short video."""
+    return replace(
+        config,
+        num_steps=max(1, round(SHORT_SHARE * config.num_steps)),
+        batch_size=SHORT_BATCH,
+        optimizer=replace(config.optimizer, warmup_steps=config.optimizer.warmup_steps // 2),
+    )
+
+
+def with_fresh_head(taught: Segmenter, config: SegmenterConfig) -> Segmenter:
+    """What only photographs have taught, with a head that videos can teach; the photographs keep their layer."""
+    own = taught.config
+    config = replace(config, backbone=own.backbone, height_px=own.height_px, width_px=own.width_px)
+    prior = (
+        general_probe(taught.backbone) if config.uses_general_model and config.suits_residual_head else None
+    )
+    config = replace(config, architecture="maskformer" if prior is None else "residual")
+    segmenter = Segmenter(replace(config, backbone=replace(own.backbone, weights="none")))
+    if prior is not None and segmenter.residual_head is not None:
+        segmenter.residual_head.prior.load_state_dict(prior.state_dict())
+    segmenter.backbone, segmenter.config = taught.backbone, config
+    return segmenter.with_linear_probe(cast("LinearProbe", taught.head))
+
+
+@torch.no_grad()
+def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig) -> float:
+    """The flow term of the objective, the mean over a few frames of the dataset, always the same ones."""
+    ids = np.linspace(0, flow.num_frames - 1, min(flow.num_frames, FRAMES_COMPARED)).astype(int).tolist()
+    losses = []
+    with uncached_loader(segmenter.eval(), flow, objective) as loader:
+        for frame in ids:
+            batch = loader.batch([frame], 0, Share()).to("cpu")
+            masks = segmenter.logits(
+                batch.features or segmenter.features(batch.images), batch.images
+            ).softmax(1)
+            losses += [float(training_loss(masks, each, objective)) for each in batch.flow.unbind(1)]
+    return float(np.mean(losses))
+
+
+@contextmanager
+def uncached_loader(
+    segmenter: Segmenter, flow: FlowDataset, objective: ObjectiveConfig
+) -> Iterator[BatchLoader]:
+    """A loader for frames that are read once."""
+    config = TrainConfig(
+        flow=flow.dataset.url, output="", segmenter=segmenter.config, objective=objective, num_steps=1
+    )
+    with nameless_file(None) as file:
+        yield BatchLoader(flow, segmenter, SampleCache(file, max_bytes=0), config)

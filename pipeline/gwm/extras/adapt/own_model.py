@@ -1,0 +1,73 @@
+"""Plans and checks the model that `gwm segment` trains on its own inputs when it is given none."""
+
+from typing import TYPE_CHECKING
+
+from gwm.common.errors import GwmError
+from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.run import SharedOptions
+from gwm.formats.dataset import Dataset
+from gwm.io import storage
+from gwm.masks.job import own_model
+from gwm.resume.moves import follow_inputs
+from gwm.resume.to_do import JobInputs
+
+if TYPE_CHECKING:
+    from gwm.extras.adapt.plan import LearningPlan
+
+
+def check_learned(config: SegmentConfig, images: JobInputs) -> None:
+    """GwmError if the output's own model has learned from other images, or has started from another model."""
+    learned_from = Dataset.read(own_model(config), kind="model").record.inputs
+    if learned_from != storage.absolute(config.images) and not follow_inputs(
+        own_model(config), config.images, images, masks=images.output
+    ):
+        raise GwmError(
+            f"{config.output}/model was trained on {learned_from}: add model={config.output}/model to use it for "
+            f"{config.images}, or choose another output."
+        )
+    if config.model is not None:
+        learning_plan(config, images)
+
+
+def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool = True) -> "LearningPlan":
+    """How the command learns its model; GwmError if it cannot."""
+    from gwm.extras.adapt.plan import plan_learning
+
+    learning = AdaptConfig(
+        images=config.images,
+        output=own_model(config),
+        model=config.model,
+        examples=config.examples,
+        precision=config.precision,
+        report=ReportConfig(num_samples=0),  # that of the masks shows the same
+    )
+    return plan_learning(SharedOptions.of(config).applied_to(learning), images, needs_flow=needs_flow)
+
+
+def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:
+    """The values of a begun output that a model which is yet to be learned may turn out to have.
+
+    That is possible only if the output was made by a model of its own, which somebody has deleted since.
+    """
+    if begun is None or begun.record.text("model") != job.values["model"]:
+        return []
+    keys = {*begun.record.values, *job.values}
+    by_examples = [key for key in keys if key.startswith("refine.") and job.config.examples]
+    return ["model_sha256", *by_examples]
+
+
+def check_examples(config: SegmentConfig, begun: Dataset | None, now: str | None) -> None:
+    """GwmError if the output or its model was begun with other examples than those that have the digest `now`."""
+    before = begun.record.text("examples_sha256") if begun else now
+    if before != now:
+        made = "without examples" if before is None else "with other examples" if now else "with examples"
+        start = (
+            f", and add model={config.output}/model to start from its model"
+            if now and config.model is None
+            else ""
+        )
+        raise GwmError(
+            f"{config.output} was made {made}, and an output cannot mix the masks of two models: choose another "
+            f"output{start}."
+        )

@@ -1,0 +1,188 @@
+"""What learning will start from and learn from, found out and checked before anything is written."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import chain, islice
+
+from gwm.common.errors import GwmError, as_gwm_error
+from gwm.common.fingerprint import flatten
+from gwm.config import AdaptConfig, EstimateFlowConfig
+from gwm.engine.job import Job
+from gwm.engine.resolve import check_job_precision, resolve
+from gwm.engine.resources import flow_network, num_cpus_at, torch_device
+from gwm.engine.workload import Workload
+from gwm.extras.adapt.example_files import examples_digest, read_example_masks
+from gwm.extras.adapt.example_images import ExampleSearch, Picture, read_example
+from gwm.flow.estimate_flow import load_estimator
+from gwm.formats.annotations import ExampleMask
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model, check_precision, fresh_segmenter, with_original_architecture
+from gwm.formats.record import read_record
+from gwm.inputs.files import READ_AT_ONCE
+from gwm.inputs.kinds import Source
+from gwm.inputs.sources import Spread, find_images, unpacked
+from gwm.io import storage
+from gwm.resume.moves import follow_inputs, listing_digest
+from gwm.roi import RegionsOfInterest
+from gwm.tracking.registered_model import model_folder
+from gwm_model.config import CONFIG_FILE, ObjectiveConfig
+from gwm_model.extras.adapt.examples import Example
+
+ARCHIVES_OPENED = 32
+"""Archives to learn from, spread over all; with fewer, more members of each are looked at."""
+CLIP_FRAMES = 16
+"""Frames of one clip of a video."""
+SECONDS_ON_CPU = (0.9, 2.0, 0.3)
+SECONDS_ON_GPU = (0.05, 0.05, 0.05)
+"""For a photograph, for a video's frame with its flow by raft_small, and for a training step: for a forecast only."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearningPlan:
+    """The job of learning, whose `model` is the one that it starts from, and the inputs that were chosen."""
+
+    job: Job[AdaptConfig]
+    objective: ObjectiveConfig
+    """The one that the given model was trained with."""
+    photographs: Sequence[Source] = ()
+    videos: Sequence[Source] = ()
+    examples: Mapping[Picture, Example] = field(default_factory=dict)
+    is_finished: bool = False
+    """By an earlier run; then no inputs were chosen."""
+    listing: str = ""
+    """As in `DatasetRecord`."""
+
+    @property
+    def only_fits_examples(self) -> bool:
+        """Whether a given model is fitted to examples, and learns nothing without labels first."""
+        return bool(self.examples) and self.job.model is not None
+
+    @property
+    def workload(self) -> Workload:
+        """That of all its steps."""
+        return Workload.of(() if self.only_fits_examples else [*self.photographs, *self.videos])
+
+
+def plan_learning(
+    config: AdaptConfig, sources: Iterable[Source] | None = None, *, needs_flow: bool = True
+) -> LearningPlan:
+    """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
+    if sources is None:
+        sources = find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
+    given = iter(sources)
+    first = [*islice(given, READ_AT_ONCE)]
+    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
+    job, objective = open_job(config, masks, first)
+    follow_inputs(job.output.url, config.images, first)
+    job.check_output()
+    if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
+        return LearningPlan(job=job, objective=objective, is_finished=True)
+    search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
+    photographs, videos = chosen_inputs(job.config, search.watch(every) if masks else every)
+    found = search.pictures(config.images).items()
+    examples = {picture: Example(*read_example(picture, mask, job.config.decode)) for picture, mask in found}
+    plan = LearningPlan(
+        job=job,
+        objective=objective,
+        photographs=photographs,
+        videos=videos,
+        examples=examples,
+        listing=listing_digest(first),
+    )
+    if not plan.only_fits_examples:
+        check(job, photographs, videos if needs_flow or photographs else ())
+    return plan
+
+
+def open_job(
+    config: AdaptConfig, masks: Sequence[ExampleMask], sources: Sequence[Source]
+) -> tuple[Job[AdaptConfig], ObjectiveConfig]:
+    """The job with the model that it starts from, and the objective that this was trained with."""
+    config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
+    config = replace(config, examples=config.examples and storage.absolute(config.examples))
+    start, objective = None, ObjectiveConfig()
+    if config.model is not None:
+        config = replace(config, model=model_folder(config.model, config.tracking, config.output))
+        start = Model.open(str(config.model))
+        objective = objective_of(start.url)
+        if start.segmenter().supervision is not None and not masks:
+            raise GwmError(
+                f"model={start.url} was fitted to examples, which training without them would undo: add examples=."
+            )
+    contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
+    contents["model_sha256"] = None if start is None else start.sha256
+    contents |= {"examples_sha256": examples_digest(masks)} if masks else {}
+    existing = read_record(config.output)
+    config = replace(config, segmenter=with_original_architecture(config.segmenter, existing))
+    job = resolve("adapt", config, existing, contents, model=start, sources=sources)
+    check_job_precision(job)
+    return job.without("precision"), objective  # still images are fitted in one piece, so no model mixes two
+
+
+def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[Source], list[Source]]:
+    """Photographs and videos to learn from, each spread evenly over all that there are."""
+    photographs = Spread[Source](config.max_photographs)
+    videos = Spread[Source](max(1, config.max_frames // CLIP_FRAMES))
+    archives = Spread[Source](ARCHIVES_OPENED)
+    for source in sources:
+        {"image": photographs, "archive": archives}.get(source.kind, videos).add(source)
+    members_each = ARCHIVES_OPENED * config.max_photographs // max(1, len(archives.chosen()))
+    for source in unpacked(archives.chosen(), config.decode, members_each, frames=bool(config.frames)):
+        (photographs if source.kind == "image" else videos).add(source)
+    if not photographs.chosen() and not videos.chosen():
+        raise GwmError(f"There is no image or video that can be read in {config.images}.")
+    return photographs.chosen(), videos.chosen()
+
+
+def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> None:
+    """GwmError where weights cannot be had, or the model cannot learn from photographs."""
+    if job.model is None:
+        fresh = Model.of(fresh_segmenter(job.config.segmenter), "", "")
+        check_precision(job.config.precision, fresh, torch_device(job.config.placement.see_photographs))
+    elif photographs and job.model.segmenter().backbone is None:
+        raise GwmError(
+            f"model={job.model.url} is a U-Net, which cannot be trained on still images: leave model= out, and gwm "
+            "trains a model that can."
+        )
+    if videos:
+        RegionsOfInterest.given(job.config.decode).check_frames(videos, job.config.decode, job.output.url)
+        load_estimator(flow_estimator(job.config), "cpu", section="")
+
+
+@cache  # it may read weights to see whose they are
+def flow_estimator(config: AdaptConfig) -> EstimateFlowConfig:
+    """The estimator of the videos' flow; each frame's flow to the next one is enough to learn from."""
+    estimator = config.estimator
+    if estimator == "auto":
+        estimator = flow_network(on_gpu=torch_device(config.placement.see_photographs) == "cuda")
+    return EstimateFlowConfig(estimator=estimator, gaps=(1,))
+
+
+def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
+    """What it learns from, and about how long that takes, by the seconds of each part; short videos take less."""
+    on_gpu = torch_device(config.placement.see_photographs) == "cuda"
+    photograph_s, frame_s, step_s = SECONDS_ON_GPU if on_gpu else SECONDS_ON_CPU
+    if num_videos and flow_estimator(config).estimator == "raft_large" and not on_gpu:
+        frame_s *= 3
+    num_frames, parts = min(num_videos, 1) * config.max_frames, []
+    seconds = (
+        num_photographs * photograph_s + num_frames * frame_s + min(num_videos, 1) * config.num_steps * step_s
+    )
+    if num_photographs:
+        parts.append(f"{num_photographs:,} image{'s' * (num_photographs > 1)}")
+    if num_videos:
+        parts.append(f"{num_videos:,} video{'s' * (num_videos > 1)}")
+    minutes = 1 + round(seconds / (60 * (1 if on_gpu else num_cpus_at(config.placement))))
+    takes = f"{minutes} minutes" if minutes > 1 else "a minute"
+    at_most = "up to" if num_videos else "about"
+    return f"training on {' and '.join(parts)}, without labels; this takes {at_most} {takes}."
+
+
+def objective_of(model: str) -> ObjectiveConfig:
+    """The objective that a model was trained with; the default where its folder does not say."""
+    found = Dataset.found(model)
+    with as_gwm_error(
+        (TypeError, ValueError), f"{model}/dataset.json names an objective that this gwm does not know"
+    ):
+        return ObjectiveConfig(**found.record.section("objective") if found else {})

@@ -1,0 +1,110 @@
+"""The report of gwm adapt: some of the photographs and frames that were learned from, with their masks."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+
+import numpy as np
+import torch
+
+from gwm.common.errors import UnitError
+from gwm.config import AdaptConfig, DecodeLimits
+from gwm.engine.job import Job
+from gwm.formats.model import expectation
+from gwm.formats.validation import read_validation
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.frames import all_frames
+from gwm.media.images import read_downscaled
+from gwm.media.pictures import encode_jpeg, overlay, picture_size
+from gwm.media.video import probe
+from gwm.report.curves import read_losses
+from gwm.report.page import NAME, Report, Sample, write_report
+from gwm_model import ObjectFinder, Segmenter
+from gwm_model.images import Image, anchor_positions, decode_image
+
+FRAMES_OF_A_VIDEO = 4
+"""At least: they decide together what its object is."""
+SIDE_PX = 480
+
+
+def write_adaptation_report(
+    job: Job[AdaptConfig],
+    learned: Segmenter,
+    sources: Sequence[Source],
+    measured: Mapping[str, Mapping[str, float]],
+) -> None:
+    """Writes report.html beside the model. `measured` has what tells models apart without labels, `before` and `after`.
+
+    Where a model was given, its masks are shown beside those of the one that has learned.
+    """
+    config = job.config
+    if config.report.num_samples == 0:
+        return
+    finders = {"mask": ObjectFinder(segmenter=learned)}
+    if job.model is not None:
+        finders = {"before": ObjectFinder(segmenter=job.model.segmenter()), "after": finders["mask"]}
+    chosen = [sources[place] for place in anchor_positions(len(sources), config.report.num_samples)]
+    num_frames = max(FRAMES_OF_A_VIDEO, config.report.num_samples // len(chosen))
+    training = storage.join(config.output, "work", "model")
+    report = Report(
+        title="Masks of the trained model",
+        lead=expectation(asdict(learned.supervision))
+        if learned.supervision
+        else (
+            "The model was trained on these images and videos alone, without labels. Each mask is predicted from a "
+            "single image. For still images, training uses what their objects have in common; for videos, it uses "
+            "motion."
+        ),
+        facts={
+            "trained on": config.images,
+            "started from": config.model or "a pretrained backbone",
+            **{name.replace("_", " "): _change(values) for name, values in measured.items() if values},
+        },
+        samples=[
+            sample for source in chosen for sample in _samples(source, finders, num_frames, config.decode)
+        ],
+        warning=read_validation(config.output).get("warning", ""),
+        losses=read_losses(training) if storage.exists(training) else None,
+    )
+    write_report(storage.join(config.output, NAME), report)
+
+
+def _change(values: Mapping[str, float]) -> str:
+    return f"{values['before']:.3f} before, {values['after']:.3f} after"
+
+
+def _samples(
+    source: Source, finders: Mapping[str, ObjectFinder], num_frames: int, limits: DecodeLimits
+) -> Iterator[Sample]:
+    """A photograph, or some frames of a video, with the masks that each finder sees in them."""
+    try:
+        images, numbers = _images(source, num_frames, limits)
+    except UnitError as error:
+        yield Sample(name=source.name, note=str(error))
+        return
+    pixels = torch.from_numpy(images).permute(0, 3, 1, 2)
+    masks = {
+        title: (finder.find(pixels[0])[None] if numbers == [None] else finder.find_in_video(pixels)).numpy()
+        for title, finder in finders.items()
+    }
+    for place, number in enumerate(numbers):
+        drawn = {
+            title: overlay(images[place], each[place].astype(np.float32)) for title, each in masks.items()
+        }
+        pictures = {
+            title: encode_jpeg(picture) for title, picture in {"image": images[place], **drawn}.items()
+        }
+        yield Sample(name=source.name, frame_index=number, pictures=pictures)
+
+
+def _images(source: Source, num_frames: int, limits: DecodeLimits) -> tuple[Image, list[int | None]]:
+    """RGB [N, H, W, 3] at a report's size, and the number of each frame; a photograph has none."""
+    if source.kind == "image":
+        picture, _ = sandboxed(limits, read_downscaled, source.url)
+        return np.ascontiguousarray(decode_image(picture))[None], [None]
+    index = sandboxed(limits, probe, source)
+    frames = all_frames(source, index)
+    numbers = anchor_positions(len(frames), num_frames)
+    read = frames.pick(numbers).read(*picture_size(index.height_px, index.width_px, SIDE_PX), limits)
+    return np.ascontiguousarray(read.transpose(0, 2, 3, 1)), [*numbers]

@@ -1,0 +1,106 @@
+"""Extracts the features and pseudo-labels of photographs, to which `gwm adapt` fits a linear probe."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.nn import functional as F
+
+from gwm.common.torch_setup import set_up_torch
+from gwm.config import AdaptConfig
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.formats.model import Model
+from gwm.masks.load_chunk import load_stills
+from gwm.media.frames import FrameList
+from gwm_model.bars import find_content
+from gwm_model.config import MergeConfig, RefineConfig
+from gwm_model.extras.adapt.still_image_probe import PICTURE_PATCH_PX, initial_pseudo_labels
+from gwm_model.images import Image, decode_image, digest_of, resize_image
+from gwm_model.inference.object_finder import ObjectFinder, Resized, default_batch_size
+from gwm_model.networks.heads import joined
+from gwm_model.postprocessing.postprocess import NetworkOutput
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Photographs:
+    """Photographs that a worker processes together."""
+
+    first: int
+    """Number of the first among all."""
+    urls: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeenPhotograph:
+    """Features and pseudo-labels of one photograph, with its aspect ratio."""
+
+    features: npt.NDArray[np.float16]
+    """[C, h, w]: all maps of the backbone."""
+    pseudo_labels: Sequence[npt.NDArray[np.bool_]]
+    """[h, w]: the model's mask; or before it has learned, one from each feature map."""
+    picture: Image
+    """The photograph with a few pixels for each patch."""
+    digest: str
+    """The hash of its pixels at the input size."""
+    url: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeenPhotographs:
+    """Features and pseudo-labels of the readable photographs of one unit."""
+
+    photographs: Photographs
+    readable: Sequence[SeenPhotograph]
+
+
+class SeePhotographs(Stage[Photographs, SeenPhotographs]):
+    """Passes photographs through a model's backbone, and through the model itself if it has learned something."""
+
+    has_network = is_shared = True
+
+    def __init__(self, job: Job[AdaptConfig], model: Model, *, has_learned: bool) -> None:
+        self._config, self._model, self._has_learned = job.config, model, has_learned
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Loads the model; pseudo-labels come from its first pass."""
+        set_up_torch(num_threads)
+        self._finder = ObjectFinder(
+            segmenter=self._model.segmenter(device),
+            merge=MergeConfig(drop_full_masks=False),
+            refine=RefineConfig(method="none", remove_bars=False),
+            batch_size=default_batch_size(device),
+            precision=self._config.precision,
+        )
+
+    def work(self, unit: Photographs) -> Iterator[SeenPhotographs]:
+        """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
+        files = FrameList(kind="files", urls=tuple(unit.urls))
+        loaded = load_stills(files, self._config.decode, torch.get_num_threads())
+        images = [*map(decode_image, loaded.pictures)]
+        images = [
+            find_content(self._finder.inputs.resize(each).transpose(1, 2, 0)).crop(each) for each in images
+        ]
+        resized = [*map(self._finder.inputs.resize, images)]
+        outputs = self._finder.predict(images, resized, features="all")
+        described = zip(
+            map(self._described, outputs, images, resized), loaded.readable(unit.urls), strict=True
+        )
+        yield SeenPhotographs(photographs=unit, readable=[replace(each, url=url) for each, url in described])
+
+    @torch.inference_mode()
+    def _described(self, output: NetworkOutput, image: Image, resized: Resized) -> SeenPhotograph:
+        maps = [each[None] for each in output.maps]
+        grid = maps[0].shape[2], maps[0].shape[3]
+        if self._has_learned:
+            labels = [F.adaptive_avg_pool2d(output.probability[None], grid)]
+        else:
+            labels = [F.interpolate(initial_pseudo_labels(each).float()[None], grid)[0] for each in maps]
+        return SeenPhotograph(
+            features=joined(maps)[0].half().cpu().numpy(),
+            pseudo_labels=[each[0].cpu().numpy() > 0.5 for each in labels],
+            picture=resize_image(image, *(PICTURE_PATCH_PX * side for side in grid)),
+            digest=digest_of(resized),
+        )

@@ -1,0 +1,122 @@
+"""Learning as a list of steps, each from a model to a model.
+
+Videos teach by their motion, as in gwm train. Photographs teach by what they have in common: they train a linear
+probe, which finds the object in still images and leaves videos to the head. Where both are given, videos come first,
+and their segmenter makes the photographs' pseudo-labels. Last, the model is fitted to `examples`, if there are any.
+
+A part of the model that did not become better, by a measure without labels, is taken from the model that was given.
+"""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+from gwm.common.console import inform
+from gwm.engine.progress import JobProgress, write_summary
+from gwm.engine.run import Run
+from gwm.engine.workload import Workload
+from gwm.extras.adapt.examples import fit_to_examples, without_examples
+from gwm.extras.adapt.motion import input_scale, learn_from_motion
+from gwm.extras.adapt.photographs import CachedLogits, Measured, learn_from_photographs
+from gwm.extras.adapt.plan import LearningPlan, forecast
+from gwm.extras.adapt.report import write_adaptation_report
+from gwm.formats.model import QUICK_MARK, Model, describe_backbone, write_segmenter
+from gwm.formats.record import update_record
+from gwm.formats.validation import read_validation
+from gwm.io import storage
+from gwm_model.networks.segmenter import Segmenter
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Learned:
+    """What one step gives to the next."""
+
+    model: Model | None
+    """None before the first step, unless one was given."""
+    measured: Mapping[str, Measured] = field(default_factory=dict)
+    """What tells the models before and after each step apart, for summary and report."""
+    logits: CachedLogits = field(default_factory=dict)
+    """This model's logits of the photographs that it has learned from, if they are known."""
+
+    @property
+    def segmenter(self) -> Segmenter:
+        """The model's network."""
+        return cast("Model", self.model).segmenter()
+
+
+Step = Callable[[Run, LearningPlan, Learned], Learned]
+
+
+def steps_of(plan: LearningPlan) -> list[Step]:
+    """The steps for which a plan has inputs, in their order."""
+    if plan.only_fits_examples:
+        return [forget_examples, from_examples]
+    steps = ((from_motion, plan.videos), (from_photographs, plan.photographs), (from_examples, plan.examples))
+    return [step for step, inputs in steps if inputs]
+
+
+def learn(
+    run: Run, plan: LearningPlan, steps: Sequence[Step] | None = None
+) -> tuple[Learned, dict[str, Any]]:
+    """Takes these steps, or those of the plan; writes and returns the model, with its report and its summary."""
+    if steps is None and not plan.only_fits_examples:
+        storage.delete(storage.join(plan.job.output.url, QUICK_MARK))  # of a run that was killed
+        inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
+    began, job = time.monotonic(), plan.job.begin()
+    if plan.listing and not job.output.record.listing:
+        update_record(job.output.url, job.output.record.values, listing=plan.listing)
+    plan, learned = replace(plan, job=job), Learned(model=job.model)
+    for step in steps or steps_of(plan):
+        learned = step(run, plan, learned)
+
+    url, segmenter, num_photographs = job.output.url, learned.segmenter, len(plan.photographs)
+    write_adaptation_report(job, segmenter, [*plan.photographs, *plan.videos], learned.measured)
+    model, validation = Model.of(segmenter, url, write_segmenter(segmenter, url)), read_validation(url)
+    last_step = num_photographs + (job.config.num_steps if plan.videos else 0)  # after the training's metrics
+    if "motion_agreement" in validation:
+        run.logger.log_metrics({"motion_agreement": validation["motion_agreement"]}, step=last_step)
+    stored = run.store_model(model, last_step)
+    summary = write_summary(
+        job,
+        counts={"done": 1},
+        seconds={"total": time.monotonic() - began},
+        photographs=num_photographs,
+        videos=len(plan.videos),
+        measured=learned.measured,
+        backbone=describe_backbone(segmenter),
+        **validation,
+        **stored,
+    )
+    JobProgress(job.command, url, unit="photographs", total=num_photographs).write_finished()
+    storage.delete_folder(storage.join(url, "work"))
+    return replace(learned, model=model), summary
+
+
+def from_motion(run: Run, plan: LearningPlan, before: Learned) -> Learned:
+    """Trains the head on the videos' flow."""
+    model, measured = learn_from_motion(
+        run, replace(plan.job, model=before.model), plan.objective, plan.videos, input_scale(plan)
+    )
+    return Learned(model=model, measured={**before.measured, "unexplained_flow": measured})
+
+
+def from_photographs(run: Run, plan: LearningPlan, before: Learned) -> Learned:
+    """Fits the linear probe to the photographs' pseudo-labels."""
+    workload, total = Workload.of(plan.photographs), len(plan.photographs)
+    with run.start(plan.job, workload, unit="photographs", total=total, is_last=False) as running:
+        segmenter, measured, logits = learn_from_photographs(running, before.model, plan.photographs)
+    return Learned(
+        model=Model.of(segmenter, "", ""), measured={**before.measured, "agreement": measured}, logits=logits
+    )
+
+
+def forget_examples(_run: Run, _plan: LearningPlan, before: Learned) -> Learned:
+    """Goes back to the model as it was before it saw any label."""
+    return Learned(model=Model.of(without_examples(cast("Model", before.model)), "", ""))
+
+
+def from_examples(_run: Run, plan: LearningPlan, before: Learned) -> Learned:
+    """Fits the model to the example masks."""
+    segmenter = fit_to_examples(plan.job, before.segmenter, plan.examples, plan.photographs, plan.videos)
+    return Learned(model=Model.of(segmenter, "", ""), measured=before.measured)

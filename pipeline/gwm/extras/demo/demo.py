@@ -1,0 +1,151 @@
+"""gwm demo: runs the pipeline on rendered scenes, or on the user's videos, and writes a report.
+
+It trains the default model, for which DINOv2 is downloaded, and ends by comparing it with the built-in model on scenes
+that training did not see. Without a network, a small U-Net is trained from scratch instead. Flow comes from DIS, unless
+RAFT's weights are available. With DINOv2, the demo also finds the events and tracks of a rendered static camera.
+"""
+
+import time
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from gwm.commands.prepare import prepare
+from gwm.commands.segment import segment
+from gwm.commands.train import train
+from gwm.common.console import inform, say, version
+from gwm.common.errors import GwmError
+from gwm.common.load_config import load_config
+from gwm.config import (
+    DecodeLimits,
+    EvaluateConfig,
+    ExportConfig,
+    SegmentConfig,
+)
+from gwm.extras.demo.networks import SEGMENTERS, VALUES, prepare_config, train_config
+from gwm.extras.demo.report import RECORDING, demo_report, demo_summary, held_out_blocks, in_words
+from gwm.extras.demo.scenes import (
+    NUM_FISH,
+    NUM_SCENES,
+    RECORDING_FPS,
+    mot_text,
+    render_recording,
+    render_scene,
+    write_scenes,
+    write_whole_video,
+)
+from gwm.extras.evaluate.evaluate import evaluate
+from gwm.extras.export.times import arrow_table
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import Inputs
+from gwm.io import storage
+from gwm.media.pictures import encode_jpeg, encode_mask_png
+from gwm.report.draw import draw_samples
+from gwm.report.page import NAME, Block, Sample, write_report
+from gwm.report.samples import chosen_masks, mask_to_draw
+from gwm_model.config import RAFT_VARIABLE
+
+NEW_SCENES = "new-scenes"
+"""The folder with images of scenes that training does not see, their true masks, and both models' masks."""
+NUM_NEW_SCENES = 6
+
+
+def demo(output: str, videos: str | None = None) -> dict[str, Any]:
+    """Runs everything below `output` and writes report.html there; returns a summary. A rerun continues.
+
+    The rendered scenes' truth is known, and the summary has their J as `j_mean`; `videos` have none.
+    """
+    if not storage.is_local(output):
+        raise GwmError(f"The demo writes to a local folder, not to {output}.")
+    began = time.monotonic()
+    below = partial(storage.join, storage.absolute(output))
+    source = storage.absolute(videos) if videos else below("videos")
+    preparing = prepare_config([f"videos={source}", f"output={below('flow')}"])
+    training = train_config([f"flow={below('flow')}", f"output={below('model')}"])
+    networks = {
+        "optical flow": preparing.estimate_flow.estimator,
+        "segmenter": SEGMENTERS[training.segmenter.architecture][1],
+    }
+    inform(f"Optical flow by {networks['optical flow']}; the segmenter is {networks['segmenter']}.")
+    if networks["optical flow"] == "dis":
+        say(f"{RAFT_VARIABLE} can name a file with the weights of RAFT, which gives better flow.")
+    if videos is None:
+        write_scenes(source, below("truth"))
+    inform("1. gwm prepare: videos -> frames with optical flow")
+    summaries = {"prepare": prepare(preparing)}
+    inform("2. gwm train: flow -> segmenter")
+    summaries["train"] = train(training)
+    inform("3. gwm segment: videos -> masks")
+    words = [f"images={source}", f"model={below('model')}", f"output={below('masks')}"]
+    summaries["segment"] = segment(load_config(SegmentConfig, f"{VALUES}/segment.yaml", words))
+    if videos is None:
+        inform("4. gwm evaluate: masks and truth -> J")
+        words = [f"data={below('truth')}", f"masks={below('masks')}", f"output={below('scores')}"]
+        summaries["evaluate"] = evaluate(load_config(EvaluateConfig, f"{VALUES}/evaluate.yaml", words))
+    recording, new_scenes, blocks = dict[str, float](), dict[str, float](), list[Block]()
+    if videos is not None:
+        blocks = held_out_blocks(below("model"), summaries["train"])
+    elif training.segmenter.architecture == "residual":  # the labeller and the built-in model need DINOv2 too
+        inform("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
+        recording = demo_recording(below(RECORDING))
+        inform("6. gwm segment: images of new scenes -> masks by the built-in and by the trained model")
+        new_scenes, block = compare_on_new_scenes(below(NEW_SCENES), below("model"))
+        blocks = [block]
+    facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, **in_words(recording)}
+    report = replace(demo_report(source, summaries, below, facts | {"gwm": version()}), blocks=blocks)
+    if new_scenes:
+        about = f"J on new scenes; the built-in model has {100 * new_scenes['builtin']:.1f}"
+        report = replace(report, headline=(f"{100 * new_scenes['trained']:.1f}", about))
+    write_report(below(NAME), report)
+    return demo_summary(summaries, below, time.monotonic() - began, recording, new_scenes)
+
+
+def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Block]:
+    """Segments one image of each new scene with both models; returns their J, and their masks side by side."""
+    images = f"{folder}/images"
+    for number in range(NUM_NEW_SCENES):
+        scene = render_scene(NUM_SCENES + number, num_frames=1, num_objects=NUM_FISH, fish=True)
+        name = f"scene-{NUM_SCENES + number:02d}"
+        storage.write_bytes(f"{folder}/masks/{name}.png", encode_mask_png(scene.masks[0]))
+        storage.write_bytes(f"{images}/{name}.jpg", encode_jpeg(scene.frames[0], quality=95))
+    j, samples = {}, dict[str, Sample]()
+    for name, used, title in (("builtin", "builtin", "built-in model"), ("trained", model, "trained model")):
+        output = f"{folder}/{name}"
+        words = [f"images={images}", f"model={used}", f"output={output}", "frames=false"]
+        segment(load_config(SegmentConfig, None, [*words, "report.num_samples=0"]))
+        words = [f"data={folder}", f"masks={output}", f"output={output}-scores", "report.num_samples=0"]
+        j[name] = evaluate(load_config(EvaluateConfig, None, words))["j_mean"]
+        for row in chosen_masks(Dataset.read(output, kind="masks"), NUM_NEW_SCENES):
+            drawn = mask_to_draw(row, Inputs(images, DecodeLimits()))
+            earlier = samples[drawn.name].masks if drawn.name in samples else {}
+            samples[drawn.name] = replace(drawn, masks={**earlier, title: drawn.masks["mask"]}, objects=())
+    return j, Block(
+        title="Scenes that training did not see",
+        text="The built-in model marks whatever stands out in an image. The trained model has seen videos in which "
+        "fish move and rocks do not. J is the intersection over union with the true masks of the fish, in per cent.",
+        header=("", "built-in model", "trained model"),
+        rows=[("J", f"{100 * j['builtin']:.1f}", f"{100 * j['trained']:.1f}")],
+        samples=draw_samples([*samples.values()], DecodeLimits(), None),
+    )
+
+
+def demo_recording(folder: str) -> dict[str, float]:
+    """Finds the events and tracks of the rendered recording, and scores them against its truth."""
+    video, truth, found = (Path(folder, name) for name in ("visitors.mp4", "visitors.txt", "found"))
+    if not video.exists():
+        scene = render_recording()
+        storage.write_bytes(str(truth), mot_text(scene.object_ids).encode())
+        write_whole_video(video, scene.frames, RECORDING_FPS)
+    segment(SegmentConfig(images=str(video), output=str(found), write_objects=True))
+    scores = evaluate(EvaluateConfig(masks=str(found), data=str(truth), output=f"{folder}/scores"))
+    events = arrow_table(ExportConfig(format="events", masks=str(found), output="")).to_pylist()
+    shown = np.unique(np.loadtxt(truth, delimiter=",", usecols=0)) - 1
+    visits = np.split(shown, np.flatnonzero(np.diff(shown) > 1) + 1)
+    true_s = np.array([(frames[0], frames[-1] + 1) for frames in visits]) / RECORDING_FPS
+    found_s = np.array([(each["start_s"], each["end_s"]) for each in events] or [(0, 0)])
+    error_s = abs(true_s[:, None] - found_s).max(2).min(1).max()
+    counts = {"events": len(events), "true_events": len(visits)}
+    return {**counts, "event_error_s": round(float(error_s), 3), "hota": scores["hota"]}

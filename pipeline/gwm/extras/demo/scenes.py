@@ -1,0 +1,341 @@
+"""Rendered videos with known answers: textured objects that move over a moving textured background.
+
+Every layer is a texture and an outline under a similarity transform for each frame, from which the masks are computed.
+Pixel centres lie at whole numbers, x to the right, y down.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from pathlib import Path
+
+import av
+import cv2
+import numpy as np
+from jaxtyping import Bool, Float32, Float64, UInt8
+
+from gwm.io import storage
+from gwm.media.pictures import encode_jpeg, encode_mask_png
+
+TEXTURE_SIZE = 512
+REFERENCE_HEIGHT_PX = 120
+"""Frame height at which one texture element covers one pixel; other heights show the scene magnified."""
+OUTLINE_ANGLES = 720
+SUPERSAMPLING = 3
+"""Samples of a pixel along each axis; odd, so that the middle one is the pixel's centre."""
+RECORDING_FPS, RECORDING_S = 10, 22
+VISITS = (
+    ((2, 6), (-0.1, 0.25), (1.1, 0.15)),
+    ((9, 14), (-0.1, 0.85), (1.1, 0.45)),
+    ((10, 14), (1.1, 0.85), (-0.1, 0.2)),
+    ((17, 20), (0.2, -0.2), (0.35, 1.2)),
+)
+"""Of each visitor of the recording: from when to when in seconds, and from where to where in fractions of x and y."""
+NUM_SCENES, NUM_FRAMES = 8, 12
+NUM_FISH = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scene:
+    """A rendered video and its truth."""
+
+    frames: UInt8[np.ndarray, "T H W 3"]
+    masks: Bool[np.ndarray, "T H W"]
+    """All objects together."""
+    object_ids: UInt8[np.ndarray, "T H W"]
+    """0 is background; object n hides objects with smaller numbers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layer:
+    """One rigid texture: the background (no outline) or an object."""
+
+    texture: Float32[np.ndarray, "S S 3"]
+    poses: Float64[np.ndarray, "T 3 3"]
+    """Layer coordinates to pixel coordinates, for each frame."""
+    outline_px: Float64[np.ndarray, " A"] | None = None
+    """Distance of the outline from the layer's origin, by angle; None for the background."""
+    is_scenery: bool = False
+    """Whether it belongs to the background although it has an outline."""
+
+
+def render_scene(
+    seed: int,
+    *,
+    num_frames: int = 24,
+    height_px: int = 120,
+    width_px: int = 216,
+    num_objects: int = 1,
+    fish: bool = False,
+) -> Scene:
+    """A scene that depends on the arguments only.
+
+    With `fish`, the objects of all scenes are of one species, and a rock that is part of the scenery stands out too.
+    """
+    rng = np.random.default_rng(seed)
+    layers = _draw_layers(rng, num_frames, height_px, width_px, num_objects)
+    if fish:
+        scenery = layers[0]
+        layers = [scenery, _draw_rock(rng, scenery, height_px, width_px), *map(_as_fish, layers[1:])]
+    return _render(layers, height_px, width_px)
+
+
+def render_recording(height_px: int = 144, width_px: int = 256) -> Scene:
+    """What a fixed camera records of four visitors, of which two meet; it has RECORDING_FPS."""
+    rng, times_s = np.random.default_rng(0), np.arange(RECORDING_S * RECORDING_FPS) / RECORDING_FPS
+    ones = np.ones_like(times_s)
+    still = _similarities(0 * ones, ones, np.zeros((len(ones), 2)))
+    layers = [Layer(texture=_draw_texture(rng, _draw_palette(rng, hue=0.3)), poses=still)]
+    for number, (span_s, *ends) in enumerate(VISITS):
+        places = np.stack([np.interp(times_s, span_s, axis) for axis in zip(*ends, strict=True)], 1)
+        layers.append(
+            Layer(
+                texture=_draw_texture(rng, _draw_palette(rng, hue=0.6 + 0.15 * number)),
+                poses=_similarities(0.3 * times_s, ones, places * (width_px, height_px)),
+                outline_px=_draw_outline(rng) * 0.11 * height_px,
+            )
+        )
+    return _render(layers, height_px, width_px)
+
+
+def _render(layers: list[Layer], height_px: int, width_px: int) -> Scene:
+    num_frames = len(layers[0].poses)
+    frames = np.empty((num_frames, height_px, width_px, 3), np.uint8)
+    object_ids = np.empty((num_frames, height_px, width_px), np.uint8)
+    for t in range(num_frames):
+        frames[t], object_ids[t] = _render_frame(layers, t, height_px, width_px)
+    return Scene(frames=frames, masks=object_ids > 0, object_ids=object_ids)
+
+
+def write_video(path: str | Path, frames: UInt8[np.ndarray, "T H W 3"], fps: int = 24) -> None:
+    """Writes an H.264 mp4 of high quality; height and width must be even."""
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("libx264", rate=Fraction(fps), options={"crf": "12"})
+        stream.height, stream.width = frames.shape[1:3]
+        stream.pix_fmt = "yuv420p"
+        for frame in frames:
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
+        container.mux(stream.encode(None))
+
+
+def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
+    """Writes frames and masks {0, 255} in the folders of DAVIS 2016, for `gwm evaluate dataset=davis2016`."""
+    for name, scene in scenes.items():
+        frames_folder = Path(root, "JPEGImages", "480p", name)
+        masks_folder = Path(root, "Annotations", "480p", name)
+        frames_folder.mkdir(parents=True, exist_ok=True)
+        masks_folder.mkdir(parents=True, exist_ok=True)
+        for index, (frame, mask) in enumerate(zip(scene.frames, scene.masks, strict=True)):
+            (frames_folder / f"{index:05d}.jpg").write_bytes(encode_jpeg(frame, quality=95))
+            (masks_folder / f"{index:05d}.png").write_bytes(encode_mask_png(mask))
+
+
+def _draw_layers(
+    rng: np.random.Generator, num_frames: int, height_px: int, width_px: int, num_objects: int
+) -> list[Layer]:
+    """The background and the objects, from back to front."""
+    palette = _draw_palette(rng, hue=rng.uniform())
+    background_velocity_px = _draw_direction(rng) * rng.uniform(0.003, 0.008) * height_px
+    zoom = 1.0 + rng.uniform(-0.002, 0.002) * np.arange(num_frames)
+    centre_px = np.array([width_px, height_px]) / 2 + background_velocity_px * np.arange(num_frames)[:, None]
+    poses = _similarities(np.zeros(num_frames), zoom, centre_px)
+    objects = [
+        _draw_object(rng, palette, background_velocity_px, num_frames, height_px, width_px, num_objects)
+        for _ in range(num_objects)
+    ]
+    return [Layer(texture=_draw_texture(rng, palette), poses=poses), *objects]
+
+
+def _draw_object(
+    rng: np.random.Generator,
+    background_palette: Float64[np.ndarray, "C 3"],
+    background_velocity_px: Float64[np.ndarray, " 2"],
+    num_frames: int,
+    height_px: int,
+    width_px: int,
+    num_objects: int,
+) -> Layer:
+    """An object that moves by 1.5 % to 3 % of the height for each frame relative to the background."""
+    area_px = rng.uniform(0.09, 0.17) * height_px * width_px / num_objects**0.6
+    radius_px = float(np.sqrt(area_px / np.pi))
+    size_px = np.array([width_px, height_px], dtype=np.float64)
+    lowest, highest = 1.1 * radius_px * np.ones(2), size_px - 1.1 * radius_px
+    start_px = rng.uniform(lowest, np.maximum(highest, lowest + 1))
+    direction = _draw_direction(rng) * np.array([1.0, 0.45])
+    relative_px = direction / np.linalg.norm(direction) * rng.uniform(0.016, 0.03) * height_px
+    steps = np.arange(num_frames)[:, None]
+    centre_px = _reflect(start_px + (background_velocity_px + relative_px) * steps, lowest, highest)
+    angle = rng.uniform(0, 2 * np.pi) + rng.uniform(-0.02, 0.02) * steps[:, 0]
+    scale = 1.0 + 0.1 * np.sin(rng.uniform(0, 2 * np.pi) + 0.1 * steps[:, 0])
+    palette = _draw_palette(rng, hue=rng.uniform())
+    palette[rng.integers(len(palette))] = background_palette[rng.integers(len(background_palette))]
+    return Layer(
+        texture=_draw_texture(rng, palette),
+        poses=_similarities(angle, scale, centre_px),
+        outline_px=_draw_outline(rng) * radius_px,
+    )
+
+
+def _draw_rock(rng: np.random.Generator, scenery: Layer, height_px: int, width_px: int) -> Layer:
+    """A shape that moves with the background."""
+    place_px = rng.uniform(-0.3, 0.3, (1, 2)) * (width_px, height_px)
+    return Layer(
+        texture=_draw_texture(rng, _draw_palette(rng, hue=rng.uniform())),
+        poses=scenery.poses @ _similarities(np.zeros(1), np.ones(1), place_px),
+        outline_px=_draw_outline(rng) * 0.22 * height_px,
+        is_scenery=True,
+    )
+
+
+def _as_fish(layer: Layer) -> Layer:
+    """The object at its place, as a small fish with dark stripes."""
+    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
+    body = 1 / np.hypot(np.cos(angles), np.sin(angles) / 0.5)
+    tail = np.where(abs(angles - np.pi) < 0.35, 1.25 / np.maximum(-np.cos(angles), 0.1), 0)
+    stripes = 0.5 + 0.5 * np.tanh(3 * np.sin(np.arange(TEXTURE_SIZE) * (2 * np.pi * 64 / TEXTURE_SIZE)))
+    colours = np.outer(stripes, (150, 140, 110)) + np.outer(1 - stripes, (70, 65, 55))
+    size_px = float(np.mean(layer.outline_px if layer.outline_px is not None else 1))
+    return replace(
+        layer,
+        texture=np.tile(colours.astype(np.float32), (TEXTURE_SIZE, 1, 1)),
+        outline_px=np.maximum(body, tail) * 0.9 * size_px,
+    )
+
+
+def _draw_direction(rng: np.random.Generator) -> Float64[np.ndarray, " 2"]:
+    angle = rng.uniform(0, 2 * np.pi)
+    return np.array([np.cos(angle), np.sin(angle)])
+
+
+def _draw_outline(rng: np.random.Generator) -> Float64[np.ndarray, " A"]:
+    """A closed curve of about unit radius, by angle: a blob, an ellipse or a polygon with rounded corners."""
+    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
+    kind = rng.integers(3)
+    if kind == 0:
+        waves = np.arange(2, 6)
+        amplitudes, phases = rng.uniform(0, 0.35, 4) / waves, rng.uniform(0, 2 * np.pi, 4)
+        radius = 1 + (amplitudes * np.cos(angles[:, None] * waves + phases)).sum(1)
+    elif kind == 1:
+        longer = rng.uniform(1.1, 1.4)
+        radius = 1 / np.hypot(np.cos(angles) / longer, np.sin(angles) * longer)
+    else:
+        corner = 2 * np.pi / rng.integers(3, 7)
+        radius = np.cos(corner / 2) / np.cos(angles % corner - corner / 2)
+        radius = cv2.blur(np.pad(radius, 30, mode="wrap")[None], (31, 1))[0, 30:-30]
+    return np.asarray(radius / np.sqrt(np.mean(radius**2)), np.float64)
+
+
+def _draw_palette(rng: np.random.Generator, hue: float) -> Float64[np.ndarray, "C 3"]:
+    """Four RGB colours in [0, 1] of neighbouring hues, from dark to light."""
+    hues = (hue + rng.uniform(-0.1, 0.1, 4)) % 1.0
+    hsv = np.stack([hues * 360, rng.uniform(0.2, 0.75, 4), np.linspace(0.2, 0.95, 4)], -1).astype(np.float32)
+    return np.asarray(cv2.cvtColor(hsv[None], cv2.COLOR_HSV2RGB)[0], np.float64)
+
+
+def _draw_texture(
+    rng: np.random.Generator, palette: Float64[np.ndarray, "C 3"]
+) -> Float32[np.ndarray, "S S 3"]:
+    """RGB in [0, 255] that repeats without a seam: noise, wavy stripes or soft checks, with fine grain."""
+    rows, columns = np.mgrid[:TEXTURE_SIZE, :TEXTURE_SIZE] * (2 * np.pi / TEXTURE_SIZE)
+    coarse = _noise(rng, exponent=1.6)
+    kind = rng.integers(3)
+    if kind == 0:
+        field = coarse
+    elif kind == 1:
+        across, down = rng.integers(8, 24, 2) * rng.choice([-1, 1], 2)
+        field = 0.5 + 0.5 * np.sin(across * columns + down * rows + 4 * coarse)
+    else:
+        number = rng.integers(10, 18)
+        waves = np.sin(number * columns + 2 * coarse) * np.sin(number * rows - 2 * coarse)
+        field = 0.5 + 0.5 * np.tanh(4 * waves)
+    field = np.clip(0.75 * field + 0.25 * _noise(rng, exponent=0.7), 0, 1)
+    stops = np.linspace(0, 1, len(palette))
+    channels = [255 * np.interp(field, stops, channel) for channel in palette.T]
+    return np.stack(channels, -1, dtype=np.float32, casting="same_kind")
+
+
+def _noise(rng: np.random.Generator, exponent: float) -> Float64[np.ndarray, "S S"]:
+    """Periodic noise in [0, 1] whose amplitude falls with the frequency to the power of the exponent."""
+    frequency = np.hypot(np.fft.fftfreq(TEXTURE_SIZE)[:, None], np.fft.rfftfreq(TEXTURE_SIZE))
+    frequency[0, 0] = 1.0
+    amplitude = frequency**-exponent * (frequency > 1 / 128) * (frequency < 1 / 4)
+    noise = np.fft.irfft2(np.fft.rfft2(rng.standard_normal((TEXTURE_SIZE, TEXTURE_SIZE))) * amplitude)
+    return np.asarray(np.clip(0.5 + noise / (4 * noise.std()), 0, 1), np.float64)
+
+
+def _similarities(
+    angle: Float64[np.ndarray, " T"], scale: Float64[np.ndarray, " T"], centre_px: Float64[np.ndarray, "T 2"]
+) -> Float64[np.ndarray, "T 3 3"]:
+    """Matrices that turn, scale and then move the origin to the centre."""
+    cosine, sine = scale * np.cos(angle), scale * np.sin(angle)
+    zero, one = np.zeros_like(angle), np.ones_like(angle)
+    rows = [[cosine, -sine, centre_px[:, 0]], [sine, cosine, centre_px[:, 1]], [zero, zero, one]]
+    return np.moveaxis(np.array(rows), -1, 0)
+
+
+def _reflect(
+    position: Float64[np.ndarray, "T 2"],
+    lowest: Float64[np.ndarray, " 2"],
+    highest: Float64[np.ndarray, " 2"],
+) -> Float64[np.ndarray, "T 2"]:
+    """Positions folded back at the borders."""
+    span = np.maximum(highest - lowest, 1.0)
+    phase = (position - lowest) % (2 * span)
+    return np.asarray(lowest + np.minimum(phase, 2 * span - phase), np.float64)
+
+
+def _render_frame(
+    layers: list[Layer], t: int, height_px: int, width_px: int
+) -> tuple[UInt8[np.ndarray, "H W 3"], UInt8[np.ndarray, "H W"]]:
+    """The picture, and the object at each pixel's centre."""
+    offset = (SUPERSAMPLING - 1) / 2
+    y, x = np.mgrid[: height_px * SUPERSAMPLING, : width_px * SUPERSAMPLING].astype(np.float64)
+    y, x = (y - offset) / SUPERSAMPLING, (x - offset) / SUPERSAMPLING
+    image = np.zeros((*y.shape, 3), np.float32)
+    ids = np.zeros(y.shape, np.uint8)
+    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
+    texture_scale = REFERENCE_HEIGHT_PX / height_px
+    for number, layer in enumerate(layers):
+        u, v = (row[0] * x + row[1] * y + row[2] for row in np.linalg.inv(layer.poses[t])[:2])
+        covered = np.ones(x.shape, bool)
+        if layer.outline_px is not None:
+            covered = u * u + v * v <= layer.outline_px.max() ** 2
+            near = v[covered], u[covered]
+            radius = np.interp(np.arctan2(*near), angles, layer.outline_px, period=2 * np.pi)
+            covered[covered.copy()] = np.hypot(*near) < radius
+        column, row = (np.asarray(c * texture_scale % TEXTURE_SIZE, np.float32) for c in (u, v))
+        colour = cv2.remap(layer.texture, column, row, cv2.INTER_LINEAR, borderMode=cv2.BORDER_WRAP)
+        image[covered] = colour[covered]
+        ids[covered] = number * (not layer.is_scenery)
+    picture = cv2.resize(image, (width_px, height_px), interpolation=cv2.INTER_AREA)
+    middle = SUPERSAMPLING // 2
+    return np.rint(picture).astype(np.uint8), ids[middle::SUPERSAMPLING, middle::SUPERSAMPLING]
+
+
+def mot_text(object_ids: np.ndarray) -> str:
+    """The boxes of label maps [T, H, W] as MOTChallenge's ground truth."""
+    lines = []
+    for frame, labels in enumerate(object_ids, 1):
+        for number in np.unique(labels[labels > 0]):
+            left, top, width, height = cv2.boundingRect((labels == number).view(np.uint8))
+            lines.append(f"{frame},{number},{left + 1},{top + 1},{width},{height},1,-1,-1,-1\n")
+    return "".join(lines)
+
+
+def write_scenes(videos: str, truth: str) -> None:
+    """Renders the scenes that are not there yet: an mp4 each, and their truth as DAVIS 2016 stores it."""
+    Path(videos).mkdir(parents=True, exist_ok=True)
+    for seed in range(NUM_SCENES):
+        path = Path(videos, f"scene-{seed}.mp4")
+        if path.exists():
+            continue
+        scene = render_scene(seed, num_frames=NUM_FRAMES, num_objects=NUM_FISH, fish=True)
+        write_davis_layout(truth, {path.stem: scene})
+        write_whole_video(path, scene.frames)
+
+
+def write_whole_video(path: Path, frames: np.ndarray, fps: int = 24) -> None:
+    """As `write_video`, but a kill leaves no part of it under its name."""
+    temporary = path.with_name(storage.TEMPORARY_PREFIX + path.name)
+    write_video(temporary, frames, fps)
+    temporary.replace(path)

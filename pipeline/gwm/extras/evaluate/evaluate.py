@@ -1,0 +1,153 @@
+"""gwm evaluate: masks, tracks or a segmenter against ground truth -> scores, with Ray Data."""
+
+from collections import Counter
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+import pyarrow as pa
+
+from gwm.common.console import printable, say
+from gwm.common.errors import GwmError
+from gwm.config import EvaluateConfig, ExportConfig
+from gwm.engine.resolve import check_job_precision, for_workers, resolve
+from gwm.engine.run import SharedOptions, open_run
+from gwm.engine.workload import Workload
+from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
+from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, image_files, plan_scores
+from gwm.extras.evaluate.predictions import find_predictions
+from gwm.extras.evaluate.report import write_evaluate_report
+from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
+from gwm.extras.evaluate.table import (
+    doubts,
+    parquet_bytes,
+    protocol_means,
+    quality_correlation,
+    score_metrics,
+    score_summary,
+    score_table,
+)
+from gwm.formats.dataset import kind_of
+from gwm.formats.model import Model, check_finder, refinement_for
+from gwm.io import storage
+from gwm.tracking.mlflow_logger import link_scored
+from gwm.tracking.registered_model import model_folder
+
+
+def evaluate(config: EvaluateConfig) -> dict[str, Any]:
+    """Writes scores.parquet, a row a frame, and shows J of every sequence; returns the summary."""
+    check_inputs(config)
+    if has_tracks(config.dataset, config.data):
+        return evaluate_tracks(config)
+    truth = read_layout(config.dataset, config.data)
+    predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
+    planned = plan_scores(config, truth, predictions)  # a mask or frame that is missing is named here
+    model = None
+    if config.model is not None:
+        folder = model_folder(config.model, config.tracking, config.output)
+        model = Model.open(folder, config.input_scales)
+        check_finder(config, merges=lambda: model is not None and model.needs_anchors)
+        refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
+        config = replace(config, model=folder, refine=refine)
+    job = resolve(
+        "evaluate",
+        config,
+        None,
+        model=model,
+        has_network=model is not None,
+        sources=image_files(planned) if model else (),
+    )
+    check_job_precision(job)
+    if truth.missing:
+        say(f"gwm: {missing_sentence(truth, config.data)}")
+
+    stage: ScoreSequence
+    if predictions is None:
+        from gwm.extras.evaluate.score_model import ScoreModel  # needs torch, which takes seconds
+
+        stage = ScoreModel(for_workers(job))
+    else:
+        stage = ScoreMasks(job, predictions)
+    left = {(frames.sequence, frames.names[0]): frames for frames in planned}
+    num_frames = sum(len(frames.names) for frames in planned)
+    workload = Workload.of_images(num_frames)
+    with open_run(job, SharedOptions.of(config), workload) as run:
+        with run.start(job, workload, unit="frames", total=num_frames) as running:
+            link_scored(run.logger, job)
+            scored = list[ScoredFrames]()
+            for some in running.executor.run([stage], lambda: [*left.values()]):
+                scored.append(some)
+                del left[some.frames.sequence, some.frames.names[0]]
+                running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
+            table = score_table(scored, config.protocol)
+            storage.write_bytes(storage.join(job.output.url, "scores.parquet"), parquet_bytes(table))
+            for doubt in doubts(table):
+                say(f"gwm: {doubt}")
+            means = protocol_means(table, truth, config.protocol)
+            run.logger.log_metrics(score_metrics(means), are_scores=True)
+            num_resized = sum(some.num_resized for some in scored)
+            scores = score_summary(means, truth) | quality_correlation(table)
+            summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
+        write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
+    return summary
+
+
+def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
+    """Scores an output's tracks, or MOTChallenge files, against such files: a row for each sequence."""
+    from gwm.extras.evaluate.mot_files import (  # scipy is slow to import
+        counted,
+        find_mot_files,
+        paired,
+        parse_mot,
+    )
+    from gwm.extras.evaluate.track_metrics import SCORES, track_scores
+    from gwm.extras.export.mot import mot_sequences
+
+    if config.masks is None:
+        raise GwmError(
+            f"{config.data} contains tracks, which a model cannot be scored against: score an output made with "
+            "write_objects=true."
+        )
+    truth, files, lines = find_mot_files(config.data), {}, {}
+    if kind_of(config.masks) is None:
+        files = find_mot_files(config.masks)
+    else:
+        export = ExportConfig(format=MOT, masks=config.masks, output=config.output, decode=config.decode)
+        lines = dict(mot_sequences(export, Counter()))
+    names = [*files, *lines]
+    is_one_pair = len(names) == 1 and not storage.is_folder(config.data)
+    if not (pairs := dict.fromkeys(truth, names[0]) if is_one_pair else paired(truth, names)):
+        raise GwmError(
+            f"No sequence of {config.data}, such as {printable(min(truth))}, has the same name as one of "
+            f"{config.masks}, such as {printable(names[0])}."
+        )
+    if missing := sorted(truth.keys() - pairs):
+        say(
+            f"gwm: {len(missing):,} of {len(truth):,} sequences have no tracks to score, as {printable(missing[0])}."
+        )
+    job, workload, rows = (
+        resolve("evaluate", config, None, has_network=False),
+        Workload.of_images(0),
+        list[dict[str, Any]](),
+    )
+    with (
+        open_run(job, SharedOptions.of(config), workload) as run,
+        run.start(job, workload, unit="videos", total=len(pairs)) as running,
+    ):
+        link_scored(run.logger, job)
+        for name, other in pairs.items():
+            true = parse_mot(storage.read_bytes(truth[name]), truth[name])
+            text = storage.read_bytes(files[other]) if files else b"".join(lines[other])
+            rows.append(
+                {"sequence": name, **track_scores(*counted(true, parse_mot(text, files.get(other, other))))}
+            )
+            running.progress.advance()
+        storage.write_bytes(
+            storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
+        )
+        means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
+        run.logger.log_metrics(means, are_scores=True)
+        sequences = {row["sequence"]: row["hota"] for row in rows}
+        return running.write_summary(
+            {"done": len(rows)}, dataset=MOT, **means, sequences=sequences, missing_sequences=missing
+        )

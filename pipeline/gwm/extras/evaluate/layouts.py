@@ -1,0 +1,242 @@
+"""Evaluation data sets: their frames, their ground truth, and the frames that are scored.
+
+| dataset    | frames below    | truth below      | mean over | official frames     | paper's frames       |
+|------------|-----------------|------------------|-----------|---------------------|----------------------|
+| davis2016  | JPEGImages/480p | Annotations/480p | sequences | all but first, last | number > 1, not last |
+| segtrackv2 | JPEGImages      | Annotations      | frames    | all                 | all but the last     |
+| fbms59     | JPEGImages      | Annotations      | frames    | all annotated       | all but a last frame |
+| images     | images          | masks            | images    | all                 | all                  |
+
+A video's frames and masks are in a folder with its name; `images` and `masks` have no such folders. The paper's code
+takes its frames from the flow files: it never sees a last frame, and skips DAVIS frames 0 and 1.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import PurePosixPath
+
+from gwm.common.errors import GwmError
+from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
+from gwm.io import storage
+
+AUTO, MOT = "auto", "mot"
+IMAGES = "images"
+"""The name under which single images are scored, as one group."""
+
+DAVIS_VAL = """
+blackswan bmx-trees breakdance camel car-roundabout car-shadow cows dance-twirl dog drift-chicane
+drift-straight goat horsejump-high kite-surf libby motocross-jump paragliding-launch parkour
+scooter-black soapbox
+"""
+SEGTRACK = """
+bird_of_paradise birdfall bmx cheetah drift frog girl hummingbird monkey monkeydog parachute penguin
+soldier worm
+"""
+FBMS_TEST = """
+camel01 cars1 cars10 cars4 cars5 cats01 cats03 cats06 dogs01 dogs02 farm01 giraffes01 goats01
+horses02 horses04 horses05 lion01 marple12 marple2 marple4 marple6 marple7 marple9 people03 people1
+people2 rabbits02 rabbits03 rabbits04 tennis
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """The conventions of one evaluation data set."""
+
+    frames: str
+    annotations: str
+    official: tuple[str, ...] = ()
+    """The sequences of the published means."""
+    dense: bool = True
+    """Every frame must be annotated."""
+    mean_over_sequences: bool = False
+    """Mean of the sequences' means; otherwise the mean over all frames."""
+    is_video: bool = True
+    """Each folder is a video; otherwise there are single images, without folders."""
+
+
+LAYOUTS: Mapping[str, Layout] = {
+    "davis2016": Layout(
+        frames="JPEGImages/480p",
+        annotations="Annotations/480p",
+        official=tuple(DAVIS_VAL.split()),
+        mean_over_sequences=True,
+    ),
+    "segtrackv2": Layout(frames="JPEGImages", annotations="Annotations", official=tuple(SEGTRACK.split())),
+    "fbms59": Layout(
+        frames="JPEGImages", annotations="Annotations", official=tuple(FBMS_TEST.split()), dense=False
+    ),
+    "images": Layout(frames="images", annotations="masks", is_video=False),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AnnotatedSequence:
+    """One video, or the group of single images, with its ground truth."""
+
+    name: str
+    is_video: bool
+    """Whether the frames are one video, in order; otherwise they are unrelated images."""
+    frame_names: tuple[str, ...]
+    """Stems of the frames' file names, sorted."""
+    frame_urls: tuple[str, ...]
+    annotation_urls: Mapping[int, str]
+    """Ground truth of the annotated frames, by position in `frame_names`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroundTruth:
+    """The parts of a data set that were found."""
+
+    dataset: str
+    layout: Layout
+    sequences: tuple[AnnotatedSequence, ...]
+    missing: tuple[str, ...]
+    """Official sequences that were not found; empty if none of them was."""
+
+
+def read_layout(dataset: str, data: str) -> GroundTruth:
+    """The sequences found under `data`; only the official ones, if there are any. `auto` recognises the data set.
+
+    GwmError: an unknown data set, an empty or missing folder, a frame without ground truth, or the reverse.
+    """
+    if dataset == AUTO:
+        dataset = _found_layout(data)
+    if dataset not in LAYOUTS:
+        raise GwmError(f"dataset={dataset} is not known: it is one of {', '.join((AUTO, *LAYOUTS, MOT))}.")
+    layout = LAYOUTS[dataset]
+    frames = storage.join(data, layout.frames)
+    truth, images = _by_folder(storage.join(data, layout.annotations)), _by_folder(frames)
+    official = truth.keys() & set(layout.official)
+    folders = sorted(official or truth) if layout.is_video else [""]
+    return GroundTruth(
+        dataset=dataset,
+        layout=layout,
+        sequences=tuple(
+            _annotated(layout, storage.join(frames, folder), images.get(folder, {}), truth.get(folder, {}))
+            for folder in folders
+        ),
+        missing=tuple(name for name in layout.official if name not in truth) if official else (),
+    )
+
+
+def has_tracks(dataset: str, data: str) -> bool:
+    """Whether the ground truth is MOTChallenge's text files, of which `auto` knows the start of a line."""
+    if dataset != AUTO or not storage.exists(data):
+        return dataset == MOT
+    if not storage.is_folder(data):
+        return data.endswith(".txt")
+    texts = () if _fitting(data) else (url for url in storage.list_files(data) if url.endswith(".txt"))
+    return any(re.match(rb"\W*(?:[-+.\de]+, ?){5}", storage.read_bytes(url)) for url in islice(texts, 16))
+
+
+def _fitting(data: str) -> list[str]:
+    return [
+        name
+        for name, layout in LAYOUTS.items()
+        if all(storage.exists(storage.join(data, folder)) for folder in (layout.frames, layout.annotations))
+    ]
+
+
+def _found_layout(data: str) -> str:
+    """Recognises the data set by its folders, and where two have the same ones, by the videos' names."""
+    if not storage.exists(data):
+        raise GwmError(f"There is no folder {data}.")
+    fitting = _fitting(data)
+    if not fitting:
+        raise GwmError(
+            f"There is no ground truth in {data} in a layout that gwm knows: images in {data}/images and their masks "
+            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or tracks in VIDEO.txt."
+        )
+    if len(fitting) == 1 or fitting[0] == "davis2016":
+        return fitting[0]
+    videos = _by_folder(storage.join(data, LAYOUTS[fitting[0]].annotations)).keys()
+    for name in fitting:
+        if videos & set(LAYOUTS[name].official):
+            return name
+    raise GwmError(
+        f"{data} fits two layouts: add dataset=segtrackv2 if every frame has ground truth, or dataset=fbms59 if only "
+        "some have."
+    )
+
+
+def missing_sentence(truth: GroundTruth, data: str) -> str:
+    """A sentence about the official sequences that were not found."""
+    whole = len(truth.layout.official)
+    return f"{len(truth.missing)} of the {whole} sequences of {truth.dataset} are not in {data}."
+
+
+def official_positions(dataset: str, sequence: AnnotatedSequence) -> list[int]:
+    """Positions of the frames that the data set's own protocol scores."""
+    ends = {0, len(sequence.frame_names) - 1} if dataset == "davis2016" else set()
+    return [position for position in sequence.annotation_urls if position not in ends]
+
+
+def paper_positions(dataset: str, sequence: AnnotatedSequence) -> list[int]:
+    """Positions of the frames that the paper's code scores."""
+    positions = list(sequence.annotation_urls)
+    if sequence.is_video:
+        positions = [position for position in positions if position != len(sequence.frame_names) - 1]
+    if dataset == "davis2016":
+        names = [name if name.isdecimal() else number for number, name in enumerate(sequence.frame_names)]
+        positions = [position for position in positions if int(names[position]) > 1]
+    return positions
+
+
+def _annotated(
+    layout: Layout, folder: str, images: Mapping[str, str], truth: Mapping[str, str]
+) -> AnnotatedSequence:
+    """The images of a folder with their ground truth, matched by file name; GwmError names one without the other."""
+    by_frame: dict[str, str] = {}
+    for stem, url in truth.items():
+        name = frame_name(stem) if frame_name(stem) in images else stem
+        if by_frame.setdefault(name, url) != url:
+            raise GwmError(f"{by_frame[name]} and {url} are both the ground truth of {images[name]}.")
+    truth = by_frame
+    for stem in sorted(truth.keys() - images):
+        raise GwmError(f"{truth[stem]} has no frame {storage.join(folder, stem)}.* beside it.")
+    for stem in sorted(images.keys() - truth) if layout.dense else ():
+        raise GwmError(f"{images[stem]} has no ground truth named {stem}.*.")
+    numbers = sorted((stem for stem in images if stem.isdecimal()), key=int)
+    stems = [*numbers, *sorted(stem for stem in images if not stem.isdecimal())]
+    return AnnotatedSequence(
+        name=PurePosixPath(folder).name if layout.is_video else IMAGES,
+        is_video=layout.is_video,
+        frame_names=tuple(stems),
+        frame_urls=tuple(images[stem] for stem in stems),
+        annotation_urls={position: truth[stem] for position, stem in enumerate(stems) if stem in truth},
+    )
+
+
+def frame_name(stem: str) -> str:
+    """The name of the frame that a mask file is of, without their suffixes: gwm calls the mask of a.jpeg a.jpeg.png."""
+    path = PurePosixPath(stem)
+    return path.stem if path.suffix.lower() in IMAGE_SUFFIXES else stem
+
+
+def _by_folder(root: str) -> dict[str, dict[str, str]]:
+    """Image URLs by the folder below `root` (or "" for `root` itself) and the stem of the file's name."""
+    folders: dict[str, dict[str, str]] = {}
+    for url in storage.list_files(root):
+        path = PurePosixPath(storage.relative(url, root))
+        is_image = path.suffix.lower() in IMAGE_SUFFIXES and not SIDE_FILES.search(str(path))
+        if not is_image or len(path.parts) > 2:
+            continue
+        stems = folders.setdefault(path.parts[0] if len(path.parts) == 2 else "", {})
+        if path.stem in stems:
+            raise GwmError(f"{stems[path.stem]} and {url} are two images of one frame.")
+        stems[path.stem] = url
+    if not folders:
+        raise GwmError(f"There are no images under {root}.")
+    return folders
+
+
+def dataset_mean(layout: Layout, frames: Mapping[str, Sequence[float]]) -> float:
+    """The data set's J from the scores of each sequence's frames."""
+    scored = [scores for scores in frames.values() if scores]
+    if layout.mean_over_sequences:
+        return sum(sum(scores) / len(scores) for scores in scored) / max(len(scored), 1)
+    every = [score for scores in scored for score in scores]
+    return sum(every) / max(len(every), 1)

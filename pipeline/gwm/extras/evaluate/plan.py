@@ -1,0 +1,171 @@
+"""What evaluate scores: the frames of each sequence, with their ground truth and where their masks or images lie."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official_positions, paper_positions
+from gwm.extras.evaluate.metrics import Scores
+from gwm.extras.evaluate.predictions import Place, Predictions
+from gwm.formats.dataset import Dataset
+from gwm.formats.names import sequence_name
+from gwm.inputs.kinds import Source
+from gwm.inputs.sources import find_images
+from gwm.inputs.tables import read_columns
+from gwm.media.frames import FrameList, probed_frames
+from gwm.report.page import Sample
+
+MODEL_PROTOCOLS = ("label_free", "paper", "oracle")
+PROTOCOLS = ("official", *MODEL_PROTOCOLS)
+IMAGES_AT_ONCE = 64
+"""Single images are scored this many at a time."""
+
+FindFrames = Callable[[AnnotatedSequence], FrameList]
+
+
+def check_inputs(config: EvaluateConfig) -> None:
+    """GwmError if the configuration names no protocol, or not exactly one thing to score."""
+    if config.protocol not in PROTOCOLS:
+        raise GwmError(f"protocol={config.protocol} is not known: it is one of {', '.join(PROTOCOLS)}.")
+    if (config.masks is None) == (config.model is None):
+        raise GwmError("Give either masks= (shards, a folder or a zip of PNGs) or model= to score.")
+    if config.masks is not None and config.protocol in ("paper", "oracle"):
+        raise GwmError(f"protocol={config.protocol} chooses among the K regions of a model: give model=.")
+    if config.model is not None and config.protocol == "official":
+        raise GwmError("protocol=official scores given masks: give masks=, or use protocol=label_free.")
+    if config.model is None and (config.images or config.flow):
+        raise GwmError("images= and flow= name the frames that model= segments: give model= too.")
+    if config.refine.use_flow and not (config.model and config.flow):
+        raise GwmError(
+            "refine.use_flow=true refines a model's masks with optical flow: give both model= and flow=."
+        )
+    if config.images and config.flow and not config.refine.use_flow:
+        raise GwmError("Give either images= or flow= as the frames to segment, not both.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FramesToScore:
+    """Frames of a sequence, or up to 64 single images, with their ground truth."""
+
+    sequence: str
+    is_video: bool
+    frame_index: Sequence[int]
+    names: Sequence[str]
+    truth_urls: Sequence[str]
+    in_official: Sequence[bool]
+    """Whether the official protocol counts each frame."""
+    in_paper: Sequence[bool]
+    images: FrameList
+    """All images of the sequence, which `frame_index` numbers."""
+    masks: Sequence[Place] = ()
+    """Where the masks to score lie; none where a model makes them."""
+
+    def part(self, first: int, stop: int) -> "FramesToScore":
+        """Some of the frames."""
+        per_frame = ("frame_index", "names", "truth_urls", "in_official", "in_paper", "masks")
+        return replace(self, **{name: getattr(self, name)[first:stop] for name in per_frame})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScoredFrames:
+    """The scores of some frames."""
+
+    frames: FramesToScore
+    scores: Sequence[Scores]
+    """Of each frame."""
+    samples: Sequence[Sample | None]
+    """Of each frame what a report may show of it."""
+    num_resized: int = 0
+    """Masks of another size than their ground truth."""
+
+
+def plan_scores(
+    config: EvaluateConfig, truth: GroundTruth, predictions: Predictions | None
+) -> list[FramesToScore]:
+    """The frames of all sequences, and single images 64 at a time; GwmError names a mask or frame that is missing."""
+    find = _frame_finder(config)
+    planned: list[FramesToScore] = []
+    for sequence in truth.sequences:
+        official = {*official_positions(truth.dataset, sequence)}
+        paper = {*paper_positions(truth.dataset, sequence)}
+        if predictions is None:
+            images, positions = find(sequence), sorted(official | paper)
+            if len(images) != len(sequence.frame_names):
+                counts = f"{len(images)} frames to segment, but {len(sequence.frame_names)} in {config.data}"
+                raise GwmError(f"{sequence.name} has {counts}.")
+        else:
+            images, positions = _layout_frames(sequence), sorted(official)
+        frames = FramesToScore(
+            sequence=sequence.name,
+            is_video=sequence.is_video,
+            frame_index=positions,
+            names=[sequence.frame_names[position] for position in positions],
+            truth_urls=[sequence.annotation_urls[position] for position in positions],
+            in_official=[position in official for position in positions],
+            in_paper=[position in paper for position in positions],
+            images=images,
+            masks=[predictions.find(sequence, position) for position in positions] if predictions else (),
+        )
+        size = len(positions) if sequence.is_video else IMAGES_AT_ONCE
+        planned += [frames.part(first, first + size) for first in range(0, len(positions), size)]
+    return planned
+
+
+def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:
+    """The files that tell the value range of deep images, as in `gwm segment`: still images and first frames."""
+    for frames in planned:
+        if frames.images.kind == "files":
+            for url in frames.images.pick([0] if frames.is_video else frames.frame_index).urls:
+                yield Source(url=url, name=url, kind="image")
+
+
+def _frame_finder(config: EvaluateConfig) -> FindFrames:
+    if config.flow is not None and not config.refine.use_flow:
+        return _stored_frames(config.flow, config.decode)
+    if config.images is not None:
+        return _given_frames(config.images, config.decode)
+    return _layout_frames
+
+
+def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
+    return FrameList(kind="files", urls=sequence.frame_urls)
+
+
+def _given_frames(spec: str, limits: DecodeLimits) -> FindFrames:
+    """Frames of `images=`: videos and folders of frames by their last name, single images by their stem."""
+    sources: dict[str, Source] = {}
+    for source in find_images(spec, trust_lists=limits.trust_lists):
+        name = sequence_name(source.name)
+        sources[name.rsplit(".", 1)[0] if source.kind == "image" else name] = source
+
+    def find(sequence: AnnotatedSequence) -> FrameList:
+        names = [sequence.name] if sequence.is_video else sequence.frame_names
+        missing = next((name for name in names if name not in sources), None)
+        if missing is not None:
+            raise GwmError(f"images={spec} holds no {missing}.")
+        source = sources[names[0]]
+        if not sequence.is_video:
+            return FrameList(kind="files", urls=tuple(sources[name].url for name in names))
+        with as_gwm_error(UnitError):
+            return probed_frames(source, limits)
+
+    return find
+
+
+def _stored_frames(url: str, limits: DecodeLimits) -> FindFrames:
+    """Frames that a flow dataset stores, by the video's last name."""
+    videos: dict[str, dict[int, tuple[str, int]]] = {}  # shard and row of each frame
+    for shard in Dataset.read(url, kind="flow").shards():
+        columns = read_columns(shard, ("video", "frame_index"), limits)
+        for row, (video, frame_index) in enumerate(zip(*columns.values(), strict=True)):
+            videos.setdefault(sequence_name(video), {})[frame_index] = (shard, row)
+
+    def find(sequence: AnnotatedSequence) -> FrameList:
+        frames = videos.get(sequence.name, {})
+        if not frames or sorted(frames) != list(range(len(frames))):
+            raise GwmError(f"flow={url} does not hold all frames of {sequence.name}.")
+        shards, rows = zip(*(frames[number] for number in range(len(frames))), strict=True)
+        return FrameList(kind="flow", urls=shards, numbers=rows)
+
+    return find

@@ -1,0 +1,185 @@
+"""Finds the masks to be scored by sequence and frame: in mask shards, or in a folder or zip of PNGs.
+
+The PNG of a video's frame is SEQUENCE/FRAME.png, below any folder, and that of a single image is NAME.png. What its
+values mean is said in `mask_files`. A row of a mask shard belongs to the sequence that its source's last name states,
+without a video's suffix. Members of a zip are read in memory; their names never become paths.
+"""
+
+import math
+import zipfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import Any, Literal
+
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.config import DecodeLimits
+from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
+from gwm.formats.dataset import Dataset
+from gwm.formats.mask_files import Map, decode_mask_file, read_mask_file
+from gwm.formats.masks import decode_mask, readable_mask
+from gwm.formats.names import sequence_name
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.tables import read_columns
+from gwm.io import storage
+from gwm.media.images import Mask
+
+MAX_PNG_BYTES = 64 * 2**20
+"""A larger member of a zip is no mask."""
+ROW_COLUMNS = ("source", "frame_index", "height_px", "width_px", "mask_rle", "error")
+
+Kind = Literal["shards", "folder", "zip"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """The place of one frame's mask."""
+
+    file: str
+    """URL of the PNG or of the shard, or the zip's member."""
+    row: int = 0
+    """Row of the shard."""
+    source: str = ""
+    """Source of the shard's row."""
+    quality: float | None = None
+    """Of a shard's row: what it says, or not a number."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Predictions:
+    """All masks of one prediction."""
+
+    url: str
+    kind: Kind
+    places: dict[tuple[str, int | str], list[Place]] = field(repr=False)
+    """By (sequence, frame index or frame name); by ("", name) for single images."""
+
+    def find(self, sequence: AnnotatedSequence, position: int) -> Place:
+        """The place of a frame's mask; GwmError names a mask that is missing or not unique."""
+        name = sequence.frame_names[position]
+        keys: list[tuple[str, int | str]] = [(sequence.name, position), (sequence.name, name)]
+        frame = f"{sequence.name}/{name}"
+        if not sequence.is_video:
+            keys, frame = [("", name)], name
+        found = next((self.places[key] for key in keys if key in self.places), [])
+        if not found:
+            raise GwmError(f"masks={self.url} holds no mask of {frame}.")
+        if len(found) > 1:
+            several = " and ".join(place.source or place.file for place in found[:2])
+            raise GwmError(f"masks={self.url} holds two masks of {frame}: {several}.")
+        return found[0]
+
+
+def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
+    """The masks at a URL: a zip, a mask dataset (it has a dataset.json), or a folder of PNGs."""
+    kind: Kind
+    if url.lower().endswith(".zip"):
+        with _open_zip(url) as archive:
+            kind, places = "zip", _png_places(archive.namelist())
+    elif storage.exists(storage.join(url, "dataset.json")):
+        kind, places = "shards", _shard_places(url, limits)
+    else:
+        kind, places = "folder", _png_places(storage.list_files(url))
+    if not places:
+        raise GwmError(f"masks={url} holds no masks: PNGs SEQUENCE/FRAME.png, or what gwm segment writes.")
+    return Predictions(url=storage.absolute(url), kind=kind, places=places)
+
+
+def read_predictions(
+    url: str,
+    kind: Kind,
+    places: Iterable[Place],
+    limits: DecodeLimits,
+    *,
+    soft: bool = False,
+) -> Iterator[Map]:
+    """The masks at the given places, in order; GwmError names one that cannot be read.
+
+    With `soft`, PNGs may be probabilities.
+    """
+    if kind == "shards":
+        yield from _read_rows(places, limits)
+    elif kind == "folder":
+        for place in places:
+            with as_gwm_error(UnitError):
+                found = sandboxed(limits, read_mask_file, place.file)
+            yield found.found if soft else found.mask
+    else:
+        with _open_zip(url) as archive, as_gwm_error(UnitError):
+            for place in places:
+                name, member = f"{url}: {place.file}", _read_member(url, archive, place.file)
+                found = sandboxed(limits, decode_mask_file, name, member)
+                yield found.found if soft else found.mask
+
+
+def _png_places(files: Iterable[str]) -> dict[tuple[str, int | str], list[Place]]:
+    """Places by the last two names of each PNG's path, and by its own name alone."""
+    places: dict[tuple[str, int | str], list[Place]] = {}
+    for file in files:
+        pure = PurePosixPath(file.replace("\\", "/"))
+        if pure.suffix.lower() != ".png":
+            continue
+        name = frame_name(pure.stem)
+        for key in ((sequence_name(pure.parent.name), name), ("", name)):
+            places.setdefault(key, []).append(Place(file=file))
+    return places
+
+
+@contextmanager
+def _open_zip(url: str) -> Iterator[zipfile.ZipFile]:
+    with storage.open_read(url) as file:
+        with _zip_errors(f"masks={url} is not a zip file that can be read"):
+            archive = zipfile.ZipFile(file)
+        yield archive
+
+
+@contextmanager
+def _zip_errors(sentence: str) -> Iterator[None]:
+    """Turns the many errors that zipfile raises for damaged, encrypted and unknown content into GwmError."""
+    try:
+        yield
+    except (GwmError, MemoryError):
+        raise
+    except Exception as error:
+        raise GwmError(f"{sentence}: {error}.") from error
+
+
+def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
+    """A member's bytes: at most as many as the archive claims, and it may not claim too many."""
+    info = archive.getinfo(name)
+    if info.file_size > MAX_PNG_BYTES:
+        raise GwmError(f"{url}: {name} is no mask: it unpacks to {info.file_size} bytes.")
+    with _zip_errors(f"{url}: {name} cannot be unpacked"):
+        return archive.read(info)
+
+
+def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str], list[Place]]:
+    """Places by sequence and frame index; of single images by folder and name, and by name alone."""
+    places: dict[tuple[str, int | str], list[Place]] = {}
+    for shard in Dataset.read(url, kind="masks").shards():
+        columns = read_columns(shard, ("source", "frame_index", "quality"), limits, optional=["quality"])
+        for row, (source, frame_index, quality) in enumerate(zip(*columns.values(), strict=True)):
+            known = math.nan if quality is None else quality
+            place, path = Place(file=shard, row=row, source=source, quality=known), PurePosixPath(source)
+            keys = {(sequence_name(source), frame_index)}
+            if frame_index is None:
+                keys = {(path.parent.name, path.stem), ("", path.stem)}
+            for key in keys:
+                places.setdefault(key, []).append(place)
+    return places
+
+
+def _read_rows(places: Iterable[Place], limits: DecodeLimits) -> Iterator[Mask]:
+    """Masks of shard rows; the last shard is kept, because a sequence's frames are usually in one."""
+    opened, columns = "", dict[str, list[Any]]()
+    for place in places:
+        if place.file != opened:
+            opened, columns = place.file, read_columns(place.file, ROW_COLUMNS, limits)
+        row = {name: column[place.row] for name, column in columns.items()}
+        where = f"{row['source']}, frame {row['frame_index']},"
+        if row["mask_rle"] is None:
+            raise GwmError(f"{where} has no mask: {row['error']}.")
+        with readable_mask(where):
+            mask = sandboxed(limits, decode_mask, row["mask_rle"], row["height_px"], row["width_px"])
+        yield mask

@@ -1,0 +1,146 @@
+"""The report of gwm evaluate: figures, J of every frame, the worst and the best frames."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import zip_longest
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from gwm.config import EvaluateConfig
+from gwm.engine.executor import Executor
+from gwm.extras.evaluate.layouts import IMAGES
+from gwm.extras.evaluate.plan import ScoredFrames
+from gwm.extras.evaluate.table import FIGURES
+from gwm.io import storage
+from gwm.report.curves import j_curve
+from gwm.report.draw import draw_samples
+from gwm.report.page import NAME, Report, Sample, ScoreTables, SequenceScores, write_report
+
+MAX_SEQUENCES = 100
+"""Sequences that are shown, the worst ones."""
+
+Frame = tuple[str, int]
+"""A sequence and a frame's index."""
+
+
+def write_evaluate_report(
+    config: EvaluateConfig,
+    scored: Iterable[ScoredFrames],
+    table: pa.Table,
+    summary: Mapping[str, Any],
+    *,
+    executor: Executor | None = None,
+) -> None:
+    """Writes report.html beside the scores."""
+    if config.report.num_samples == 0:
+        return
+    flow = config.flow if config.refine.use_flow else None
+    samples = extreme_samples(scored, table, config.report.num_samples)
+    url = storage.join(config.output, NAME)
+    drawn = draw_samples(samples, config.decode, flow, executor=executor)
+    write_report(url, evaluation_report(config, drawn, table, summary))
+
+
+def evaluation_report(
+    config: EvaluateConfig, samples: Sequence[Sample], table: pa.Table, summary: Mapping[str, Any]
+) -> Report:
+    """The report's content; `table` is scores.parquet."""
+    protocol, missing = summary["protocol"], summary["missing_sequences"]
+    return Report(
+        title=f"Scores on {summary['dataset']}",
+        lead="J is the intersection over union of the mask and the ground truth. The samples are the frames with the "
+        f"lowest and the highest J under the protocol {protocol}, from as many sequences as possible. The masks "
+        "shown were predicted without ground truth.",
+        facts={
+            "scored": f"masks of {config.model}" if config.masks is None else config.masks,
+            "ground truth": config.data,
+            "frames": f"{summary['frames']:,} in {len(summary['sequences']):,} sequences",
+            "masks of another size": f"{summary['resized_masks']:,}",
+            **({"sequences that are not there": ", ".join(missing)} if missing else {}),
+            "gwm": summary["version"],
+        },
+        headline=(f"{100 * summary['j_mean']:.1f}", f"mean J, per cent, {protocol}"),
+        samples=samples,
+        ranked_by="J",
+        scores=score_tables(table, summary),
+        commands=[summary],
+    )
+
+
+def read_score_table(url: str) -> pa.Table:
+    """The scores that gwm evaluate wrote into a folder."""
+    with storage.open_read(storage.join(url, "scores.parquet")) as file:
+        return pq.read_table(file)
+
+
+def frame_scores(table: pa.Table) -> dict[Frame, float]:
+    """J of every frame under the protocol that was asked for."""
+    columns = (table[name].to_pylist() for name in ("sequence", "frame_index", "j"))
+    return {(sequence, index): score for sequence, index, score in zip(*columns, strict=True)}
+
+
+def score_tables(table: pa.Table, summary: Mapping[str, Any]) -> ScoreTables:
+    """The section on scores, from scores.parquet and summary.json of an evaluation."""
+    figures = {}
+    for protocol, found in summary["protocols"].items():
+        values = {"j_mean": found["j_mean"], **found["statistics"]}
+        figures[protocol] = {label: values[name] for name, label in FIGURES.items() if name in values}
+    lowest = sorted(summary["sequences"], key=lambda name: (summary["sequences"][name], name))
+    sequences = [
+        _sequence_scores(name, table.filter(pc.equal(table["sequence"], name)), summary)
+        for name in lowest[:MAX_SEQUENCES]
+    ]
+    return ScoreTables(figures=figures, sequences=sequences)
+
+
+def _sequence_scores(name: str, frames: pa.Table, summary: Mapping[str, Any]) -> SequenceScores:
+    asked, protocols = summary["protocol"], summary["protocols"]
+    j = {protocol: frames["j" if protocol == asked else f"j_{protocol}"].to_numpy() for protocol in protocols}
+    worst = int(np.nanargmin(j[asked]))
+    if summary["dataset"] == IMAGES:  # they have no order of their own
+        j = {protocol: np.sort(scores)[::-1] for protocol, scores in j.items()}
+    means = {
+        protocol: found["sequences"][name]
+        for protocol, found in protocols.items()
+        if name in found["sequences"]
+    }
+    return SequenceScores(
+        name=name,
+        num_frames=protocols[asked]["num_frames"][name],
+        means=means,
+        lowest=f"frame {frames['frame'][worst].as_py()}: {100 * frames['j'][worst].as_py():.1f}",
+        curve=j_curve(f"J of {name}", j),
+    )
+
+
+def extreme_samples(scored: Iterable[ScoredFrames], table: pa.Table, num_samples: int) -> list[Sample]:
+    """The worst and the best of the scored frames, with the masks that these have kept."""
+    j = frame_scores(table)
+    chosen = extreme_frames(j, num_samples)
+    samples = []
+    for some in scored:
+        for index, sample in zip(map(int, some.frames.frame_index), some.samples, strict=True):
+            frame = some.frames.sequence, index
+            if sample is not None and frame in chosen:
+                samples.append(replace(sample, score=j[frame]))
+    return samples
+
+
+def extreme_frames(j: Mapping[Frame, float], num_frames: int) -> set[Frame]:
+    """Frames with the lowest and with the highest J, half of each, from one sequence after another."""
+    ranked = sorted((frame for frame in j if not np.isnan(j[frame])), key=lambda frame: (j[frame], frame))
+    lowest = _in_turn(ranked)[: num_frames - num_frames // 2]
+    highest = [frame for frame in _in_turn(ranked[::-1]) if frame not in lowest]
+    return {*lowest, *highest[: num_frames // 2]}
+
+
+def _in_turn(frames: Sequence[Frame]) -> list[Frame]:
+    """The frames in rounds: the first of each sequence, then the second of each."""
+    sequences: dict[str, list[Frame]] = {}
+    for frame in frames:
+        sequences.setdefault(frame[0], []).append(frame)
+    return [frame for turn in zip_longest(*sequences.values()) for frame in turn if frame is not None]

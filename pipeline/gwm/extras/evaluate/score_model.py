@@ -1,0 +1,175 @@
+"""Scores of a segmenter: of every frame of a sequence, or of single images, against their ground truth."""
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+import torch
+from jaxtyping import Bool, Float, Int64
+from torch import Tensor
+
+from gwm.common.errors import UnitError, as_gwm_error
+from gwm.common.torch_setup import set_up_torch
+from gwm.config import EvaluateConfig, SegmentConfig
+from gwm.engine.job import Job
+from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth_checks
+from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
+from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
+from gwm.formats.flow_reader import VideoFlow, read_video_flow
+from gwm.formats.mask_files import read_truth
+from gwm.formats.model import open_object_finder
+from gwm.masks.chunks import LoadedImages
+from gwm.masks.load_chunk import load_frames, load_stills
+from gwm.masks.plan_chunks import window_spans
+from gwm.media.images import Mask
+from gwm.report.page import Sample
+from gwm_model.inference.merge import bipartitions, merge_regions
+from gwm_model.inference.video_decision import VideoDecision
+from gwm_model.postprocessing.postprocess import postprocess
+
+FRAMES_AT_ONCE = 8
+"""At least so many are read together."""
+SIDES_AT_ONCE = 16
+
+
+class ScoreModel(ScoreSequence):
+    """Scores a segmenter on a sequence under every protocol, from one forward pass.
+
+    The scores are `j_label_free`, `j_paper`, `j_oracle`, and `f_label_free` and what else single images are scored by;
+    not a number outside a protocol's frames.
+    """
+
+    has_network = True
+
+    def __init__(self, job: Job[EvaluateConfig]) -> None:
+        self._config, self._model = job.config, job.model
+
+    def load(self, device: str, num_threads: int) -> None:
+        """The segmenter."""
+        if self._model is None:
+            raise ValueError("there is no model to score")
+        set_up_torch(num_threads, device)
+        self._finder = open_object_finder(self._config, self._model, device)
+
+    def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
+        """The scores of the masks that the segmenter makes of the frames."""
+        samples = list[Sample]()
+        with as_gwm_error((UnitError, FloatingPointError), f"{unit.sequence} cannot be scored"):
+            scores = list(self._score(unit, samples))
+        j = [each[f"j_{self._config.protocol}"] for each in scores]
+        yield ScoredFrames(
+            frames=unit, scores=scores, samples=extremes(samples, j, self._config.report.num_samples)
+        )
+
+    def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
+        """The frames' scores; what could be drawn of them is added to `samples`."""
+        score = mask_scores if unit.is_video else image_scores
+        positions = list(unit.frame_index)
+        for part, decision in self._batches(unit):
+            truths = [read_truth(url, self._config.decode) for url in unit.truth_urls[part]]
+            loaded = self._load(unit, positions[part], truths[0][0])
+            flow = self._flow(unit, positions[part]) if unit.is_video else None
+            outputs = self._finder.predict(
+                loaded.pictures, loaded.frames or None, decision=decision, flow=flow, features="compared"
+            )
+            each = zip(outputs, loaded.pictures, truths, strict=True)
+            for number, (output, image, (truth, void)) in enumerate(each, part.start):
+                prediction = postprocess(
+                    output,
+                    truth.shape,
+                    image,
+                    self._finder.refine,
+                    with_regions=True,
+                    device=str(self._finder.device),
+                )
+                regions = torch.as_tensor(prediction.regions)
+                (labels,) = merge_regions(
+                    output.regions[None], output.features[None].cpu(), method=self._config.merge.method
+                )
+                label_free = score(prediction.probability, truth, void)
+                scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
+                if self._config.report.num_samples:
+                    samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
+                yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
+
+    def _flow(self, unit: FramesToScore, positions: Sequence[int]) -> VideoFlow | None:
+        uses_flow = self._config.refine.use_flow
+        return read_video_flow(str(self._config.flow), unit.sequence, positions) if uses_flow else None
+
+    def _batches(self, unit: FramesToScore) -> Iterator[tuple[slice, VideoDecision | None]]:
+        """The frames that are scored, in batches with one decision on the object; single images have none."""
+        positions, size = unit.frame_index, max(FRAMES_AT_ONCE, self._finder.batch_size)
+        if not (unit.is_video and self._finder.needs_anchors):
+            of_all = VideoDecision.second_region(self._finder.device) if unit.is_video else None
+            yield from ((part, of_all) for part in _slices(0, len(positions), size))
+            return
+        truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
+        input_px = self._finder.inputs.for_image(*truth.shape)
+        for first, last in window_spans(len(unit.images), SegmentConfig(images="", output="")):
+            window = torch.from_numpy(
+                unit.images.pick(range(first, last)).read(*input_px, self._config.decode)
+            )
+            for shot, decision in self._finder.decide_shots(window, self._config.anchor_frames):
+                start, stop = np.searchsorted(positions, [first + shot.start, first + shot.stop]).tolist()
+                yield from ((part, decision) for part in _slices(start, stop, size))
+
+    def _load(self, unit: FramesToScore, positions: Sequence[int], truth: Mask) -> LoadedImages:
+        """Reads images as `gwm segment` does; a video has the shape of its ground truth. UnitError if one fails."""
+        files, limits = unit.images.pick(positions), self._config.decode
+        if unit.is_video or files.kind != "files":
+            loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
+        else:
+            loaded = load_stills(files, limits)
+        if error := next(filter(None, loaded.errors), None):
+            raise UnitError(error)
+        return loaded
+
+
+def _slices(start: int, stop: int, size: int) -> Iterator[slice]:
+    return (slice(first, min(first + size, stop)) for first in range(start, stop, size))
+
+
+def protocol_scores(
+    label_free: Scores,
+    regions: Float[Tensor, "K H W"],
+    labels: Int64[Tensor, " K"],
+    truth: Mask,
+) -> Scores:
+    """J of one frame under each protocol, from region probabilities at the ground truth's size.
+
+    label_free: given, of the object as `gwm segment` finds it. paper: of the sides of `labels`, the frame's own
+    cut, the one nearer to the truth. oracle: of all bipartitions' sides. The last two know nothing of stray parts,
+    and count two empty masks as 0, as the paper's code does.
+    """
+    target = torch.from_numpy(truth).to(regions.device)
+    sides = torch.stack([labels, 1 - labels])
+    splits = bipartitions(len(regions), regions.device)
+    every = torch.cat([splits, 1 - splits])
+    return {
+        **{f"{name}_label_free": value for name, value in label_free.items()},
+        "j_paper": _best(regions, target, sides),
+        "j_oracle": _best(regions, target, every),
+    }
+
+
+def _best(regions: Float[Tensor, "K H W"], truth: Bool[Tensor, "H W"], sides: Int64[Tensor, "S K"]) -> float:
+    """The highest J of the sides (sets of regions, 1 = member); 0 if mask and truth are empty."""
+    pixels, target = regions.flatten(1), truth.flatten()
+    best = 0.0
+    for some in torch.split(sides, SIDES_AT_ONCE):
+        chosen = some.to(pixels.dtype) @ pixels > 0.5
+        both = (chosen & target).sum(1)
+        either = (chosen | target).sum(1)
+        best = max(best, float((both / either.clamp_min(1)).max()))
+    return best
+
+
+def _inside(scores: Scores, unit: FramesToScore, number: int) -> Scores:
+    """The scores, not a number for a protocol that leaves this frame out."""
+    counts = {name: unit.in_official if name.endswith("_label_free") else unit.in_paper for name in scores}
+    return {name: score if counts[name][number] else float("nan") for name, score in scores.items()}
+
+
+def regions_of(found: Float[Tensor, "K H W"]) -> list[Mask]:
+    """Each region where it is the most probable one."""
+    nearest = found.argmax(0).cpu().numpy()
+    return [np.equal(nearest, region) for region in range(len(found))]

@@ -1,0 +1,85 @@
+"""Scores of given masks: of every frame of a sequence, or of single images, against their ground truth."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import cv2
+import numpy as np
+
+from gwm.config import EvaluateConfig
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.extras.evaluate.metrics import Scores, image_scores, mask_scores, truth_checks
+from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
+from gwm.extras.evaluate.predictions import Predictions, read_predictions
+from gwm.formats.mask_files import Map, read_truth
+from gwm.formats.masks import encode_mask
+from gwm.media.images import Mask
+from gwm.report.page import Sample
+
+
+class ScoreSequence(Stage[FramesToScore, ScoredFrames]):
+    """The stage of `gwm evaluate`, for given masks or for a model (`score_model.py`)."""
+
+    @classmethod
+    def name(cls) -> str:
+        """Both have one place."""
+        return "score_sequence"
+
+
+class ScoreMasks(ScoreSequence):
+    """Scores given masks: `j` and `f`; more of single images.
+
+    A mask of another size than its ground truth is sampled at the centres of the truth's pixels.
+    """
+
+    def __init__(self, job: Job[EvaluateConfig], predictions: Predictions) -> None:
+        self._limits, self._num_samples = job.config.decode, job.config.report.num_samples
+        self._url, self._kind = predictions.url, predictions.kind
+
+    def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
+        """The scores of the frames' masks."""
+        score = mask_scores if unit.is_video else image_scores
+        masks = read_predictions(self._url, self._kind, unit.masks, self._limits, soft=not unit.is_video)
+        scores, samples, num_resized = list[Scores](), list[Sample](), 0
+        for number, (mask, truth_url) in enumerate(zip(masks, unit.truth_urls, strict=True)):
+            truth, void = read_truth(truth_url, self._limits)
+            num_resized += mask.shape != truth.shape
+            mask = _resized(mask, truth.shape)
+            scores.append(score(mask, truth, void) | truth_checks(mask > 0.5, truth, void))
+            if self._num_samples:
+                samples.append(sample_of(unit, number, mask > 0.5))
+        kept = extremes(samples, [each["j"] for each in scores], self._num_samples)
+        yield ScoredFrames(frames=unit, scores=scores, samples=kept, num_resized=num_resized)
+
+
+def sample_of(unit: FramesToScore, number: int, mask: Mask, regions: Sequence[Mask] = ()) -> Sample:
+    """A frame as a report's sample, with its mask and its regions."""
+    position = int(unit.frame_index[number])
+    return Sample(
+        name=unit.sequence if unit.is_video else unit.names[number],
+        frame_index=position if unit.is_video else None,
+        image=unit.images.pick([position]),
+        size=(mask.shape[0], mask.shape[1]),
+        masks={"mask": encode_mask(mask)},
+        regions=[*map(encode_mask, regions)],
+        truth_url=unit.truth_urls[number],
+    )
+
+
+def extremes(samples: list[Sample], j: Sequence[Any], num_samples: int) -> list[Sample | None]:
+    """Those of the frames with the lowest and the highest J that `num_samples` may show, of each a half.
+
+    Equal scores stay in the order of the frames, as in the report's choice among all of them.
+    """
+    counted = [number for number in np.argsort(j, kind="stable") if not np.isnan(j[number])]
+    half = (num_samples + 1) // 2
+    kept = {*counted[:half], *counted[-half:]} if half else set()
+    return [samples[number] if number in kept else None for number in range(len(j))]
+
+
+def _resized(mask: Map, shape: tuple[int, ...]) -> Map:
+    if mask.shape == shape:
+        return mask
+    resized: Map = cv2.resize(mask.astype(np.float32), shape[::-1], interpolation=cv2.INTER_NEAREST_EXACT)
+    return resized

@@ -1,0 +1,114 @@
+"""Writes the objects of photographs and videos on a transparent background, or on another one.
+
+| format      | photographs | videos           |
+|-------------|-------------|------------------|
+| cutouts     | PNG         | MOV, ProRes 4444 |
+| web_cutouts | WebP        | WebM, VP9        |
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, islice
+
+import joblib
+
+from gwm.common.console import Progress, printable, say
+from gwm.common.errors import UnitError
+from gwm.config import ExportConfig
+from gwm.extras.export.shards import each_shard_with_images, mask_dataset, rows_to_export
+from gwm.extras.render.cutouts import cutout_file, put_before, read_background, read_with_mask
+from gwm.extras.render.video_writer import TRANSPARENT
+from gwm.extras.render.write_overlay import FRAMES_AT_ONCE, VideoRenderer, cut_out_frame
+from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.names import file_url, namesakes, video_url, write_png
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.video import probe
+from gwm_model.images import Image
+
+
+def write_cutouts(config: ExportConfig) -> Counter[str]:
+    """A file for each photograph and each video. One that is there no more, or was changed, is named and left out."""
+    cutouts = _Cutouts(config)
+    counts = each_shard_with_images(config, cutouts.inputs, cutouts.write_photographs)
+    if cutouts.videos:
+        with Progress("videos", unit="videos", total=len(cutouts.videos)) as progress:
+            for source in sorted(cutouts.videos):
+                counts += cutouts.write_video(source)
+                progress.advance()
+    return counts
+
+
+class _Cutouts:
+    """The cut-outs of a dataset of masks."""
+
+    def __init__(self, config: ExportConfig) -> None:
+        dataset = mask_dataset(config)
+        self._config, self._naming = config, dataset.naming
+        self.inputs = Inputs(str(config.images), config.decode, dataset.root_for(str(config.images)))
+        self._behind = (
+            None if config.background is None else read_background(config.background, config.decode)
+        )
+        self._is_for_web = config.format == "web_cutouts"
+        self.videos: dict[str, list[tuple[int, str]]] = defaultdict(list)
+        """The shards of each video, with the numbers of their first frames."""
+
+    def write_photographs(self, shard: str) -> Counter[str]:
+        """Those of a shard; one with frames is kept for its video."""
+        rows, counts = rows_to_export(shard, self._config)
+        if rows and rows[0].frame_index is not None:
+            self.videos[rows[0].source].append((rows[0].frame_index, shard))
+            return counts
+        with ThreadPoolExecutor(joblib.cpu_count(only_physical_cores=True)) as threads:
+            num_failed = sum(threads.map(self._write_in_order, namesakes(rows, lambda row: row.source)))
+        return counts + Counter(errors=num_failed) - Counter(images=num_failed)
+
+    def _write_in_order(self, rows: Iterable[MaskRow]) -> int:
+        """Returns how many failed."""
+        return sum(map(self._write_photograph, rows))
+
+    def _write_photograph(self, row: MaskRow) -> bool:
+        """Returns whether it failed."""
+        suffix = ".webp" if self._is_for_web else ".png"
+        try:
+            original, mask = read_with_mask(row, self.inputs.frame_list([row]).urls[0], self._config.decode)
+            encoded = cutout_file(original, mask, suffix, crop=self._config.crop, background=self._behind)
+        except UnitError as error:
+            say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
+            return True
+        if self._is_for_web:
+            storage.write_bytes(file_url(row.source, self._config.output, suffix), encoded)
+        else:
+            write_png(row.source, encoded, self._config.output, self._naming)
+        return False
+
+    def write_video(self, source: str) -> Counter[str]:
+        """The cut-out of a video; returns how many of its frames are left out."""
+        suffix, limits = ".webm" if self._is_for_web else ".mov", self._config.decode
+        shards = [shard for _, shard in sorted(self.videos[source])]
+        masks = chain.from_iterable(self._masks(shard) for shard in shards)
+        first = next(masks)
+        video = self.inputs.video(first[0])
+        try:
+            index = sandboxed(limits, probe, video)
+            with storage.open_write(video_url(video, self._config.output, self._naming, suffix)) as file:
+                renderer = VideoRenderer(file.name, video, index, limits, TRANSPARENT[suffix])
+                for _ in renderer.write(chain([first], masks), self._draw):
+                    pass
+            for loss in renderer.losses:
+                say(f"gwm: {printable(source)}: {loss}.")
+        except UnitError as error:
+            say(f"gwm: {printable(source)} is left out: {printable(str(error))}.")
+            num_frames = len(first) + sum(map(len, masks))
+            return Counter(errors=num_frames)
+        return Counter()
+
+    def _masks(self, shard: str) -> Iterator[list[MaskRow]]:
+        rows = iter(rows_to_export(shard, self._config)[0])
+        while some := [*islice(rows, FRAMES_AT_ONCE)]:
+            yield some
+
+    def _draw(self, image: Image, mask: MaskRow) -> Image:
+        found = cut_out_frame(image, mask)
+        return found if self._behind is None else put_before(found, self._behind)

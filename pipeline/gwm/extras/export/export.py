@@ -1,0 +1,108 @@
+"""gwm export: masks, flow or a segmenter in formats of other tools.
+
+Each run writes all files again, each in one piece. Equal inputs give equal bytes. Images without a mask are counted in
+`errors`.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from gwm.common.errors import GwmError
+from gwm.config import ExportConfig
+from gwm.extras.export.coco import write_coco, write_youtube_vis
+from gwm.extras.export.cutouts import write_cutouts
+from gwm.extras.export.flow import write_flo, write_kitti
+from gwm.extras.export.folders import write_davis, write_png, write_webdataset, write_youtube_vos
+from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
+from gwm.extras.export.mot import write_cvat_mot, write_mot
+from gwm.extras.export.prompts import write_prompts
+from gwm.extras.export.shards import mask_dataset
+from gwm.extras.export.times import TABLES, write_table
+from gwm.formats.record import read_record
+from gwm.io import storage
+from gwm.tracking.registered_model import with_model_at_hand
+
+
+def write_network(config: ExportConfig) -> Counter[str]:
+    """A .pt2 file for torch.export.load, or an .onnx file with its weights in it."""
+    import torch
+
+    from gwm.formats.model import Model
+    from gwm_model.extras.export import export_onnx, export_program
+
+    segmenter = Model.open(str(config.model)).segmenter()
+    if config.format == "torch_export":
+        with storage.open_write(config.output) as file:
+            torch.export.save(export_program(segmenter), file)
+        return Counter()
+    try:
+        storage.write_bytes(config.output, export_onnx(segmenter))
+    except ImportError as error:
+        raise GwmError(
+            f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."
+        ) from error
+    return Counter()
+
+
+Writer = Callable[[ExportConfig], Counter[str]]
+
+MASK_FORMATS: Mapping[str, Writer] = {
+    "cutouts": write_cutouts,
+    "web_cutouts": write_cutouts,
+    "coco": write_coco,
+    "png": write_png,
+    "webdataset": write_webdataset,
+    "davis": write_davis,
+    "youtube_vos": write_youtube_vos,
+    "prompts": write_prompts,
+    "youtube_vis": write_youtube_vis,
+    "yolo": write_yolo,
+    "label_studio": write_label_studio,
+    "cvat": write_cvat,
+    **dict.fromkeys(TABLES, write_table),
+    "mot": write_mot,
+    "cvat_mot": write_cvat_mot,
+}
+FLOW_FORMATS: Mapping[str, Writer] = {"flo": write_flo, "kitti": write_kitti}
+MODEL_FORMATS: Mapping[str, Writer] = {"torch_export": write_network, "onnx": write_network}
+FORMATS = {"masks": MASK_FORMATS, "flow": FLOW_FORMATS, "model": MODEL_FORMATS}
+WITH_IMAGES = ("cutouts", "web_cutouts", "webdataset", "davis", "youtube_vos", "yolo", "label_studio")
+"""Formats that hold the images, or need their size: unless others are named, those of which the masks were made."""
+
+
+def export(config: ExportConfig) -> dict[str, Any]:
+    """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
+    began = time.monotonic()
+    write = _writer(config)
+    if config.masks is not None and (record := read_record(config.masks)):
+        config = replace(config, decode=record.list_options(config.decode))
+    if config.format in WITH_IMAGES:
+        made = mask_dataset(config).record
+        decode = replace(config.decode, value_range=config.decode.value_range or made.value_range)
+        config = replace(config, images=config.images or made.inputs, decode=decode)
+    with with_model_at_hand(config) as at_hand:
+        counts = write(at_hand)
+    return {
+        "command": "export",
+        "format": config.format,
+        "output": storage.absolute(config.output),
+        **counts,
+        "seconds": {"total": round(time.monotonic() - began, 3)},
+    }
+
+
+def _writer(config: ExportConfig) -> Writer:
+    """The function that writes the format; GwmError where an input is missing, or does not belong to the format."""
+    source = next((name for name, writers in FORMATS.items() if config.format in writers), None)
+    if source is None:
+        known = ", ".join(name for writers in FORMATS.values() for name in writers)
+        raise GwmError(f"format={config.format} is not known: it is one of {known}.")
+    for name in FORMATS:
+        if (getattr(config, name) is None) == (name == source):
+            raise GwmError(
+                f"format={config.format} is exported from {source}: give {source}= and no other source."
+            )
+    return FORMATS[source][config.format]

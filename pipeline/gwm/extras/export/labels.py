@@ -1,0 +1,199 @@
+"""Writes objects for tools that train on labels or edit them: Ultralytics YOLO, Label Studio and CVAT.
+
+| format       | files                                     | an object                         |
+|--------------|-------------------------------------------|-----------------------------------|
+| yolo         | images/KEY.jpg, labels/KEY.txt, data.yaml | a line: its class and its outline |
+| label_studio | JSON with a task for each image           | a polygon                         |
+| cvat         | XML of "CVAT for images 1.1"              | a mask                            |
+
+The only class is "object".
+"""
+
+import json
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+from xml.sax.saxutils import quoteattr
+
+import numpy as np
+
+from gwm.common.console import split_mark, without_secrets
+from gwm.common.errors import GwmError
+from gwm.config import DecodeLimits, ExportConfig
+from gwm.extras.export.objects import (
+    FoundObject,
+    file_names,
+    joined,
+    labelled_images,
+    object_columns,
+    objects_of,
+)
+from gwm.extras.export.shards import (
+    FileNames,
+    by_source,
+    each_shard_with_images,
+    mask_dataset,
+    rows_to_export,
+)
+from gwm.formats.masks import Inputs, MaskRow, decode_mask, readable_mask
+from gwm.formats.names import file_url, safe_key
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.search import input_root
+from gwm.inputs.web import public_url
+from gwm.io import storage
+
+DATA_YAML = b"""\
+# Images to validate with: name a folder of others in `val`.
+train: images
+val: images
+names:
+  0: object
+"""
+CVAT_BEGIN = """\
+<?xml version="1.0" encoding="utf-8"?>
+<annotations>
+<version>1.1</version>
+<meta><task><labels><label><name>object</name><attributes></attributes></label></labels></task></meta>
+"""
+NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+
+
+def write_yolo(config: ExportConfig) -> Counter[str]:
+    """Folders for training Ultralytics' networks for segmentation; an image without an object has an empty label."""
+    dataset, inputs = mask_dataset(config), Inputs(str(config.images), config.decode)
+    write = partial(_write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset))
+    counts = each_shard_with_images(config, inputs, write)
+    storage.write_bytes(storage.join(config.output, "data.yaml"), DATA_YAML)
+    return counts
+
+
+def _write_yolo_files(
+    config: ExportConfig, columns: Sequence[str], inputs: Inputs, names: FileNames, shard: str
+) -> Counter[str]:
+    rows, counts = rows_to_export(shard, config, columns)
+    for run in by_source(rows):
+        for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
+            found = objects_of(row, config.decode, with_outlines=True)
+            lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
+            key = _yolo_key(row, stem)
+            storage.write_bytes(storage.join(config.output, "images", f"{key}.jpg"), jpeg)
+            storage.write_bytes(storage.join(config.output, "labels", f"{key}.txt"), lines.encode())
+    return counts
+
+
+def _yolo_key(row: MaskRow, stem: str) -> str:
+    """An image's path below `images`, without the suffix.
+
+    Ultralytics looks for labels where the last folder called `images` is called `labels`. So no other one may be.
+    """
+    if row.frame_index is None:
+        key = file_url(row.source, "", ".png").removesuffix(".png").strip("/")
+    else:
+        key = f"{safe_key(row.source)}/{stem}"
+    return re.sub(r"(?<![^/])(images_*)/", r"\1_/", key)
+
+
+def _shares(row: MaskRow, found: FoundObject) -> str:
+    """An object's outline, x and y as shares of the image's width and height."""
+    size = row.width_px or 1, row.height_px or 1
+    return " ".join(
+        f"{value / side:.6g}"
+        for corner in joined(found.outlines)
+        for value, side in zip(corner, size, strict=True)
+    )
+
+
+def write_label_studio(config: ExportConfig) -> Counter[str]:
+    """A JSON list of tasks, whose objects Label Studio shows as predictions.
+
+    Images on a disk are named as Label Studio serves them, from the folder in which that of the images lies.
+    """
+    counts: Counter[str] = Counter()
+    inputs = Inputs(str(config.images), config.decode)
+    addresses_of = partial(_addresses, inputs, posixpath.dirname(input_root(str(config.images))))
+    with storage.open_write(config.output) as file:
+        file.write(b"[")
+        found = labelled_images(config, addresses_of, counts, with_outlines=True)
+        for number, (row, address, objects) in enumerate(found):
+            polygons = [_polygon(row, each, str(position)) for position, each in enumerate(objects, 1)]
+            prediction = {"model_version": "gwm", "score": row.quality, "result": polygons}
+            task = {"data": {"image": address}, "predictions": [prediction]}
+            file.write((b",\n" if number else b"\n") + json.dumps(task).encode())
+        file.write(b"\n]\n")
+    return counts
+
+
+def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str]:
+    """Where Label Studio finds the rows' images."""
+    images = inputs.frame_list(rows)
+    if images.kind == "video":
+        raise GwmError(
+            f"format=label_studio has images only, and {rows[0].source} is a video: give its frames to gwm segment."
+        )
+    if rows[0].archive is not None:
+        raise GwmError(
+            f"format=label_studio needs images that are files of their own, and {rows[0].archive} is an archive: "
+            "format=yolo writes them out, with their labels."
+        )
+    return [
+        f"/data/local-files/?d={quote(storage.path_from(url, folder), errors='surrogateescape')}"
+        if storage.is_local(url)
+        else without_secrets(url)
+        if public_url(url) != url
+        else url
+        for _, url in map(split_mark, images.urls)
+    ]
+
+
+def _polygon(row: MaskRow, found: FoundObject, name: str) -> dict[str, Any]:
+    """A region of Label Studio, whose corners are percentages of the image's width and height."""
+    width, height = row.width_px or 1, row.height_px or 1
+    points = [[round(100 * x / width, 4), round(100 * y / height, 4)] for x, y in joined(found.outlines)]
+    return {
+        "id": name,
+        "type": "polygonlabels",
+        "from_name": "label",
+        "to_name": "image",
+        "original_width": width,
+        "original_height": height,
+        "image_rotation": 0,
+        "value": {"points": points, "closed": True, "polygonlabels": ["object"]},
+    }
+
+
+def write_cvat(config: ExportConfig) -> Counter[str]:
+    """An XML file of "CVAT for images 1.1", whose images are named as in COCO's."""
+    counts: Counter[str] = Counter()
+    with storage.open_write(config.output) as file:
+        file.write(CVAT_BEGIN.encode())
+        for number, (row, name, objects) in enumerate(labelled_images(config, file_names(config), counts)):
+            image = _attributes(id=number, name=name, width=row.width_px, height=row.height_px)
+            masks = "".join(f"<mask {_cvat_mask(row, each, config.decode)}></mask>\n" for each in objects)
+            file.write(f"<image {image}>\n{masks}</image>\n".encode())
+        file.write(b"</annotations>\n")
+    return counts
+
+
+def _cvat_mask(row: MaskRow, found: FoundObject, limits: DecodeLimits) -> str:
+    left, top, width, height = map(int, found.box)
+    box = {"left": left, "top": top, "width": width, "height": height}
+    with readable_mask(row.source):
+        runs = sandboxed(limits, _runs, found.rle, (row.height_px or 0, row.width_px or 0), **box)
+    rle = ", ".join(map(str, runs))
+    return _attributes(label="object", source="auto", occluded=0, rle=rle, **box, z_order=0)
+
+
+def _runs(rle: bytes, size: tuple[int, int], *, left: int, top: int, width: int, height: int) -> list[int]:
+    """The mask in its box as lengths of runs, row after row; the first is of background, and may be 0."""
+    pixels = decode_mask(rle, *size)[top : top + height, left : left + width].ravel()
+    ends = np.flatnonzero(np.diff(pixels, prepend=False, append=not pixels[-1]))
+    return [int(length) for length in np.diff(ends, prepend=0)]
+
+
+def _attributes(**values: object) -> str:
+    """Attributes of an XML element; characters that XML cannot hold become question marks."""
+    return " ".join(f"{name}={quoteattr(NOT_IN_XML.sub('?', str(value)))}" for name, value in values.items())

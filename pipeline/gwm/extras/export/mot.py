@@ -1,0 +1,60 @@
+"""Tracks in MOTChallenge's text format, as results for its scorers or as archives for CVAT."""
+
+import zipfile
+from collections import Counter
+from collections.abc import Iterator
+
+from gwm.config import ExportConfig
+from gwm.extras.export.shards import folder_of, mask_dataset
+from gwm.extras.export.times import Recordings
+from gwm.extras.export.track_rows import BOX, track_rows
+from gwm.extras.recordings.videos import VideoMasks
+from gwm.formats.names import video_folder
+from gwm.io import storage
+
+FRAMES_FOLDER = "img1"
+"""MOTChallenge has a sequence's frames in SEQUENCE/img1."""
+
+
+def write_mot(config: ExportConfig) -> Counter[str]:
+    """SEQUENCE.txt for each video."""
+    counts = Counter(rows=0)
+    for name, lines in mot_sequences(config, counts):
+        with storage.open_write(storage.join(config.output, f"{name}.txt")) as file:
+            file.writelines(lines)
+    return counts
+
+
+def write_cvat_mot(config: ExportConfig) -> Counter[str]:
+    """SEQUENCE.zip for each video, which CVAT takes as `MOT 1.1`."""
+    counts = Counter(rows=0)
+    for name, lines in mot_sequences(config, counts):
+        url = storage.join(config.output, f"{name}.zip")
+        with storage.open_write(url) as file, zipfile.ZipFile(file, "w") as archive:
+            for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", [b"object\n"])):
+                member = zipfile.ZipInfo(path)  # without today's date
+                member.compress_type = zipfile.ZIP_DEFLATED
+                with archive.open(member, "w") as text:
+                    text.writelines(content)
+    return counts
+
+
+def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[str, Iterator[bytes]]]:
+    """The name and the lines of each video."""
+    output, sources = mask_dataset(config), dict[str, str]()
+    root = output.root_for(output.record.inputs) or output.record.inputs
+    for video in Recordings(config, counts):
+        name = video_folder(video.name).removesuffix(f"/{FRAMES_FOLDER}")
+        if video.name == FRAMES_FOLDER:  # the input was the sequence itself, or its frames
+            name = root.removesuffix(f"/{FRAMES_FOLDER}").rpartition("/")[2] or name
+        yield folder_of(video.name, name, sources), _lines(video, config, counts)
+
+
+def _lines(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[bytes]:
+    """Frames count from 1, and so do pixels, except for CVAT. It also needs a class and a visibility."""
+    origin = int(config.format != "cvat_mot")
+    for row in track_rows(video, config, counts, hidden=True):
+        left, top, right, bottom = (row[side] + origin for side in BOX)
+        box = f"{left},{top},{right - left + 1},{bottom - top + 1}"
+        rest = f"1,{int(not row['hidden'])}" if config.format == "cvat_mot" else "-1,-1,-1"
+        yield f"{row['frame_index'] + 1},{row['object_id']},{box},1,{rest}\n".encode()

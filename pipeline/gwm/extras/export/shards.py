@@ -1,0 +1,193 @@
+"""Reads the shards of a dataset, their rows and their masks for all formats."""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, lru_cache
+from itertools import groupby, islice
+from pathlib import PurePosixPath
+
+from gwm.common.console import Progress, printable, say_once
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits, ExportConfig
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import checked_url, checked_urls
+from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
+from gwm.formats.names import safe_key
+from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.tables import read_columns
+from gwm.io import storage
+from gwm.media.images import Mask
+from gwm.media.video import probe
+from gwm.resume.moves import with_inputs_nearby
+
+WRITERS = 4
+"""Number of shards that are processed at the same time: one is decoded while another waits for storage."""
+OBJECT_COLUMNS = ("object_ids", "objects_rle")
+LEFT_OUT = ("segments_rle", "alpha_png", *OBJECT_COLUMNS)
+COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
+
+
+def mask_dataset(config: ExportConfig) -> Dataset:
+    """The masks to export; GwmError where there are none."""
+    return _located(Dataset.read(str(config.masks), kind="masks"))
+
+
+def _located(masks: Dataset) -> Dataset:
+    """An export asks often, and a search for inputs that have moved reads the ledger."""
+    if not masks.root or not storage.is_local(masks.root) or storage.exists(masks.root):
+        return masks
+    return _searched(masks)
+
+
+_searched = lru_cache(maxsize=1)(with_inputs_nearby)
+
+
+def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counter[str]:
+    """Calls `write` with the URL of each shard, a few at a time; returns the sums of its counts."""
+    totals: Counter[str] = Counter()
+    shards = dataset.shards()
+    with Progress("export", unit="shards") as progress, ThreadPoolExecutor(WRITERS) as threads:
+        while batch := list(islice(shards, WRITERS)):
+            for counts in threads.map(write, batch):
+                totals += counts
+                progress.advance(**totals)
+    return totals
+
+
+def each_shard_with_images(
+    config: ExportConfig, inputs: Inputs, write: Callable[[str], Counter[str]]
+) -> Counter[str]:
+    """`each_shard` of the masks, without videos whose masks an earlier version made of other frames than these."""
+    dataset, outdated, left_out = mask_dataset(config), dict[str, bool](), dict[str, int]()
+    checked = checked_urls(dataset.url)
+    for entry in dataset.entries() if dataset.record.has_old_frames else ():
+        if entry.is_video and checked_url(dataset.url, entry.input_name) not in checked:
+            shard = dataset.shard_url(entry.unit)
+            if entry.source not in outdated:
+                outdated[entry.source] = _is_outdated(
+                    rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))[0],
+                    inputs,
+                    config.decode,
+                )
+            left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
+    for name in filter(outdated.get, outdated):
+        say_once(
+            f"gwm: {printable(name)} is left out, because an earlier version numbered its frames wrongly: rerun the "
+            "gwm segment command that made its masks."
+        )
+    return each_shard(
+        dataset, lambda shard: Counter(errors=left_out[shard]) if shard in left_out else write(shard)
+    )
+
+
+def _is_outdated(rows: Sequence[MaskRow], inputs: Inputs, limits: DecodeLimits) -> bool:
+    with suppress(UnitError):  # whoever reads its frames says so
+        return bool(rows) and sandboxed(limits, probe, inputs.video(rows[0])).is_revised
+    return False
+
+
+class FileNames:
+    """Names images as the input did: the frames of a folder by their files, and those of a video by their numbers."""
+
+    def __init__(self, config: ExportConfig, dataset: Dataset) -> None:
+        self._config, self._dataset = config, dataset
+
+    def __call__(self, rows: Sequence[MaskRow]) -> list[str]:
+        """Paths below the input; all rows are of one source. A folder that is gone has numbers too."""
+        if rows[0].frame_index is not None and suffix_of(rows[0].source) not in VIDEO_SUFFIXES:
+            try:
+                return self._inputs.file_names(rows)
+            except (GwmError, UnitError):
+                if self._config.images is not None:
+                    raise
+                say_once(
+                    "gwm: some folders of frames have moved, so the export numbers their frames instead of naming "
+                    "them: give their new path with images=."
+                )
+        return [*map(frame_path, rows)]
+
+    def stems(self, rows: Sequence[MaskRow]) -> list[str]:
+        """The names of frames without their folder and suffix, made safe for file systems."""
+        return [safe_key(PurePosixPath(name).stem) for name in self(rows)]
+
+    @cached_property
+    def _inputs(self) -> Inputs:
+        if self._config.images is not None:
+            return Inputs(self._config.images, self._config.decode)
+        return Inputs(self._dataset.root or self._dataset.record.inputs, self._config.decode, sources=())
+
+
+def rows_to_export(
+    shard: str, config: ExportConfig, more: Sequence[str] = ()
+) -> tuple[list[MaskRow], Counter[str]]:
+    """The rows of a shard that pass `min_quality` and `min_object_score`, and the numbers kept and left out.
+
+    Columns with regions and separate objects are read only if `more` names them.
+    """
+    columns = read_columns(
+        shard,
+        (*COLUMNS, *more),
+        config.decode,
+        optional=["quality", "object_score", "key", "archive", "position"],
+    )
+    rows = [
+        MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
+    ]
+    found = [row for row in rows if row.mask_rle is not None]
+    if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
+        raise without_tracks(untracked[0].source, config)
+    sharp = [row for row in found if is_sharp_enough(row.quality, config)]
+    kept = [row for row in sharp if shows_object(row.object_score, config)]
+    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(sharp)}
+    counts |= {"low_object_score": len(sharp) - len(kept)} if config.min_object_score else {}
+    return kept, Counter(images=len(kept), **counts)
+
+
+def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
+    """Whether a mask has `min_quality`; GwmError if it is too old to say."""
+    if config.min_quality and quality is None:
+        raise GwmError(
+            f"min_quality={config.min_quality:g} needs the column quality, which the earlier version of gwm that made "
+            f"{config.masks} did not write: segment into a new output, or leave the option out."
+        )
+    return (quality or 0.0) >= config.min_quality
+
+
+def shows_object(object_score: object, config: ExportConfig) -> bool:
+    """Whether an image has `min_object_score`; GwmError if its mask has no score."""
+    if not config.min_object_score:
+        return True
+    if not isinstance(object_score, float):
+        raise GwmError(
+            f"min_object_score needs masks with an object_score, and some in {config.masks} have none: segment into a "
+            "new output with a default model that gwm train has trained, and for videos with fast_path=false."
+        )
+    return object_score >= config.min_object_score
+
+
+def without_tracks(video: str, config: ExportConfig) -> GwmError:
+    """The error for a video whose masks are there, and whose objects have no numbers yet."""
+    return GwmError(f"{video} has no tracks yet: rerun the gwm segment command that made {config.masks}.")
+
+
+def by_source(rows: Sequence[MaskRow]) -> list[list[MaskRow]]:
+    """Splits the rows wherever their source changes."""
+    return [list(run) for _, run in groupby(rows, key=lambda row: row.source)]
+
+
+def mask_of(row: MaskRow, limits: DecodeLimits) -> Mask:
+    """The row's mask [H, W]; GwmError if its bytes are no mask of its size."""
+    with readable_mask(row.source):
+        return sandboxed(limits, decode_mask, row.mask_rle, row.height_px, row.width_px)  # type: ignore[arg-type]
+
+
+def folder_of(source: str, name: str, sources: dict[str, str]) -> str:
+    """The name of a source's folder, made safe for file systems; GwmError where one of `sources` has it already."""
+    folder = safe_key(name, is_folder=True)
+    if sources.setdefault(folder, source) != source:
+        raise GwmError(f"{sources[folder]} and {source} would both be exported to the folder {folder}.")
+    return folder

@@ -1,0 +1,219 @@
+"""Where each object of a video is in each frame, and what that adds up to."""
+
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import cv2
+
+from gwm.common.console import printable, say_once
+from gwm.config import ExportConfig
+from gwm.extras.export.objects import object_columns
+from gwm.extras.export.shards import is_sharp_enough, mask_dataset, shows_object, without_tracks
+from gwm.extras.export.tables import Row
+from gwm.extras.recordings.events import recorded_rows
+from gwm.extras.recordings.videos import VideoMasks
+from gwm.formats.masks import box_of, decode_mask, readable_mask
+from gwm.inputs.sandbox import sandboxed
+from gwm.media.images import Mask
+
+BOX = ("left", "top", "right", "bottom")
+STEADY_SHARE = 0.9
+LEAST_STEP = 0.1
+"""Of the root of an object's area. Masks tremble by less, which would add up to a path of something that rests."""
+
+
+def track_rows(
+    video: VideoMasks, config: ExportConfig, counts: Counter[str], *, hidden: bool = False
+) -> Iterator[Row]:
+    """A row for each object in each frame, by frame and number; with `hidden`, also where it may be hidden."""
+    if not (columns := object_columns(mask_dataset(config))):
+        say_once(
+            "gwm: these masks have no separate objects, so each whole mask is exported as object 1; gwm segment with "
+            "write_objects=true tells objects apart."
+        )
+    returns = _returns(video, columns, config) if hidden and columns else {}
+    last_seen, numbers, frames_with = dict[int, Row](), set[int](), Counter[int]()
+    for rows in _frames(video, columns, config, counts):
+        for row, seen in zip(rows, _measure(video, rows, config), strict=True):
+            for number in seen.keys() & returns.keys():
+                if returns[number] and returns[number][0]["time_s"] <= row["time_s"]:
+                    returns[number].popleft()
+            last_seen = {number: each for number, each in (last_seen | seen).items() if returns.get(number)}
+            numbers |= seen.keys()
+            frames_with[len(seen)] += 1
+            places = {
+                number: _between(last_seen[number], returns[number][0], row["time_s"])
+                for number in last_seen.keys() - seen.keys()
+            }
+            places = {
+                number: place
+                for number, place in places.items()
+                if _may_be_hidden(last_seen[number], returns[number][0], place, seen.values())
+            } | seen
+            for number in sorted(places):
+                counts["rows"] += 1
+                yield {
+                    **places[number],
+                    "video": video.name,
+                    "frame_index": row["frame_index"],
+                    "time_s": round(row["time_s"], 3),
+                    "duration_s": row["duration_s"],
+                    "object_id": number,
+                    "hidden": number not in seen,
+                }
+    for count, num_frames in frames_with.most_common(1):
+        if 1 < count < len(numbers) and num_frames >= STEADY_SHARE * frames_with.total():
+            say_once(
+                f"gwm: nearly every frame of {printable(video.name)} shows {count} objects, but it has "
+                f"{len(numbers)} tracks. If none enters or leaves, run gwm segment with tracks.num_objects={count}."
+            )
+
+
+def _may_be_hidden(before: Row, after: Row, place: Row, seen: Collection[Row]) -> bool:
+    """Whether an object may be at a place between two sightings: one is missing, and something there can hide it.
+
+    That is another object, or scenery if it comes back close to where it went. Otherwise its track has passed to
+    another object, or its way is unknown.
+    """
+    if len(seen) >= max(before["num_seen"], after["num_seen"]):
+        return False
+    size = max(
+        before["right"] - before["left"],
+        before["bottom"] - before["top"],
+        after["right"] - after["left"],
+        after["bottom"] - after["top"],
+    )
+    return _gap(before, after) <= size or any(_gap(place, other) <= 0 for other in seen)
+
+
+def _gap(one: Row, other: Row) -> float:
+    """The distance between two boxes; not above 0 where they touch."""
+    return float(
+        max(max(one[low], other[low]) - min(one[high], other[high]) for low, high in (BOX[::2], BOX[1::2]))
+    )
+
+
+def _frames(
+    video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
+) -> Iterator[list[dict[str, Any]]]:
+    """Shard by shard, the frames with the run lengths of their `objects` by number; none below `min_quality`."""
+    scores = ["object_score"] if config.min_object_score else []
+    for rows in recorded_rows(
+        video, ["height_px", "width_px", "quality", *scores, *(columns or ["mask_rle"])]
+    ):
+        for row in rows:
+            numbers, masks = (row["object_ids"], row["objects_rle"]) if columns else ([1], [row["mask_rle"]])
+            if numbers is None:
+                raise without_tracks(video.name, config)
+            is_kept = is_sharp_enough(row["quality"], config)
+            counts["low_quality"] += not is_kept
+            if is_kept and not shows_object(row.get("object_score"), config):
+                is_kept = False
+                counts["low_object_score"] += 1
+            with readable_mask(video.name):
+                row["objects"] = dict(zip(numbers, masks, strict=True)) if is_kept else {}
+            row["num_seen"] = len(row["objects"])
+        yield rows
+
+
+def _returns(video: VideoMasks, columns: Sequence[str], config: ExportConfig) -> dict[int, deque[Row]]:
+    """Where each object is seen again after it was hidden. A pass of its own, as that may be hours later."""
+    returns, known, before = defaultdict[int, deque[Row]](deque), set[int](), set[int]()
+    for rows in _frames(video, columns, config, Counter()):
+        for row in rows:
+            now = {*row["objects"]}
+            row["objects"] = {number: row["objects"][number] for number in (now - before) & known}
+            known.update(before := now)
+        for seen in _measure(video, [row for row in rows if row["objects"]], config):
+            for number, place in seen.items():
+                returns[number].append(place)
+    return {**returns}
+
+
+def _between(before: Row, after: Row, time_s: float) -> Row:
+    share = (time_s - before["time_s"]) / ((after["time_s"] - before["time_s"]) or 1.0)
+    return {
+        name: round(before[name] + share * (after[name] - before[name]), None if name in BOX else 2)
+        for name in (*BOX, "x", "y")
+    }
+
+
+def _measure(video: VideoMasks, rows: Sequence[Row], config: ExportConfig) -> list[dict[int, Row]]:
+    with readable_mask(video.name):
+        return sandboxed(config.decode, _measured, rows)
+
+
+def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
+    """Box, centre of mass and area of each object in these frames."""
+    found: list[dict[int, Row]] = []
+    for row in rows:
+        size = row["height_px"], row["width_px"]
+        found.append({})
+        for number, rle in row["objects"].items():
+            if box := box_of(rle, *size):
+                left, top, right, bottom = box
+                moments = cv2.moments(decode_mask(rle, *size)[top : bottom + 1, left : right + 1].view("u1"))
+                found[-1][number] = dict(zip(BOX, box, strict=True)) | {
+                    "x": round(left + moments["m10"] / moments["m00"], 2),
+                    "y": round(top + moments["m01"] / moments["m00"], 2),
+                    "area_px": int(moments["m00"]),
+                    "time_s": row["time_s"],
+                    "num_seen": row["num_seen"],
+                }
+    return found
+
+
+def zones_at(row: Row, zones: Mapping[str, Mask]) -> list[str]:
+    """The zones that hold an object's centre of mass; none while it is hidden, for then its place is a guess."""
+    if row.get("hidden"):
+        return []
+    return sorted(name for name, mask in zones.items() if mask[int(row["y"] + 0.5), int(row["x"] + 0.5)])
+
+
+@dataclass(slots=True, kw_only=True)
+class TrackSums:
+    """Sums over the rows of one object."""
+
+    first: Row
+    last: Row
+    corner: Row
+    """Up to where its path has been measured."""
+    measured_px: float = 0.0
+    seen_s: float = 0.0
+    num_seen: int = 0
+    area_px: int = 0
+    zones: Sequence[str] = ()
+    """Those that it is in."""
+    entries: Counter[str] = field(default_factory=Counter)
+    seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def add(self, row: Row, zones: Sequence[str]) -> None:
+        """Takes its next row."""
+        if not row["hidden"]:
+            self.entries.update(zone for zone in zones if zone not in self.zones)
+            self.last, self.zones = row, zones
+            for zone in zones:
+                self.seconds[zone] += row["duration_s"]
+            self.seen_s += row["duration_s"]
+            self.num_seen += 1
+            self.area_px += row["area_px"]
+            if self.path_px - self.measured_px >= LEAST_STEP * math.sqrt(row["area_px"]):
+                self.measured_px, self.corner = self.path_px, row
+
+    @property
+    def path_px(self) -> float:
+        """The length of the path of its centre of mass."""
+        return self.measured_px + math.hypot(*(self.last[axis] - self.corner[axis] for axis in "xy"))
+
+
+def track_sums(rows: Iterable[Row], zones: Mapping[str, Mask]) -> dict[int, TrackSums]:
+    """Those of a video's objects, by their ascending numbers."""
+    sums: dict[int, TrackSums] = {}
+    for row in rows:
+        if row["object_id"] not in sums:
+            sums[row["object_id"]] = TrackSums(first=row, last=row, corner=row)
+        sums[row["object_id"]].add(row, zones_at(row, zones))
+    return dict(sorted(sums.items()))

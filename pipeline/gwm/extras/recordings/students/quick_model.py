@@ -1,0 +1,28 @@
+"""The quick model: a head that is fitted in seconds to students' masks, where students serve all of the inputs."""
+
+from collections.abc import Sequence
+from typing import cast
+
+import torch
+from safetensors.torch import load
+
+from gwm.common.console import Progress
+from gwm.engine.run import Run
+from gwm.extras.adapt.plan import LearningPlan
+from gwm.extras.adapt.steps import Learned
+from gwm.formats.model import QUICK_MARK, Model, fresh_segmenter
+from gwm.io import storage
+from gwm_model.extras.cameras.quick_model import fit_head, num_steps
+from gwm_model.networks.residual_head import ResidualHead
+
+
+def fit_quick_model(example_files: Sequence[str], _run: Run, plan: LearningPlan, _before: Learned) -> Learned:
+    """A step of learning that fits a fresh head to the frames and masks in these files."""
+    with torch.random.fork_rng([]):
+        torch.default_generator.manual_seed(0)
+        segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
+    cameras = [load(storage.read_bytes(url)) for url in example_files]
+    with Progress("quick model", unit="steps", total=num_steps(len(cameras))) as progress:
+        fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
+    storage.write_bytes(storage.join(plan.job.output.url, QUICK_MARK), b"gwm adapt learns a better model.\n")
+    return Learned(model=Model.of(segmenter, "", ""))

@@ -1,0 +1,1 @@
+"""Renders overlay videos and cut-outs from masks."""

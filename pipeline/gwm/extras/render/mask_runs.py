@@ -1,0 +1,69 @@
+"""A mask as runs of pixels: it is shrunk and divided without ever being drawn at its full size."""
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+from pycocotools import mask as coco
+
+from gwm.common.errors import UnitError
+from gwm.formats.masks import run_lengths
+from gwm.media.images import Mask
+from gwm_model.postprocessing.components import Labels
+
+
+class MaskRuns:
+    """The runs of COCO's format, which go down the columns."""
+
+    def __init__(self, rle: bytes, height_px: int, width_px: int) -> None:
+        """UnitError if the runs do not cover this size."""
+        damaged = "one of its masks is damaged; gwm verify --repair removes the shard"
+        try:
+            counts = run_lengths(rle)
+        except ValueError as error:
+            raise UnitError(damaged) from error
+        if counts.sum() != height_px * width_px or (counts < 0).any():
+            raise UnitError(damaged)
+        self._rle, self._size = rle, (height_px, width_px)
+        self._edges = counts.cumsum()[: len(counts) // 2 * 2]
+        """Where each run of foreground starts and stops."""
+
+    def shrunk(self, height_px: int, width_px: int) -> Mask:
+        """The mask at the centres of a coarser grid's cells."""
+        rows, columns = _centres(height_px, self._size[0]), _centres(width_px, self._size[1])
+        x, y = np.divmod(self._edges, self._size[0])
+        edges = np.searchsorted(columns, x) * height_px + np.searchsorted(rows, y) * np.isin(x, columns)
+        counts = np.diff(edges, prepend=0, append=height_px * width_px)
+        turned = np.repeat((np.arange(len(counts)) % 2).astype(np.uint8), counts).reshape(width_px, height_px)
+        return np.asarray(cv2.transpose(turned).view(np.bool_))
+
+    def divided(self, labels: Labels) -> list[bytes]:
+        """The run lengths of each label from 1, given on the grid of `shrunk`; labels reach two cells further."""
+        (height, width), (starts, stops) = self._size, self._edges.reshape(-1, 2).T
+        grown = labels.astype(np.float32)
+        for _ in range(2):
+            np.copyto(grown, cv2.dilate(grown, np.ones((3, 3), np.uint8)), where=grown == 0)
+        rows, columns = _centres(height, len(labels)), _centres(width, labels.shape[1])
+        if labels.max() == 1 and grown[rows[starts % height], columns[starts // height]].all():
+            return [self._rle]
+        lengths = stops - starts
+        places = np.repeat(stops - lengths.cumsum(), lengths) + np.arange(lengths.sum())
+        x = places // height
+        owners, rles = grown[rows[places - x * height], columns[x]], []
+        for label in range(1, labels.max() + 1):
+            own = places[owners == label]
+            breaks = np.flatnonzero(np.diff(own) > 1)
+            edges = np.r_[own[:1], np.c_[own[breaks] + 1, own[breaks + 1]].ravel(), own[-1:] + 1]
+            rles.append(encode_edges(edges, height, width))
+        return rles
+
+
+def _centres(count: int, other: int) -> np.ndarray:
+    """For each of so many cells, the one of `other` cells that has its centre."""
+    return (2 * np.arange(count) + 1) * other // (2 * count)
+
+
+def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
+    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
+    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height_px * width_px), "b")
+    runs = {"size": [height_px, width_px], "counts": counts.tolist()}
+    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])

@@ -1,0 +1,405 @@
+"""The overlay of a video: the same video, as players show it, with its masks drawn over it, or its object cut out.
+
+An overlay is encoded in parts, one for each shard, which are then joined. A predictor may draw them while it makes the
+masks. Any other part takes a second decoding: tracks come later, and full-sized frames are too large to pass on.
+"""
+
+import math
+import shutil
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from io import BytesIO
+from itertools import chain, islice
+from pathlib import Path
+from typing import Literal, TypeVar
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+
+from gwm.common.console import printable, without_secrets
+from gwm.common.errors import NothingToDoError, UnitError
+from gwm.config import DecodeLimits, SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.extras.render.cutouts import cut_out_pixels
+from gwm.extras.render.mask_runs import MaskRuns
+from gwm.extras.render.video_writer import (
+    H264,
+    MAX_SIDE_PX,
+    TRANSPARENT,
+    Encoding,
+    PartEncoder,
+    StandardRange,
+    VideoWriter,
+    copy_sound,
+    encoding_errors,
+    small_size,
+    video_size,
+)
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MaskRow, decode_mask, mask_rows
+from gwm.formats.names import cutout_url, overlay_url
+from gwm.formats.side_files import OVERLAYS, side_url
+from gwm.inputs.files import with_size
+from gwm.inputs.kinds import Source
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.masks.plan_chunks import chunk_sizes, chunk_units, index_of, input_unit, numbered_unit
+from gwm.media.ffmpeg.index import FPS, Look, VideoIndex
+from gwm.media.frames import FrameList, all_frames
+from gwm.media.pictures import covered_shares, overlay, overlay_objects
+from gwm.media.runs import RUN_FRAMES
+from gwm.media.video import close_video
+from gwm.resume.units import Timed
+from gwm_model.images import Image
+from gwm_model.originals import Original
+
+Made = TypeVar("Made")
+
+FRAME_HEADER = struct.Struct("<q?I")
+"""A frame's number, whether it is a keyframe, and its bytes."""
+FRAMES_AT_ONCE = 32
+"""Decoded frames that are held at a time."""
+PIXELS_AT_ONCE = 2**24
+"""Fewer, if they have more pixels than this."""
+OUTLINE_SHARE = 1 / 360
+"""Of the picture's shorter side."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Overlay(Timed):
+    """How far the overlay of a video is, or what became of it."""
+
+    source: str
+    status: Literal["drawing", "written", "skipped", "failed"]
+    num_frames: int = 0
+    """Frames drawn since the last of these."""
+    reason: str = ""
+    losses: Sequence[str] = ()
+    """As in `VideoRenderer`."""
+
+
+IN_QUARANTINE = "it is in quarantine"
+"""The reason of a failed overlay whose video has failed before."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The part of an overlay that shows one shard."""
+
+    video: str
+    unit: str
+    frames: FrameList
+    first_frame: int
+    """The number of the first of `frames`."""
+    size_px: tuple[int, int]
+    look: Look
+
+    def drawn(self, output: Dataset, limits: DecodeLimits, *, keeps: bool = False) -> bytes:
+        """Its `encode_part`: read from the output, or else drawn, and written there if it `keeps` it."""
+        rows = mask_rows(output.read_shard(self.unit))
+        if storage.exists(url := part_url(output, self.video, self.unit, rows, self.size_px)):
+            return storage.read_bytes(url)
+        rows = [row for row in rows if row.error is None]
+        places = [(row.frame_index or 0) - self.first_frame for row in rows]
+        at_once = max(1, PIXELS_AT_ONCE // math.prod(self.size_px))
+        few = (self.frames.pick(places[at : at + at_once]) for at in range(0, len(places), at_once))
+        frames = chain.from_iterable(each.read(*self.size_px, limits, keep_open=True) for each in few)
+        encoded = encode_part(frames, rows, self.look)
+        if keeps:
+            storage.write_bytes(url, encoded)
+        return encoded
+
+
+def part_url(
+    output: Dataset, video: str, unit: str, rows: Sequence[MaskRow], size_px: tuple[int, int]
+) -> str:
+    """Where a part waits to be joined; other masks, objects or sizes have another one."""
+    shown = [(row.mask_rle, row.object_ids, row.objects_rle) for row in rows]
+    return side_url(
+        output, OVERLAYS, video, f"-{unit}-{zlib.crc32(repr((shown, size_px)).encode()):08x}.part"
+    )
+
+
+def small_mark(output: Dataset, video: Source) -> str:
+    """The file that says that a video's overlay is smaller than the video."""
+    return side_url(output, OVERLAYS, video.name, "-small")
+
+
+def encode_part(frames: Iterable[npt.NDArray[np.uint8]], rows: Sequence[MaskRow], look: Look) -> bytes:
+    """Frames [3, h, w] with their masks drawn over them: for each, a FRAME_HEADER and its packet."""
+    others, shown = iter(frames), StandardRange(look)
+    if (first := next(others, None)) is None:
+        return b""
+    with encoding_errors(), PartEncoder(first.shape[1], first.shape[2], look) as encoder:
+        for number, (planes, row) in enumerate(zip(chain([first], others), rows, strict=True)):
+            encoder.add(number / FPS, draw_mask(shown(np.asarray(cv2.merge([*planes]), np.uint8)), row))
+    pairs = zip(rows, encoder.packets, strict=True)
+    return b"".join(
+        FRAME_HEADER.pack(row.frame_index, is_key, len(data)) + data for row, (data, is_key) in pairs
+    )
+
+
+class _OverlayStage(Stage[Source, Made]):
+    def __init__(self, job: Job[SegmentConfig], *, cut_out: bool = False, is_small: bool = False) -> None:
+        self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
+        self._job, self._cuts_out, self._is_small = job, cut_out, is_small
+
+    def _size_px(self, index: VideoIndex) -> tuple[int, int]:
+        return (small_size if self._is_small else video_size)(index.height_px, index.width_px)
+
+    def _done_units(self, source: Source) -> tuple[VideoIndex, dict[str, range]]:
+        """The video's index, and the frames that each of its shards spans."""
+        video = input_unit([with_size(source)], self._fingerprint)
+        if self._output.is_quarantined(video):  # not looked at again: it may have taken its time to fail
+            raise UnitError(IN_QUARANTINE)
+        index = index_of(self._job, source)
+        num_frames = len(kept := index.selected(self._config.decode))
+        if not num_frames:
+            raise NothingToDoError
+        found: dict[str, range] = {}
+        for size in chunk_sizes(self._job):  # a video keeps the size with which it was begun
+            units = chunk_units(
+                numbered_unit(video, index), num_frames, replace(self._config, chunk_images=size)
+            )
+            done = {
+                unit: range(kept[start], kept[stop - 1] + 1)
+                for unit, start, stop in units
+                if self._output.is_done(unit)
+            }
+            found = max(found, done, key=len)
+        return index, found
+
+
+class PlanParts(_OverlayStage[tuple[Part, ...]]):
+    """Shares out the parts of an overlay, in runs. What is wrong with the video is said when they are joined."""
+
+    placed_as = "plan_chunks"
+
+    def work(self, unit: Source) -> Iterator[tuple[Part, ...]]:
+        """Those of one video."""
+        with suppress(UnitError):
+            index, units = self._done_units(unit)
+            frames, size_px = all_frames(unit, index), self._size_px(index)
+            parts = (
+                Part(unit.name, name, frames.pick(own), own.start, size_px, index.look)
+                for name, own in units.items()
+            )
+            while run := (*islice(parts, max(1, RUN_FRAMES // self._config.chunk_images)),):
+                yield run
+
+
+class DrawParts(Stage[tuple[Part, ...], Overlay]):
+    """Writes the missing parts of a run."""
+
+    placed_as, is_shared = "write_overlay", True
+
+    def __init__(self, job: Job[SegmentConfig]) -> None:
+        self._output, self._limits = job.output, job.config.decode
+
+    def work(self, unit: tuple[Part, ...]) -> Iterator[Overlay]:
+        """Something for each."""
+        with suppress(UnitError):
+            for part in unit:
+                part.drawn(self._output, self._limits, keeps=True)
+                yield Overlay(source=part.video, status="drawing")
+            sandboxed(self._limits, close_video)
+
+
+class WriteOverlay(_OverlayStage[Overlay]):
+    """Writes a video again with its masks drawn over it, unless that is there already.
+
+    It has the frames that have a mask, at their own times; the others are left out.
+    """
+
+    is_shared = True
+
+    def work(self, unit: Source) -> Iterator[Overlay]:
+        """Something for every few frames, as a long video takes its time, and the outcome last."""
+        url = (cutout_url if self._cuts_out else overlay_url)(unit, self._output)
+        if storage.exists(url):
+            yield Overlay(source=unit.name, status="skipped")
+            return
+        losses: list[str] = []
+        try:
+            for num_frames in self._write(unit, url, losses):
+                yield Overlay(source=unit.name, status="drawing", num_frames=num_frames)
+        except NothingToDoError:
+            yield Overlay(source=unit.name, status="skipped")
+            return
+        except UnitError as error:
+            yield Overlay(source=unit.name, status="failed", reason=printable(without_secrets(str(error))))
+            return
+        yield Overlay(source=unit.name, status="written", losses=losses)
+
+    def _write(self, source: Source, url: str, losses: list[str]) -> Iterator[int]:
+        """Writes the overlay in one piece; yields the number of frames of each run."""
+        index, units = self._done_units(source)
+        size_px = self._size_px(index)
+        with storage.open_write(url) as file:
+            if self._cuts_out:
+                renderer = VideoRenderer(file.name, source, index, self._config.decode, TRANSPARENT[".mov"])
+                shards = map(self._output.read_shard, units)
+                yield from renderer.write(map(mask_rows, shards), cut_out_frame)
+            else:
+                renderer = VideoRenderer(file.name, source, index, self._config.decode)
+                frames = all_frames(source, index)
+                parts = (Part(source.name, unit, frames, 0, size_px, index.look) for unit in units)
+                yield from renderer.join(
+                    (part.drawn(self._output, self._config.decode) for part in parts), size_px
+                )
+                if size_px != video_size(index.height_px, index.width_px):
+                    storage.write_bytes(small_mark(self._output, source), b"\n")
+        losses += renderer.losses
+
+
+class VideoRenderer:
+    """A video, written again with something drawn of its masks, at its size and rate and with its sound."""
+
+    def __init__(
+        self, path: str, source: Source, index: VideoIndex, limits: DecodeLimits, encoding: Encoding = H264
+    ) -> None:
+        self._path, self._source, self._index, self._limits, self._encoding = (
+            path,
+            source,
+            index,
+            limits,
+            encoding,
+        )
+        self._frames = all_frames(source, index)
+        self._times_s = index.times_s if index.start_s is None else index.pts_s
+        own = index.height_px, index.width_px
+        self._size = video_size(*own) if encoding is H264 else own
+        self.began_s = 0.0
+        """The time of the first frame that has a mask."""
+        self.losses: list[str] = []
+        """What the rendered video lacks of its video, in words."""
+        if self._size != own:
+            limit = f"H.264 has even sides of up to {MAX_SIDE_PX}"
+            self.losses.append(f"{limit}, so its overlay video has {self._size[1]} x {self._size[0]} pixels")
+
+    def write(self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]) -> Iterator[int]:
+        """Draws the frames of these masks, some at a time; yields their numbers. UnitError if there is none.
+
+        For a transparent video, `draw` gets frames with their opacity.
+        """
+
+        def add(frames: Sequence[tuple[float, Image]]) -> int:
+            for frame in frames:
+                writer.add(*frame)
+            return len(frames)
+
+        with (
+            self._writer() as writer,
+            ThreadPoolExecutor(1) as encoder,
+        ):  # it takes as long as decoding and drawing
+            added = encoder.submit(add, ())
+            for frames in self._drawn(masks, draw):
+                before, added = added, encoder.submit(add, frames)
+                yield from filter(None, [before.result()])
+            yield from filter(None, [added.result()])
+
+    def join(self, parts: Iterable[bytes], size_px: tuple[int, int]) -> Iterator[int]:
+        """As `write`, from what `encode_part` has made at this size."""
+        self._size, self.losses = size_px, self.losses if size_px == self._size else []
+        with self._writer() as writer:
+            for part in map(BytesIO, parts):
+                while header := part.read(FRAME_HEADER.size):
+                    number, is_keyframe, num_bytes = FRAME_HEADER.unpack(header)
+                    writer.add_encoded(
+                        float(self._times_s[number]), part.read(num_bytes), is_keyframe=is_keyframe
+                    )
+                    if not writer.num_frames % FRAMES_AT_ONCE:
+                        yield FRAMES_AT_ONCE
+            yield from filter(None, [writer.num_frames % FRAMES_AT_ONCE])
+
+    @contextmanager
+    def _writer(self) -> Iterator[VideoWriter]:
+        look = self._index.look
+        with (
+            encoding_errors(),
+            VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding, look.rate) as writer,
+            self._read_through(),
+        ):
+            yield writer
+            if not writer.num_frames:
+                raise UnitError("none of its frames has a mask")
+            self.began_s = writer.began_s
+        if writer.has_left_out_time:
+            self.losses.append("its time stamps jump by hours, and its rendered video leaves that gap out")
+        if self._frames.kind == "video" and self._index.has_sound:
+            self._add_sound()
+
+    def _drawn(
+        self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]
+    ) -> Iterator[list[tuple[float, Image]]]:
+        """The frames that have a mask with their times, a few at a time."""
+        shown, channels = StandardRange(self._index.look), 3 if self._encoding is H264 else 4
+        at_once = max(1, PIXELS_AT_ONCE // math.prod(self._size))
+        for some in masks:
+            found = iter([mask for mask in some if mask.error is None])
+            while few := [*islice(found, at_once)]:
+                positions = [mask.frame_index or 0 for mask in few]
+                frames = self._frames.pick(positions)
+                images = frames.read(*self._size, self._limits, keep_open=True, channels=channels)
+                pictures = (shown(np.asarray(cv2.merge([*planes]), np.uint8)) for planes in images)
+                yield [*zip(self._times_s[positions].tolist(), map(draw, pictures, few), strict=True)]
+
+    def _add_sound(self) -> None:
+        whole, container = Path(f"{self._path}-sound"), self._encoding.container
+        try:
+            if sandboxed(
+                self._limits, copy_sound, self._source.url, self.began_s, self._path, str(whole), container
+            ):
+                shutil.copyfile(whole, self._path)
+        except UnitError as error:
+            self.losses.append(
+                "its rendered video is silent, because its sound cannot be read: "
+                f"{printable(without_secrets(str(error)))}"
+            )
+        finally:
+            whole.unlink(missing_ok=True)
+
+    @contextmanager
+    def _read_through(self) -> Iterator[None]:
+        """Closes the video that the decoding process has open, in the end."""
+        try:
+            yield
+        finally:
+            sandboxed(self._limits, close_video)
+
+
+def draw_mask(image: Image, row: MaskRow) -> Image:
+    """An image [H, W, 3] of any size with its mask drawn over it; separate objects in colours, if there are any."""
+    height_px, width_px = image.shape[:2]
+    image = np.ascontiguousarray(image)
+    outline_px = max(1, round(min(height_px, width_px) * OUTLINE_SHARE))
+    if row.objects_rle is not None:
+        own = row.height_px or 0, row.width_px or 0
+        size = min(own[0], height_px), min(own[1], width_px)
+        numbers = np.zeros(size, np.uint8)
+        for number, rle in zip(row.object_ids or (), row.objects_rle, strict=True):
+            numbers[MaskRuns(rle, *own).shrunk(*size)] = (number - 1) % 255 + 1
+        shown = np.asarray(
+            cv2.resize(numbers, (width_px, height_px), interpolation=cv2.INTER_NEAREST), np.uint8
+        )
+        return overlay_objects(image, shown, outline_px=outline_px)
+    return overlay(image, _mask_at(row, height_px, width_px), outline_px=outline_px)
+
+
+def cut_out_frame(image: Image, row: MaskRow) -> Image:
+    """The object of a frame of any size, RGB or RGBA, on a transparent background."""
+    found: Image = cut_out_pixels(Original.of(image), _mask_at(row, *image.shape[:2]) > 0.5)
+    return found
+
+
+def _mask_at(row: MaskRow, height_px: int, width_px: int) -> npt.NDArray[np.float32]:
+    mask = row.mask_rle or b"", row.height_px or 0, row.width_px or 0
+    if mask[1] >= 2 * height_px:
+        return MaskRuns(*mask).shrunk(height_px, width_px).astype(np.float32)
+    return covered_shares(decode_mask(*mask), height_px, width_px)

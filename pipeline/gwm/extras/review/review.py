@@ -1,0 +1,254 @@
+"""gwm review: a page on this machine, on which masks are accepted or corrected, and so become examples.
+
+The page writes files, and any other page in the same browser can send it requests. So it answers only under its own
+names, which keeps out a domain that resolves to this machine, and changes nothing for another origin.
+"""
+
+import asyncio
+import ipaddress
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from gwm.common.console import printable, without_secrets
+from gwm.common.errors import GwmError, UnitError
+from gwm.common.torch_setup import usable_gpus
+from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
+from gwm.engine.resolve import with_original_decoding
+from gwm.extras.adapt.example_files import has_only_masks, read_example_masks
+from gwm.extras.adapt.example_images import ExampleSearch
+from gwm.extras.adapt.plan import chosen_inputs
+from gwm.extras.render.cutouts import encode_cutout, opaque_part
+from gwm.extras.review.session import ReviewSession
+from gwm.extras.serve.listening import listen
+from gwm.formats.dataset import Dataset
+from gwm.formats.model import sam_obstacle
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.sources import find_images
+from gwm.io import storage
+from gwm.media.images import Mask
+from gwm.media.pictures import encode_jpeg, overlay
+from gwm.resume.moves import nearby, with_inputs_nearby
+from gwm_model.config import require
+from gwm_model.images import encode_image
+
+FILES = Path(__file__).parent
+EVERYWHERE = ("0.0.0.0", "::")  # noqa: S104
+POLICY = "default-src 'self'; img-src 'self' blob: data:; style-src 'unsafe-inline'; frame-ancestors 'none'"
+COLOUR = (0, 200, 255)
+MOST_CLICKS = 64
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReviewConfig:
+    """gwm review: masks -> a page on which some of them become examples."""
+
+    masks: str
+    """A mask dataset written by gwm segment."""
+    examples: str | None = None
+    """The folder of the examples; none is that with which the masks were made, or else MASKS-examples."""
+    images: str | None = None
+    """The images or videos of the masks, where they are elsewhere than when gwm segment read them."""
+    host: str = "127.0.0.1"
+    """The address that it answers at. Whoever reaches it sees the images, and can write examples."""
+    port: int = 8001
+    device: Device = "auto"
+    decode: DecodeLimits = DecodeLimits()  # noqa: RUF009  it is frozen
+
+    def __post_init__(self) -> None:
+        require(0 < self.port < 2**16, f"port must be 1 to 65535, not {self.port}")
+
+
+def review(config: ReviewConfig) -> None:
+    """Answers until it is stopped."""
+    session = open_session(config)
+    sentence = (
+        f"open http://{config.host}:{config.port} to correct masks, which are saved in {session.folder}."
+    )
+    listen(make_app(session, config.host), config.host, config.port, sentence)
+
+
+def open_session(config: ReviewConfig) -> ReviewSession:
+    """The session of a mask dataset; GwmError if its model, its images or its examples cannot be had."""
+    masks = with_inputs_nearby(Dataset.read(config.masks, kind="masks"))
+    images = storage.absolute(config.images or masks.record.inputs)
+    used = (
+        nearby(storage.absolute(given), masks.url)
+        if (given := config.examples or masks.record.text("examples"))
+        else None
+    )
+    learning = with_original_decoding(
+        AdaptConfig(images=images, output=masks.url, decode=FrameSelection.of(config.decode)),
+        (),
+        masks.record,
+    )
+    is_foreign = used is not None and storage.exists(used) and not has_only_masks(used, learning.decode)
+    folder = f"{masks.url}-examples" if used is None or is_foreign else used
+    device = ("cuda" if usable_gpus() else "cpu") if config.device == "auto" else config.device
+    session = ReviewSession(masks, images, folder, learning.decode, device)
+    is_video = {entry.source for entry in masks.entries() if entry.is_video}
+
+    def inputs(search: ExampleSearch) -> Any:
+        def was_video(url: str, _: object) -> bool:
+            return (
+                storage.path_from(url, masks.root or images) in is_video or url.rpartition("/")[2] in is_video
+            )
+
+        sources = find_images(
+            images,
+            None if config.images else masks.root,
+            frames=was_video,
+            archives=masks.record.has_keys,
+            limits=config.decode,
+        )
+        return chosen_inputs(learning, search.watch(sources))
+
+    if used is not None and is_foreign and not storage.exists(folder):
+        inputs(elsewhere := ExampleSearch(read_example_masks(used, learning.decode), learning.decode))
+        session.take_over(elsewhere)
+    search = session.search()
+    session.see(search, *inputs(search))
+    return session
+
+
+def make_app(session: ReviewSession, host: str) -> web.Application:
+    """The server of a session."""
+    routes, app = _Routes(session), web.Application(middlewares=[_guard(host)], client_max_size=2**23)
+    app.add_routes(
+        [
+            web.get("/", partial(_file, "review.html")),
+            web.get("/review.js", partial(_file, "review.js")),
+            web.get("/pictures", routes.pictures),
+            web.get("/pictures/{id}/image", routes.image),
+            web.get("/pictures/{id}/mask", routes.mask),
+            web.get("/pictures/{id}/{when:before|after}", routes.compared),
+            web.put("/pictures/{id}/mask", routes.save),
+            web.delete("/pictures/{id}/mask", routes.forget),
+            web.post("/pictures/{id}/prompt", routes.prompt),
+            web.post("/learn", routes.learn),
+        ]
+    )
+    return app
+
+
+async def _file(name: str, _: web.Request) -> web.FileResponse:
+    return web.FileResponse(FILES / name)
+
+
+def _guard(host: str) -> Any:
+    @web.middleware
+    async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if not _is_own_name(request.host, host):
+            return web.Response(status=403, text="This page answers only under its own address.")
+        if request.method not in ("GET", "HEAD") and not _is_from_the_page(request):
+            return web.Response(status=403, text="Only this page itself may change examples.")
+        try:
+            response = await handler(request)
+        except (GwmError, UnitError, ValueError) as error:
+            return web.Response(status=400, text=printable(without_secrets(str(error))))
+        response.headers["Content-Security-Policy"] = POLICY
+        response.headers["Cross-Origin-Resource-Policy"] = "same-origin"
+        response.headers["Cache-Control"] = "no-store"
+        return response
+
+    return guard
+
+
+def _is_from_the_page(request: web.Request) -> bool:
+    """Behind a proxy, the page may have https and another name; no page can set the browser's `Sec-Fetch-Site`."""
+    own = (f"http://{request.host}", f"https://{request.host}")
+    return request.headers.get("Origin") in own or request.headers.get("Sec-Fetch-Site") == "same-origin"
+
+
+def _is_own_name(asked: str, host: str) -> bool:
+    """Whether a Host header names this machine; nobody can make an address in digits lead to another one."""
+    name = (asked.partition("]")[0].lstrip("[") if asked.startswith("[") else asked.partition(":")[0]).lower()
+    with suppress(ValueError):
+        return ipaddress.ip_address(name).is_loopback or host not in ("127.0.0.1", "localhost", "::1")
+    return name in ("localhost", host.lower()) or (
+        host in EVERYWHERE and name == socket.gethostname().lower()
+    )
+
+
+class _Routes:
+    def __init__(self, session: ReviewSession) -> None:
+        self._session = session
+        self._writer, self._learner = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
+        """Examples are written in their order, and never wait for a network."""
+        self._learner.submit(session.get_ready)
+
+    def _name(self, request: web.Request) -> str:
+        if request.match_info["id"] not in self._session.pictures:
+            raise web.HTTPNotFound(text="This image is not among those to review: reload the page.")
+        return request.match_info["id"]
+
+    async def pictures(self, _: web.Request) -> web.Response:
+        session = self._session
+        listed = [
+            {"id": name, "title": printable(session.pictures[name].title), "saved": name in session.examples}
+            for name in session.listed
+        ]
+        return web.json_response(
+            {"pictures": listed, "folder": session.folder, "without_sam": sam_obstacle()}
+        )
+
+    async def image(self, request: web.Request) -> web.Response:
+        image, _ = await asyncio.to_thread(self._session.read, self._name(request))
+        return web.Response(body=encode_image(image), content_type="image/jpeg")
+
+    async def mask(self, request: web.Request) -> web.Response:
+        return _coloured(await asyncio.to_thread(self._session.mask, self._name(request)))
+
+    async def compared(self, request: web.Request) -> web.Response:
+        name, is_after = self._name(request), request.match_info["when"] == "after"
+        mask = await asyncio.to_thread(lambda: self._session.compared(name, is_after=is_after))
+        picture = overlay(self._session.read(name)[0], mask.astype(np.float32))
+        return web.Response(body=encode_jpeg(picture), content_type="image/jpeg")
+
+    async def save(self, request: web.Request) -> web.Response:
+        name, png = self._name(request), await request.read()
+
+        def write() -> None:
+            mask = sandboxed(DecodeLimits(), opaque_part, png)
+            if mask.shape != self._session.read(name)[0].shape[:2]:
+                raise GwmError("The mask is not the size of its image.")
+            self._session.save(name, mask)
+
+        await asyncio.wrap_future(self._writer.submit(write))
+        self._learner.submit(self._session.get_ready)
+        return web.Response(status=204)
+
+    async def forget(self, request: web.Request) -> web.Response:
+        await asyncio.wrap_future(self._writer.submit(self._session.forget, self._name(request)))
+        return web.Response(status=204)
+
+    async def prompt(self, request: web.Request) -> web.Response:
+        if obstacle := sam_obstacle():
+            raise GwmError(obstacle)
+        try:
+            given = await request.json()
+            left, top, right, bottom = map(float, given["box"] or (0, 0, 0, 0))
+            clicks = [(float(x), float(y), bool(inside)) for x, y, inside in given["clicks"][-MOST_CLICKS:]]
+        except (KeyError, TypeError, ValueError) as error:
+            raise GwmError("A prompt is JSON with a box and clicks.") from error
+        box = (left, top, right, bottom) if given["box"] else None
+        return _coloured(await asyncio.to_thread(self._session.prompted, self._name(request), box, clicks))
+
+    async def learn(self, _: web.Request) -> web.Response:
+        if not self._session.examples:
+            raise GwmError("There is no example yet: accept or correct some masks first.")
+        return web.json_response(await asyncio.wrap_future(self._learner.submit(self._session.learn)))
+
+
+def _coloured(mask: Mask) -> web.Response:
+    """A mask as the page draws it: one colour, and transparent outside."""
+    pixels = np.multiply(mask[..., None], (*COLOUR, 255)).astype(np.uint8)
+    return web.Response(body=encode_cutout(pixels, ".png"), content_type="image/png")

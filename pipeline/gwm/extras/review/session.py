@@ -1,0 +1,188 @@
+"""What `gwm review` shows, saves and learns; the page and its routes are in `extras/review/review.py`."""
+
+import hashlib
+import shlex
+from collections.abc import Sequence
+from dataclasses import asdict
+from functools import lru_cache
+from itertools import count
+from threading import Lock
+from typing import Any
+
+import numpy as np
+
+from gwm.common.errors import UnitError, as_gwm_error
+from gwm.config import DecodeLimits
+from gwm.extras.adapt.example_files import mask_paths, read_example_mask, read_example_masks
+from gwm.extras.adapt.example_images import (
+    ExampleSearch,
+    Picture,
+    read_example,
+    read_with_full_mask,
+    resized_mask,
+)
+from gwm.extras.adapt.examples import example_learner, without_examples
+from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.model import Model, expectation
+from gwm.inputs.kinds import Source, suffix_of
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.images import Mask
+from gwm.media.pictures import encode_mask_png
+from gwm.report.samples import rows_to_label
+from gwm.resume.moves import nearby
+from gwm_model.extras.adapt.examples import Example, ExampleLearner
+from gwm_model.images import Image, anchor_positions
+from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.postprocessing.sam import Box, Click, load_sam
+
+NUM_SHOWN, NUM_COMPARED = 40, 4
+"""Pictures to label, and others that show what learning has changed."""
+
+
+class ReviewSession:
+    """The pictures of a mask dataset, and the folder of their examples. The folder is all its lasting state."""
+
+    def __init__(self, masks: Dataset, images: str, folder: str, limits: DecodeLimits, device: str) -> None:
+        """`see` must follow."""
+        self._masks, self._images, self._limits, self._device = masks, images, limits, device
+        self._model = Model.open(nearby(str(masks.record.text("model")), masks.url))
+        self.folder = folder
+        self._finders = {0: ObjectFinder(segmenter=self._model.segmenter(device))}
+        """The dataset's model, and the latest one, by the number of its fit."""
+        self._example = lru_cache(maxsize=MOST_EXAMPLES)(
+            lambda name, mask: Example(*read_example(self.pictures[name], mask, limits))
+        )
+        self._learner: ExampleLearner | None = None
+        self._learning = Lock()
+        self.read = lru_cache(maxsize=16)(lambda name: self.pictures[name].read(limits))
+        self._embedding = lru_cache(maxsize=4)(lambda name: load_sam(device).embed(self.read(name)[0]))
+        self._predicted = lru_cache(maxsize=64)(self._predict)
+        self.pictures: dict[str, Picture] = {}
+        """By names that stay the same when the server starts again."""
+        self.examples: dict[str, ExampleMask] = {}
+
+    def search(self) -> ExampleSearch:
+        """A search for the images of the examples that are there."""
+        paths = mask_paths(self.folder) if storage.exists(self.folder) else []
+        with as_gwm_error(UnitError, "examples"):
+            masks = [sandboxed(self._limits, read_example_mask, self.folder, path) for path in paths]
+        return ExampleSearch(masks, self._limits)
+
+    def see(self, search: ExampleSearch, photographs: Sequence[Source], videos: Sequence[Source]) -> None:
+        """Takes the search that has watched all inputs, and those to learn from."""
+        self._photographs, self._videos = photographs, videos
+        labelled = {
+            _name(picture): (picture, mask) for picture, mask in search.pictures(self._images).items()
+        }
+        inputs = Inputs(self._images, self._limits, self._masks.root_for(self._images))
+        rows = rows_to_label(self._masks, self._model.url, NUM_SHOWN)
+        suggested = [_picture(row, inputs) for row in rows]
+        self.pictures = {
+            _name(picture): picture for picture in (*suggested, *(each for each, _ in labelled.values()))
+        }
+        self.examples = {name: mask for name, (_, mask) in labelled.items()}
+        self.listed = [*self.pictures]
+        others = [
+            Picture(each) for each in photographs if _name(Picture(each)) not in self.pictures
+        ] or suggested[::-1]
+        compared = [others[place] for place in anchor_positions(len(others), 2 * NUM_COMPARED)]
+        self.pictures |= {_name(picture): picture for picture in compared}
+        self._compared = [*map(_name, compared)]
+
+    def take_over(self, search: ExampleSearch) -> None:
+        """Copies examples that lie elsewhere, as in a COCO file, into the folder."""
+        for picture, mask in search.pictures(self._images).items():
+            png = encode_mask_png(read_with_full_mask(picture, mask, self._limits)[1])
+            storage.write_bytes(storage.join(self.folder, picture.mask_path), png)
+
+    def mask(self, name: str) -> Mask:
+        """The example's mask, or else that of the latest model, at the size of the downscaled image."""
+        if saved := self.examples.get(name):
+            return read_example(self.pictures[name], saved, self._limits)[1]
+        return self._predicted(name, max(self._finders))
+
+    def compared(self, name: str, *, is_after: bool) -> Mask:
+        """A picture's mask by the model of the dataset, or by the latest one."""
+        return self._predicted(name, max(self._finders) if is_after else 0)
+
+    def _predict(self, name: str, finder: int) -> Mask:
+        image: Image = self.read(name)[0]
+        return self._finders[finder].segment([image], [(image.shape[0], image.shape[1])])[0].mask
+
+    def prompted(self, name: str, box: Box | None, clicks: Sequence[Click]) -> Mask:
+        """What SAM 2 makes of a box and clicks."""
+        logits = load_sam(self._device).offers(
+            self._embedding(name), self.read(name)[0].shape[:2], box, clicks
+        )
+        return np.asarray(logits[0] > 0)
+
+    def save(self, name: str, mask: Mask) -> None:
+        """Writes an example at its image's full size, in one piece."""
+        before = self.examples.get(name)
+        path = before.path if before and suffix_of(before.path) == ".png" else self.pictures[name].mask_path
+        storage.write_bytes(
+            storage.join(self.folder, path), encode_mask_png(resized_mask(mask, self.read(name)[1]))
+        )
+        self.examples[name] = read_example_mask(self.folder, path)
+
+    def forget(self, name: str) -> None:
+        """Deletes an example."""
+        if saved := self.examples.pop(name, None):
+            storage.delete(storage.join(self.folder, saved.path))
+
+    def get_ready(self) -> tuple[ExampleLearner, list[Example]]:
+        """Computes the features that learning needs; what was computed before is kept."""
+        with self._learning:
+            if self._learner is None:
+                start = without_examples(self._model)
+                precision: Any = self._masks.record.text("precision") or "auto"
+                self._learner = example_learner(
+                    start,
+                    self._photographs,
+                    self._videos,
+                    self._limits,
+                    device=self._device,
+                    precision=precision,
+                )
+            saved = sorted(self.examples.copy().items(), key=lambda each: each[1])
+            examples = [self._example(name, mask) for name, mask in saved]
+            self._learner.prepare(examples)
+            return self._learner, examples
+
+    def learn(self) -> dict[str, Any]:
+        """Fits a model to the examples; returns what to expect, pictures to compare, and the command for all inputs."""
+        read_example_masks(self.folder, self._limits)  # it refuses what the command would
+        learner, examples = self.get_ready()
+        with self._learning:
+            segmenter = learner.learn(examples)
+        self._finders = {0: self._finders[0], max(self._finders) + 1: ObjectFinder(segmenter=segmenter)}
+        compared = sorted(self._compared, key=self.examples.__contains__)[:NUM_COMPARED]
+        outputs = (f"{self._masks.url}-{number}" for number in count(2))
+        output = next(url for url in outputs if not storage.exists(url))
+        words = [
+            "gwm",
+            "segment",
+            self._images,
+            output,
+            f"model={self._model.url}",
+            f"examples={self.folder}",
+        ]
+        words += ["frames=false"] * (not self._videos)  # numbered photographs stay so
+        return {
+            "expectation": expectation(asdict(segmenter.supervision) if segmenter.supervision else {}),
+            "compared": [{"id": name, "title": self.pictures[name].title} for name in compared],
+            "command": shlex.join(words),
+        }
+
+
+def _name(picture: Picture) -> str:
+    return hashlib.sha256(repr((picture.source.name, picture.frame_index)).encode()).hexdigest()[:16]
+
+
+def _picture(row: MaskRow, inputs: Inputs) -> Picture:
+    if row.frame_index is not None:
+        return Picture(inputs.video(row), row.frame_index)
+    return Picture(Source(url=inputs.frame_list([row]).urls[0], name=row.source, kind="image"))

@@ -1,0 +1,1 @@
+"""Runs a model outside a job: `gwm.load`, `gwm.AddMasks`, `gwm serve` and the MLflow model."""

@@ -1,0 +1,104 @@
+"""`gwm.AddMasks`: gwm as one step of a Ray Data pipeline. It imports no Ray itself."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import numpy as np
+import pyarrow as pa
+
+from gwm.common.console import printable, without_secrets
+from gwm.common.errors import GwmError
+from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, load, with_downscaled
+from gwm.formats.masks import mask_columns, mask_schema
+from gwm_model.images import Image
+
+Batch = TypeVar("Batch")
+"""A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
+
+COLUMNS = [
+    field
+    for field in mask_schema(source="", segments=False, scores=True)
+    if field.name not in ("source", "frame_index")
+]
+
+
+class AddMasks:
+    """A class for `Dataset.map_batches` that adds masks to rows of images, and keeps all other columns.
+
+    The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality`,
+    `object_score` and `error`. An image that cannot be read has only `error`, and costs no other image its mask.
+    """
+
+    def __init__(
+        self,
+        model: str | Path | None = None,
+        column: str = "image",
+        device: Literal["auto", "cpu", "cuda"] = "auto",
+        prefix: str = "",
+        **options: Any,
+    ) -> None:
+        """Loads the model, as `gwm.load` does.
+
+        Args:
+            model: as in `gwm.load`; None is the built-in general model.
+            column: holds a file's bytes, a path or URL, RGB pixels, or the `bytes` and `path` of Hugging Face datasets.
+            device: as in `gwm.load`: `auto` takes a GPU where `map_batches` has `num_gpus`.
+            prefix: goes before the names of the new columns, for rows that have such columns already.
+            options: as in `gwm.load`.
+        """
+        self._find, self._column = load(model, device, **options), column
+        self._fields = {field.name: field.with_name(prefix + field.name) for field in COLUMNS}
+
+    def __call__(self, batch: Batch) -> Batch:
+        """The batch with the new columns; GwmError if it lacks the images' column, or has one of the new ones."""
+        given: Any = batch
+        is_arrow = isinstance(given, pa.Table)
+        self._check(given.column_names if is_arrow else [*given])
+        images = _values(given[self._column]) if is_arrow else [*given[self._column]]
+        rows = [*self._rows(images)]
+        result = given if is_arrow else given.copy()
+        for name, field in self._fields.items():
+            values = [row.get(name) for row in rows]
+            if is_arrow:
+                result = result.append_column(field, pa.array(values, field.type))
+            else:
+                result[field.name] = np.array(values, object)
+        added: Batch = result
+        return added
+
+    def _check(self, names: Sequence[str]) -> None:
+        if self._column not in names:
+            raise GwmError(
+                f"There is no column {self._column}: give AddMasks one of {', '.join(names)} as column=."
+            )
+        if taken := [field.name for field in self._fields.values() if field.name in names]:
+            raise GwmError(f"There is a column {taken[0]} already: give AddMasks a prefix=, as 'mask_'.")
+
+    def _rows(self, images: Sequence[Any]) -> Iterator[dict[str, Any]]:
+        """The new values of each row; only a few images are decoded at a time."""
+        finder = self._find.object_finder
+        size = max(AT_ONCE, finder.batch_size)
+        for first in range(0, len(images), size):
+            opened = [*map(self._opened, images[first : first + size])]
+            readable = [each for each in opened if not isinstance(each, str)]
+            predictions = iter(finder.segment([each[0] for each in readable], [each[1] for each in readable]))
+            for each in opened:
+                yield {"error": each} if isinstance(each, str) else mask_columns(next(predictions))
+
+    def _opened(self, image: Any) -> tuple[Image, tuple[int, int]] | str:
+        """The downscaled image with its original size, or the reason why there is none."""
+        if isinstance(image, Mapping):
+            image = image.get("bytes") or image.get("path")
+        try:
+            pixels, downscaled = with_downscaled(image, self._find.limits)
+        except (UnreadableImageError, TypeError) as error:
+            return printable(without_secrets(str(error)))
+        return downscaled, (pixels.shape[0], pixels.shape[1])
+
+
+def _values(column: pa.ChunkedArray) -> list[Any]:
+    """A column's values in Python, where Arrow's tensors would be flat lists."""
+    if isinstance(column.type, pa.FixedShapeTensorType):
+        return [each.to_numpy() if each.is_valid else None for each in column]
+    return [*column.to_pylist()]

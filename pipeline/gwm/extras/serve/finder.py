@@ -1,0 +1,264 @@
+"""`gwm.load`: a trained model that takes any image, and says where the object is.
+
+find = gwm.load("masks/model")
+found = find("photo.jpg")
+found.cutout().save("object.png")
+"""
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from io import BytesIO
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, Any, Literal, cast, overload
+
+import numpy as np
+import numpy.typing as npt
+import PIL.Image
+import torch
+from PIL.ImageOps import exif_transpose
+
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.load_config import as_overrides, load_config
+from gwm.common.torch_setup import usable_gpus
+from gwm.config import DecodeLimits, SegmentConfig, TrackingConfig
+from gwm.extras.render.cutouts import cutout_file, cutout_picture, read_background
+from gwm.formats.model import Model, builtin_segmenter, open_object_finder
+from gwm.inputs.kinds import is_web
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+from gwm.media.images import Mask, open_single
+from gwm.media.pictures import covered_shares, encode_jpeg, encode_png, overlay, picture_size
+from gwm.tracking.registered_model import is_builtin, model_folder
+from gwm_model import ObjectFinder
+from gwm_model.cores import survive_fork
+from gwm_model.images import Image, decode_image, encode_downscaled, resize_image
+from gwm_model.networks.segmenter import fetch_segmenter
+from gwm_model.originals import Original, described
+from gwm_model.postprocessing.postprocess import Prediction
+
+Picture = (
+    str
+    | os.PathLike[str]
+    | bytes
+    | bytearray
+    | memoryview
+    | IO[bytes]
+    | PIL.Image.Image
+    | npt.NDArray[Any]
+    | torch.Tensor
+)
+"""A file's path or URL, its bytes or the open file; or an image of Pillow, an array [H, W, 3] or a tensor [3, H, W]."""
+ONE_IMAGE = (str, os.PathLike, bytes, bytearray, memoryview, PIL.Image.Image)
+PIXELS = (np.ndarray, torch.Tensor)
+WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 3] or a tensor [3, H, W], RGB in uint8"
+LIMITS = DecodeLimits()
+OPTIONS = ("merge", "refine", "input_scales", "precision", "batch_size", "decode")
+"""The options of `gwm segment` that apply to single images."""
+AT_ONCE = 8
+"""Images that are read ahead, or a batch if that is larger."""
+
+
+class UnreadableImageError(GwmError):
+    """The fault lies with this image, and not with the storage or the machine."""
+
+
+@dataclass(frozen=True, eq=False, repr=False, init=False)
+class Found(Prediction):
+    """A `Prediction` with its image, from which it makes cut-outs."""
+
+    image: Image
+    """The image as a viewer shows it: sRGB [H, W, 3], upright."""
+    original: Original
+    """The same as its file has it."""
+
+    def __init__(
+        self, image: Image, mask: Mask, quality: float, original: Original | None = None, **others: Any
+    ) -> None:
+        super().__init__(mask, quality, **others)
+        object.__setattr__(self, "image", image)
+        object.__setattr__(self, "original", original or Original(pixels=image))
+
+    def cutout(self, *, crop: bool = False, background: Picture | None = None) -> PIL.Image.Image:
+        """The object on a transparent background, or before a colour as "white" or another image.
+
+        With `crop`, it is only the part of the image in which the object lies. `save` keeps the original's profile,
+        resolution and copyright.
+        """
+        if background is not None:
+            background = (
+                read_background(background, LIMITS) if isinstance(background, str) else pixels_of(background)
+            )
+        return cutout_picture(self.original, self.mask, crop=crop, background=background)
+
+    def cutout_png(self) -> bytes:
+        """The PNG that `cutouts=true` writes. Unlike an image of Pillow, it keeps 16 bits."""
+        return cutout_file(self.original, self.mask)
+
+    def _repr_jpeg_(self) -> bytes:
+        """The image with its object marked, for notebooks."""
+        size = picture_size(*self.mask.shape)
+        shown = np.ascontiguousarray(resize_image(self.image, *size))
+        return encode_jpeg(overlay(shown, covered_shares(self.mask, *size)))
+
+
+class Finder:
+    """A trained model. Call it with an image, or with many."""
+
+    def __init__(self, finder: ObjectFinder, name: str, limits: DecodeLimits = LIMITS) -> None:
+        self.object_finder, self.limits, self._name = finder, limits, name
+
+    @overload
+    def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, images: Iterable[Picture]) -> Iterator[Found]: ...
+
+    def __call__(self, images: Picture | Iterable[Picture]) -> Found | Iterator[Found]:
+        """The object of an image; of several images one after another, as they are asked for.
+
+        GwmError: one cannot be read. TypeError: it is no image, and the message says what is.
+        """
+        if (
+            isinstance(images, ONE_IMAGE)
+            or hasattr(images, "read")
+            or (isinstance(images, PIXELS) and images.ndim <= 3)
+        ):
+            return next(self._find([cast("Picture", images)]))
+        if not isinstance(images, Iterable):
+            raise TypeError(f"{WANTED}, not {type(images).__name__}.")
+        return self._find(images)
+
+    def _find(self, images: Iterable[Picture]) -> Iterator[Found]:
+        with as_gwm_error(RuntimeError):
+            survive_fork(self.object_finder.device.type)
+        remaining = iter(images)
+        size = max(AT_ONCE, self.object_finder.batch_size)
+        while some := [_opened(each, self.limits) for each in islice(remaining, size)]:
+            downscaled = [decode_image(encoded) for _, _, encoded in some]
+            predictions = self.object_finder.segment(downscaled, [image.shape[:2] for _, image, _ in some])
+            for (original, image, _), found in zip(some, predictions, strict=True):
+                yield Found(image, original=original, **vars(found))
+
+    def __repr__(self) -> str:
+        return f"<gwm model {self._name}: call it with an image>"
+
+
+def load(
+    model: str | Path | None = None,
+    device: Literal["auto", "cpu", "cuda"] = "auto",
+    *,
+    revision: str | None = None,
+    **options: Any,
+) -> Finder:
+    """Loads the built-in model, or one that `gwm segment`, `adapt` or `train` has learned; GwmError if there is none.
+
+    Args:
+        model: its folder, here or in a bucket, its name in an MLflow server as `models:/NAME/VERSION`, or a repository
+            on the Hugging Face hub. None or `builtin` is the built-in general model.
+        device: `auto` uses a GPU if there is one; in a worker of Ray, only one that Ray has assigned to it.
+        revision: the branch, tag or commit of a repository on the hub.
+        options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
+            `refine={"colour_cut": False}`.
+    """
+    if unknown := sorted(options.keys() - {*OPTIONS}):
+        raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
+    config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
+    where = ("cuda" if _may_use_gpus() and usable_gpus() else "cpu") if device == "auto" else device
+    with as_gwm_error(RuntimeError):
+        survive_fork(where)
+    finder = open_object_finder(config, _open_model(model, revision), where)
+    return Finder(finder, str(model or "(built-in)"), config.decode)
+
+
+def _may_use_gpus() -> bool:
+    """False in a worker of Ray that has reserved none: Ray shows it those of other workers."""
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized() or ray.get_runtime_context().worker.mode != ray.WORKER_MODE:
+        return True
+    return bool(ray.get_gpu_ids())
+
+
+def _open_model(model: str | Path | None, revision: str | None) -> Model:
+    """OWNER/NAME means a repository on the hub, if it has a revision or there is no folder OWNER here."""
+    owner = re.fullmatch(r"(\w[\w.-]*)/\w[\w.-]*", model) if isinstance(model, str) else None
+    if revision is not None and owner is None:
+        raise GwmError("revision= is for a model on the Hugging Face hub, which is named as OWNER/NAME.")
+    if model is None or is_builtin(str(model)):
+        return Model.of(builtin_segmenter(), "", "")
+    if owner is None or (revision is None and Path(owner[1]).exists()):
+        with TemporaryDirectory(prefix="gwm-") as copy:
+            return Model.open(model_folder(str(model), TrackingConfig(), copy))
+    with as_gwm_error(ValueError):
+        return Model.open(str(fetch_segmenter(str(model), revision)))
+
+
+def with_downscaled(image: Picture, limits: DecodeLimits = LIMITS) -> tuple[Image, Image]:
+    """An image's pixels at full size and downscaled; a file is downscaled exactly as by `gwm segment`."""
+    _, pixels, downscaled = _opened(image, limits)
+    return pixels, decode_image(downscaled)
+
+
+def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
+    """RGB [H, W, 3], upright; GwmError if a file cannot be read, and TypeError for what is no image."""
+    return _opened(image, limits)[1]
+
+
+def _opened(image: object, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+    """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
+    match image:
+        case str() | os.PathLike():
+            return _decoded(os.fspath(image), limits)
+        case bytes() | bytearray() | memoryview():
+            return _decoded(bytes(image), limits)
+        case PIL.Image.Image() if image.mode[0] in "IF":  # more than 8 bits, which Pillow would cut off
+            encoded, deep = BytesIO(), exif_transpose(image)
+            notes: dict[str, Any] = {
+                name: image.info[name] for name in ("dpi", "icc_profile") if name in image.info
+            }
+            deep.save(encoded, "TIFF", **notes)
+            return _decoded(encoded.getvalue(), limits)
+        case PIL.Image.Image():
+            original = described(np.array(exif_transpose(image).convert("RGB")), image)
+        case torch.Tensor() | np.ndarray():
+            if (pixels := _checked(image)).dtype == np.uint16:
+                return _decoded(encode_png(pixels), limits)
+            original = Original.of(pixels)
+        case _ if isinstance(content := getattr(image, "read", lambda: None)(), bytes):
+            return _decoded(content, limits)
+        case _:
+            hint = ': open the file with "rb"' if hasattr(image, "read") else ""
+            raise TypeError(f"{WANTED}, not {type(image).__name__}{hint}.")
+    shown = original.shown()
+    return original, shown, encode_downscaled(shown)
+
+
+def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
+    """A copy with three or four channels."""
+    pixels = (
+        given.detach().cpu().movedim(0, -1).numpy()
+        if isinstance(given, torch.Tensor)
+        else np.atleast_3d(given)
+    )
+    fits = given.ndim > 1 and pixels.ndim == 3 and pixels.shape[2] in (1, 3, 4) and pixels.size
+    if pixels.dtype not in (np.uint8, np.uint16) or not fits:
+        dtype = str(given.dtype).removeprefix("torch.")
+        raise TypeError(f"{WANTED}, not {type(given).__name__} {list(given.shape)} of {dtype}.")
+    return np.array(np.broadcast_to(pixels, (*pixels.shape[:2], max(3, pixels.shape[2]))), order="C")
+
+
+def _decoded(image: str | bytes, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+    if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
+        raise UnreadableImageError(
+            f"{image} is a folder: use gwm.segment for whole folders, or pass its files."
+        )
+    try:
+        is_path = isinstance(image, str) and not is_web(image)
+        return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image)
+    except UnitError as error:
+        reason = str(error)
+        raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error

@@ -1,0 +1,167 @@
+"""gwm serve: a model behind HTTP, and a page on which photographs are dropped.
+
+POST /mask, /cutout or /object takes an image, as the body or as a form's file, and answers with a PNG, a PNG with a
+transparent background, or JSON. What cannot be answered gets a status and an error message.
+"""
+
+import asyncio
+import warnings
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, fields
+from pathlib import Path
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+from aiohttp import BodyPartReader, web
+from aiohttp.http import HttpProcessingError
+
+from gwm.common.console import printable
+from gwm.common.errors import GwmError
+from gwm.config import ExportConfig, SegmentConfig, ServeConfig
+from gwm.extras.serve.finder import OPTIONS, Finder, Found, load
+from gwm.extras.serve.listening import listen
+from gwm.formats.masks import encode_mask
+from gwm.inputs.kinds import FIRST_BYTES, kind_by_content
+from gwm.media.pictures import encode_mask_png
+from gwm_model.errors import first_line
+
+PAGE = Path(__file__).with_name("serve.html")
+KEYS = {field.name for config in (ServeConfig, SegmentConfig, ExportConfig) for field in fields(config)}
+"""A field of a form with such a name is refused, as it would change nothing. Others, as of buttons, are ignored."""
+MOST_PARTS, REASON_SHOWN = 16, 100
+AT_ONCE = 2
+"""Images that are worked on at a time: while one passes the network, another is decoded or encoded."""
+
+
+def serve(config: ServeConfig) -> None:
+    """Answers until it is stopped; GwmError where it cannot listen on its port."""
+    options = {name: value for name, value in asdict(config).items() if name in OPTIONS}
+    app = make_app(load(config.model, config.device, **options), config)
+    model, address = config.model or "the built-in model", f"http://{config.host}:{config.port}"
+    sentence = f"serving {model} at {address}; open that address in a browser to try images. Ctrl-C stops the server."
+    listen(app, config.host, config.port, sentence)
+
+
+def make_app(find: Finder, config: ServeConfig) -> web.Application:
+    """The server of a model."""
+    # aiohttp would log each malformed header of a form, as its sender wrote it.
+    warnings.filterwarnings("ignore", category=RuntimeWarning, module="aiohttp.multipart")
+    app = web.Application(client_max_size=config.max_bytes)
+    service = _Service(find, config)
+    app.add_routes([web.get("/", _page), *(web.post(f"/{name}", service.answer) for name in ANSWERS)])
+    return app
+
+
+async def _page(_: web.Request) -> web.FileResponse:
+    return web.FileResponse(PAGE)
+
+
+class _Service:
+    def __init__(self, find: Finder, config: ServeConfig) -> None:
+        self._find, self._config = find, config
+        self._threads = ThreadPoolExecutor(AT_ONCE)
+        self._num_requests = 0
+
+    async def answer(self, request: web.Request) -> web.Response:
+        """Segments an uploaded image."""
+        if self._num_requests >= self._config.max_requests:
+            return web.Response(
+                status=503, text="Too many uploads at once: try again.", headers={"Retry-After": "5"}
+            )
+        self._num_requests += 1
+        try:
+            encoded = await asyncio.wait_for(_upload(request, self._config.max_bytes), self._config.timeout_s)
+            respond = ANSWERS[request.path.strip("/")]
+            return await asyncio.wrap_future(self._threads.submit(lambda: respond(self._find(encoded))))
+        except web.HTTPRequestEntityTooLarge:
+            return web.Response(status=413, text=f"An upload has at most {self._config.max_bytes:,} bytes.")
+        except TimeoutError:
+            return web.Response(status=408, text=f"The upload took longer than {self._config.timeout_s:g} s.")
+        except GwmError as error:
+            return web.Response(status=400, text=str(error))
+        finally:
+            self._num_requests -= 1
+
+
+async def _upload(request: web.Request, max_bytes: int) -> bytes:
+    """The image: the body, or the one part of a form. GwmError says what is wrong with the request."""
+    _refuse_options([*request.query])
+    try:
+        if not request.content_type.startswith("multipart/"):
+            return await request.read()
+        parts = await _parts(request, max_bytes)
+    except (
+        ValueError,
+        LookupError,
+        AssertionError,
+        RuntimeError,
+        HttpProcessingError,
+        web.RequestPayloadError,
+    ) as error:
+        reason = printable(first_line(error))[:REASON_SHOWN]
+        raise GwmError(f"The upload is malformed: {reason}.") from error
+    files = [part for part in parts if part.is_file or kind_by_content(part.content[:FIRST_BYTES])] or parts[
+        :1
+    ]
+    if not files:
+        raise GwmError("The form has no part: send the image as its file.")
+    _refuse_options(
+        [part.name for part in parts if part not in files and part.name.partition(".")[0] in KEYS]
+    )
+    return files[0].content
+
+
+class _Part(NamedTuple):
+    name: str
+    is_file: bool
+    content: bytes
+
+
+async def _parts(request: web.Request, max_bytes: int) -> list[_Part]:
+    parts, form = list[_Part](), await request.multipart()
+    while (part := await form.next()) is not None:
+        if not isinstance(part, BodyPartReader) or len(parts) == MOST_PARTS:
+            raise ValueError("it has a form in a form, or too many parts")
+        content = bytearray()
+        while piece := await part.read_chunk():
+            content += piece
+            if request.content.total_bytes > max_bytes:
+                raise web.HTTPRequestEntityTooLarge(max_bytes, request.content.total_bytes)
+        parts.append(_Part(part.name or "", bool(part.filename), bytes(part.decode(bytes(content)))))
+    return parts
+
+
+def _refuse_options(names: Sequence[str]) -> None:
+    if names:
+        name = printable(names[0])[:REASON_SHOWN]
+        raise GwmError(
+            f"There is no option {name}: a request has only the image, and gwm serve takes the options."
+        )
+
+
+def _mask(found: Found) -> web.Response:
+    return web.Response(body=encode_mask_png(found.mask), content_type="image/png")
+
+
+def _cutout(found: Found) -> web.Response:
+    return web.Response(body=found.cutout_png(), content_type="image/png")
+
+
+def _object(found: Found) -> web.Response:
+    """As in the shards, with the box around the object: left, top, width and height."""
+    height_px, width_px = found.mask.shape
+    described = {
+        "height_px": height_px,
+        "width_px": width_px,
+        "quality": found.quality,
+        "object_score": found.object_score,
+        "area_fraction": float(found.mask.mean()),
+        "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],
+        "mask_rle": encode_mask(found.mask).decode(),
+    }
+    return web.json_response(described)
+
+
+ANSWERS = {"mask": _mask, "cutout": _cutout, "object": _object}

@@ -1,0 +1,1 @@
+"""The files that gwm writes and reads: shards, manifests, models, checkpoints and annotations."""

@@ -1,0 +1,245 @@
+"""Masks of the files that labelling tools write: COCO, LabelMe's JSON, and YOLO's outlines."""
+
+import base64
+import io
+import json
+import math
+import posixpath
+import re
+import unicodedata
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Literal, NamedTuple
+from urllib.parse import unquote
+
+import numpy as np
+import PIL.Image
+import PIL.ImageDraw
+from pycocotools import mask as coco
+
+from gwm.common.errors import UnitError
+from gwm.formats.masks import decode_mask, encode_mask
+from gwm.io import storage
+from gwm.media.images import Mask
+from gwm_model.errors import first_line
+
+MOST_EXAMPLES = 200
+"""More would take gigabytes, and teach a linear probe little more."""
+UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
+"""What Label Studio puts before the name of a file."""
+ANNOTATED = re.compile(rb'"(?:annotations|shapes)"\s*:\s*\[')
+"""In the JSON files of COCO and of LabelMe."""
+YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}")
+"""A class, and a box or the corners of an outline."""
+YOLO_SIZE_PX = (1024, 1024)
+"""Its corners are fractions of the image's sides, so any size serves."""
+FARTHEST_PX = 1e6
+LINE_WIDTH_PX, POINT_RADIUS_PX = 10, 5
+"""As LabelMe exports these shapes."""
+ONLY_A_BOX = "has a box without a mask: draw polygons or masks, or use gwm review"
+
+Size = tuple[int, int]
+Fit = Literal["same", "label_studio", "stretch", "corner"]
+"""How a mask lies on its image. `same`: pixel on pixel, as the image is shown or as it is stored. `label_studio`: as it
+is shown, but squeezed to the size in which it is stored. `stretch`: at any size. `corner`: from the top left."""
+
+
+class ExampleMask(NamedTuple):
+    """One example's mask."""
+
+    path: str
+    """Of the mask's file below its folder; of an annotation, that of its image."""
+    size_px: Size
+    rle: bytes
+    is_annotation: bool = False
+    fit: Fit = "same"
+    url: str = ""
+    """Of the mask's file."""
+    may_be_photograph: bool = False
+    drawn_on: str = ""
+    """The URL of the copy of its image that a tool may have exported with it."""
+    is_used: bool = True
+    """False for an image that is listed, but that nobody has labelled."""
+
+
+def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
+    """The masks of a file; UnitError if it cannot be read. One of a `folder` may be something else, and has none."""
+    content = storage.read_bytes(url)
+    path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
+    with _errors_of(url):
+        if path.lower().endswith(".txt"):
+            return [*_from_yolo(content.decode("utf-8-sig", "replace"), path)]
+        if folder is not None and not ANNOTATED.search(content):
+            return []
+        parsed = json.loads(content.decode(json.detect_encoding(content), "replace"))
+        if "shapes" in parsed:
+            return [_from_labelme(parsed, path)]
+        return [] if folder is not None and "images" not in parsed else _from_coco(parsed, path)
+
+
+def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
+    """The masks of a JSON file for each of LabelMe's labels or COCO's categories; UnitError if it cannot be read."""
+    content, path = storage.read_bytes(url), posixpath.basename(url)
+    with _errors_of(url):
+        parsed, masks = json.loads(content), {}
+        if "shapes" in parsed:
+            shapes = [(_label(shape.get("label")), shape) for shape in parsed["shapes"]]
+            for label in dict(shapes):
+                if label not in ("__ignore__", "_background_"):
+                    own = [shape for name, shape in shapes if name in (label, "_background_")]
+                    masks[label] = [_from_labelme(parsed | {"shapes": own}, path)]
+            return masks
+        names = {each["id"]: _label(each["name"]) for each in parsed.get("categories", ())}
+        shapes = [(names.get(each.get("category_id"), ""), each) for each in parsed["annotations"]]
+        for label in dict(shapes):
+            masks[label] = _from_coco(
+                parsed | {"annotations": [s for name, s in shapes if name == label]}, path
+            )
+        return masks
+
+
+def _label(value: object) -> str:
+    return "" if value is None else unicodedata.normalize("NFC", str(value).strip())
+
+
+@contextmanager
+def _errors_of(url: str) -> Iterator[None]:
+    try:
+        yield
+    except (
+        ValueError,
+        LookupError,
+        TypeError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+        OSError,
+    ) as error:
+        reason = f"it lacks {error}" if isinstance(error, KeyError) else first_line(error)
+        raise UnitError(f"{url} is not a readable COCO, LabelMe or YOLO file: {reason}") from error
+
+
+def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
+    """For each image, the union of its annotations of all categories."""
+    by_image = defaultdict[object, list[Any]](list)
+    for annotation in content["annotations"]:
+        by_image[annotation["image_id"]].append(annotation.get("segmentation"))
+    if (count := sum(image["id"] in by_image for image in content["images"])) > MOST_EXAMPLES:
+        raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
+    by_label_studio, masks = "Label Studio" in str(content.get("info")), []
+    for image in content["images"]:
+        name = str(image["file_name"]).replace("\\", "/")
+        local = unquote(name.partition("?d=")[2])  # Label Studio's address of a local file
+        fit: Fit = "label_studio" if by_label_studio or local or UPLOADED.search(name) else "same"
+        masks.append(_of_image(image, by_image[image["id"]], _beside(path, local or name), fit))
+    return masks
+
+
+def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: Fit) -> ExampleMask:
+    if not all(shapes):
+        raise UnitError(f"{name} {ONLY_A_BOX}")
+    polygons = [part for shape in shapes if isinstance(shape, list) for part in shape if len(part) >= 6]
+    runs = [shape for shape in shapes if not isinstance(shape, list)]
+    size = int(image.get("height") or 0), int(image.get("width") or 0)
+    if runs and (not all(size) or (not polygons and tuple(runs[0]["size"]) == size[::-1])):
+        size = int(runs[0]["size"][0]), int(runs[0]["size"][1])
+    elif not all(size):
+        size, fit = _extent([np.reshape(part, (-1, 2)) for part in polygons]), "corner"
+    if not polygons and not runs:  # outlines of two points are slips of the hand
+        return ExampleMask(name, size, _nothing(size), is_annotation=True, fit=fit, is_used=not shapes)
+    mask = _filled(polygons, size)
+    for shape in runs:
+        if tuple(shape["size"]) != size:
+            raise UnitError(f"{name} has a mask of another size than its own")
+        counts = (coco.frPyObjects(shape, *size) if isinstance(shape["counts"], list) else shape)["counts"]
+        mask |= decode_mask(counts, *size)
+    return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
+
+
+def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:
+    """The shapes of all labels, one over the other, as LabelMe's own export draws them."""
+    shapes = [shape for shape in content["shapes"] if shape.get("label") != "__ignore__"]
+    size = int(content.get("imageHeight") or 0), int(content.get("imageWidth") or 0)
+    fit: Fit = "same"
+    if not all(size):  # a circle reaches twice as far as its points, at most
+        size, fit = _extent([2 * np.array(shape["points"]) + LINE_WIDTH_PX for shape in shapes]), "corner"
+    canvas = PIL.Image.new("1", size[::-1])
+    for shape in shapes:
+        _draw(PIL.ImageDraw.Draw(canvas), shape, colour=int(shape.get("label") != "_background_"))
+    mask = np.array(canvas)
+    name = _beside(path, str(content.get("imagePath") or "").replace("\\", "/"))
+    own, suffix = posixpath.splitext(path)[0], posixpath.splitext(name)[1]
+    if posixpath.basename(name) != posixpath.basename(own) + suffix:  # both files were renamed
+        name = own
+    is_used = bool(mask.any() or not content["shapes"])
+    return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit, is_used=is_used)
+
+
+def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) -> None:
+    points = [(float(x), float(y)) for x, y in shape["points"]]
+    _check_finite(points)
+    match shape.get("shape_type") or "polygon":
+        case "mask":
+            with PIL.Image.open(io.BytesIO(base64.b64decode(shape["mask"]))) as picture:
+                inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
+            left, top = np.min(points, axis=0).astype(int).tolist()
+            draw.bitmap((left, top), PIL.Image.fromarray(inside), colour)
+        case "rectangle":
+            draw.rectangle([*np.min(points, axis=0), *np.max(points, axis=0)], colour)
+        case "circle":
+            (x, y), radius = points[0], math.dist(*points)
+            draw.ellipse((x - radius, y - radius, x + radius, y + radius), colour)
+        case "line" | "linestrip":
+            draw.line(points, colour, LINE_WIDTH_PX, "curve")
+        case "point" | "points":
+            for point in points:
+                draw.ellipse([*np.subtract(point, POINT_RADIUS_PX), *np.add(point, POINT_RADIUS_PX)], colour)
+        case _ if len(points) > 2:  # a polygon, or the corners of a turned rectangle
+            draw.polygon(points, colour, colour)
+
+
+def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
+    """The union of the outlines, if the text is a label file; that of `labels/a.txt` belongs to `images/a`."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    if not all(map(YOLO_LINE.fullmatch, lines)):
+        return
+    outlines = [np.array(line.split()[1:], np.float64) for line in lines]
+    if any(len(outline) < 6 for outline in outlines):
+        raise UnitError(f"{path} {ONLY_A_BOX}")
+    if any(np.abs(outline).max() > 2 for outline in outlines):
+        raise ValueError("its corners are not fractions of the image's sides")
+    # An odd last number is a confidence.
+    polygons = [(each[: len(each) // 2 * 2] * YOLO_SIZE_PX[0]).tolist() for each in outlines]
+    rle = encode_mask(_filled(polygons, YOLO_SIZE_PX)) if polygons else _nothing(YOLO_SIZE_PX)
+    name = re.sub(r"(?<![^/])labels/", "images/", posixpath.splitext(path)[0])
+    yield ExampleMask(name, YOLO_SIZE_PX, rle, is_annotation=True, fit="stretch")
+
+
+def _check_finite(corners: Any) -> None:
+    values = np.asarray(corners, np.float64)
+    if len(wrong := values[~(np.abs(values) < FARTHEST_PX)]):
+        raise ValueError(f"a corner is at {wrong[0]:g}, which is not a position in an image")
+
+
+def _beside(path: str, name: str) -> str:
+    return posixpath.normpath(posixpath.join(posixpath.dirname(path), name))
+
+
+def _extent(outlines: Sequence[Any]) -> Size:
+    """The height and width that hold all these points."""
+    width_px, height_px = np.max([(0, 0), *(point for points in outlines for point in points)], axis=0)
+    return int(height_px) + 2, int(width_px) + 2
+
+
+def _filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
+    if not polygons:
+        return np.zeros(size, np.bool_)
+    _check_finite(np.concatenate(polygons))
+    return decode_mask(coco.merge(coco.frPyObjects(polygons, *size))["counts"], *size)
+
+
+@cache  # a file may list every frame of a long video
+def _nothing(size: Size) -> bytes:
+    return encode_mask(np.zeros(size, np.bool_))

@@ -1,0 +1,89 @@
+"""held_out.json, beside a model: how it compares with the built-in model on videos that it was not trained on."""
+
+import json
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gwm.common.errors import GwmError
+from gwm.io import storage
+
+FILE = "held_out.json"
+MASKS = ("pseudo-label", "built-in mask", "trained mask")
+KEPT_SHARE = 0.95
+"""The suggested `min_object_score` keeps this share of the images that show an object."""
+
+
+class HeldOutFrame(NamedTuple):
+    """A held-out frame, with a JPEG for each of the MASKS."""
+
+    video: str
+    frame_index: int
+    pictures: Sequence[bytes]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """Overlaps with the pseudo-labels of held-out videos, 0 to 1, as means over the videos."""
+
+    builtin: float
+    trained: float
+    num_frames: int
+    is_cross_validated: bool
+    """Whether the model has seen all videos, so that `trained` is that of probes which each left some out."""
+    videos: Mapping[str, tuple[float, float]]
+    """`builtin` and `trained` of each video."""
+    by_num_videos: Sequence[tuple[int, float]]
+    """The probes that were trained on a quarter, a half and all of the other videos; empty for other heads."""
+    min_object_score: float | None
+
+    def summary(self) -> dict[str, Any]:
+        """Its entry in the summary."""
+        by_num_videos = [[*each] for each in self.by_num_videos]
+        return asdict(self) | {"videos": len(self.videos), "by_num_videos": by_num_videos}
+
+
+def suggested_threshold(scores: Sequence[float | None]) -> float | None:
+    """A `min_object_score` from the scores of images that show an object; None if they have none."""
+    known = [score for score in scores if score is not None]
+    return math.floor(100 * np.quantile(known, 1 - KEPT_SHARE)) / 100 if known else None
+
+
+def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutFrame]) -> None:
+    """Stores a comparison beside its model, with the pictures that the report shows."""
+    shown = []
+    for number, frame in enumerate(frames):
+        shown.append([frame.video, frame.frame_index])
+        for place, picture in enumerate(frame.pictures):
+            storage.write_bytes(_picture_url(url, number, place), picture)
+    storage.write_json(storage.join(url, FILE), asdict(comparison) | {"frames": shown})
+
+
+def read_comparison(url: str) -> Comparison | None:
+    """The comparison beside a model; None if it has none, and GwmError if it is damaged."""
+    if (encoded := storage.read_if_present(path := storage.join(url, FILE))) is None:
+        return None
+    try:
+        content = json.loads(encoded)
+        return Comparison(**{name: content[name] for name in Comparison.__slots__})
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise GwmError(f"{path} is damaged: delete it; the model works without it.") from error
+
+
+def read_held_out_frames(url: str) -> list[HeldOutFrame]:
+    """The frames that were stored with a comparison, as far as their pictures are still there."""
+    frames = []
+    for number, (video, frame_index) in enumerate(
+        json.loads(storage.read_bytes(storage.join(url, FILE)))["frames"]
+    ):
+        urls = [_picture_url(url, number, place) for place in range(len(MASKS))]
+        if all(map(storage.exists, urls)):
+            frames.append(HeldOutFrame(video, frame_index, [*map(storage.read_bytes, urls)]))
+    return frames
+
+
+def _picture_url(url: str, number: int, place: int) -> str:
+    return storage.join(url, "pictures", f"held_out_{number:02d}_{MASKS[place].replace(' ', '_')}.jpg")

@@ -1,0 +1,447 @@
+"""A flow dataset as training sees it: an index of frames, a deterministic order, and single frames read on demand."""
+
+import json
+import logging
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from io import BytesIO
+from itertools import chain, count, islice
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from gwm.common.console import say, say_once
+from gwm.common.errors import GwmError, UnitError
+from gwm.formats.dataset import Dataset, kind_of
+from gwm.formats.flow_record import (
+    NEARBY,
+    ContextFrame,
+    decode_flow,
+    flow_column,
+    has_flow_column,
+    stored_integers,
+)
+from gwm.formats.manifest import ShardEntry, content_digest
+from gwm.formats.names import sequence_name
+from gwm.formats.record import FILE, read_record
+from gwm.formats.shard_index import ShardIndex, as_names
+from gwm.inputs.patterns import expand_braces, has_glob, split_glob
+from gwm.io import config_paths, storage
+from gwm_model.images import decode_image
+
+SHUFFLE_SHARDS = 256
+"""Shards whose frames are shuffled together: the order stays random and a reader keeps their footers in sight."""
+KNOWN_SHARDS = 512
+"""Shards of which is kept where their rows lie."""
+
+
+FLOW_FILE = "flow.json"
+"""In the output of training: a digest of the shards that it began with."""
+UNITS_FILE = "flow-units.txt"
+"""Beside it: these shards, a line for each."""
+MIN_STEPS, MAX_STEPS = 800, 20_000
+"""Few frames need the first of these; the second is the paper's number, and more has not been measured."""
+MIN_STEPS_WITH_PROBE = 300
+"""The default head needs fewer, because its probe has converged by then."""
+
+
+def steps_for(num_frames: int, *, has_probe: bool = False) -> int:
+    """Steps that training takes where nobody says how many: one for each frame."""
+    return min(max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_frames), MAX_STEPS)
+
+
+def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:
+    """The fraction of a dataset's frames that training sees, at most."""
+    return float(f"{min(1.0, num_steps * batch_size / max(1, num_frames)):.3g}")
+
+
+class Frame(NamedTuple):
+    """One frame of a flow dataset, decoded."""
+
+    image: npt.NDArray[np.uint8]
+    """RGB [H, W, 3] at the stored size."""
+    flow: npt.NDArray[np.float32]
+    """[G, 2, H, W], px, in the order of the dataset's gaps; zeros where there is none."""
+    has_flow: npt.NDArray[np.bool_]
+    """[G]."""
+
+
+@dataclass(frozen=True, slots=True)
+class FlowDataset:
+    """The shards of a flow dataset, in a fixed order, and the gaps they hold."""
+
+    shards: Sequence[ShardEntry]
+    gaps: tuple[int, ...]
+    dataset: Dataset
+    """The first one, if there are several."""
+    by_prefix: Mapping[str, Dataset] = field(default_factory=dict)
+    """Where it joins several datasets: each by the prefix that the sources of its shards have."""
+    index: ShardIndex = field(init=False, repr=False, compare=False)
+    """The shards as arrays."""
+
+    def __post_init__(self) -> None:
+        is_index = isinstance(self.shards, ShardIndex)
+        object.__setattr__(self, "index", self.shards if is_index else ShardIndex.of(self.shards))
+
+    @property
+    def num_frames(self) -> int:
+        """Frames in all shards."""
+        return int(self.index.num_rows.sum(dtype=np.int64))
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether it has single frames with their context, instead of clips of consecutive frames."""
+        return any(map(_is_sampled, self.datasets))
+
+    def is_sampled_at(self, shard: int) -> bool:
+        """The same of one shard."""
+        return _is_sampled(self.origin(shard)[0] if self.by_prefix else self.dataset)
+
+    @property
+    def datasets(self) -> list[Dataset]:
+        """All that its shards come from."""
+        return [*self.by_prefix.values()] or [self.dataset]
+
+    def origin(self, shard: int) -> tuple[Dataset, str]:
+        """The dataset that holds a shard, and the name of the shard's video there."""
+        source = self.shards[shard].source
+        prefix = max(filter(source.startswith, self.by_prefix), key=len, default="")
+        return self.by_prefix.get(prefix, self.dataset), source.removeprefix(prefix)
+
+    def of_shards(self, places: npt.NDArray[np.int64]) -> "FlowDataset":
+        """The shards at these ascending places."""
+        return replace(self, shards=ShardIndex.of(self.shards[place] for place in places.tolist()))
+
+    def of_videos(self, is_taken: npt.NDArray[np.bool_]) -> "FlowDataset":
+        """The shards of some videos; `is_taken` is indexed by the numbers in `index.videos`, which stay."""
+        return replace(self, shards=self.index.where(is_taken[self.index.videos]))
+
+    def first_ids(self) -> npt.NDArray[np.int64]:
+        """The id of each shard's first frame: ids number the frames of all shards in order."""
+        first = np.cumsum(self.index.num_rows, dtype=np.int64)
+        first -= self.index.num_rows
+        return first
+
+    def content_digest(self) -> str:
+        """Equal for equal shards, wherever they lie."""
+        return content_digest(self.shards)
+
+    def sources(self, frame_ids: Sequence[int]) -> list[str]:
+        """The inputs that these frames were made from, each once, sorted."""
+        shards = np.searchsorted(self.first_ids(), frame_ids, side="right") - 1
+        return sorted({self.shards[shard].source for shard in shards})
+
+    def epoch(self, seed: int, epoch: int) -> Iterator[int]:
+        """All frame ids, each once, in an order that depends on seed and epoch alone.
+
+        Shards are shuffled, then the frames of every SHUFFLE_SHARDS of them, so that no list of all frames is needed.
+        """
+        generator = np.random.default_rng([seed, epoch])
+        shards, first = generator.permutation(len(self.shards)), self.first_ids()
+        for start in range(0, len(shards), SHUFFLE_SHARDS):
+            window = shards[start : start + SHUFFLE_SHARDS]
+            ids = np.concatenate([first[shard] + np.arange(self.index.num_rows[shard]) for shard in window])
+            yield from generator.permutation(ids).tolist()
+
+    def batches(
+        self, seed: int, batch_size: int, first_step: int, *, by_video: bool = False
+    ) -> Iterator[list[int]]:
+        """Endless batches of frame ids from `first_step` on; epochs follow each other without a gap.
+
+        `by_video` knows no epochs: each frame is one of a video that is drawn whatever its length.
+        """
+        if by_video:
+            yield from self._by_video(seed, batch_size, first_step)
+        position = first_step * batch_size
+        epoch, skipped = divmod(position, self.num_frames)
+        stream = islice(chain.from_iterable(self.epoch(seed, each) for each in count(epoch)), skipped, None)
+        while True:
+            yield list(islice(stream, batch_size))
+
+    def _by_video(self, seed: int, batch_size: int, first_step: int) -> Iterator[list[int]]:
+        """Videos are numbered in the order of their first shards."""
+        index, first_ids = self.index, self.first_ids()
+        videos = index.videos[np.sort(np.unique(index.videos, return_index=True)[1])]
+
+        def draw(video: int, generator: np.random.Generator) -> int:
+            shards = np.flatnonzero(index.videos == videos[video])
+            stops = np.cumsum(index.num_rows[shards])
+            frame = generator.choice(stops[-1])
+            place = np.searchsorted(stops, frame, side="right")
+            return int(first_ids[shards[place]] + index.num_rows[shards[place]] - stops[place] + frame)
+
+        for step in count(first_step):
+            generator = np.random.default_rng([seed, step])
+            yield [draw(video, generator) for video in generator.integers(len(videos), size=batch_size)]
+
+
+def open_flow_dataset(url: str, *, compact: bool = False) -> FlowDataset:
+    """The flow dataset at `url`; with `compact`, its shards are a `ShardIndex`. GwmError if it has none."""
+    dataset = Dataset.read(url, kind="flow")
+    shards = dataset.index() if compact else tuple(dataset.entries())
+    if not (gaps := dataset.record.flow_gaps):
+        raise GwmError(f"The flow dataset {url} has a damaged dataset.json.")
+    if not shards:
+        raise GwmError(f"The flow dataset {url} is empty: run gwm prepare first.")
+    return FlowDataset(shards, gaps, dataset)
+
+
+def _is_sampled(dataset: Dataset) -> bool:
+    return bool(dataset.record.number("decode.spread_frames"))
+
+
+def open_training_flow(spec: str) -> FlowDataset:
+    """One flow dataset, or several as one: a list as [a,b], a pattern, or a folder that holds them."""
+    urls = [
+        *dict.fromkeys(url for place in config_paths.listed_places(spec) for url in _flow_datasets_in(place))
+    ]
+    flows = [open_flow_dataset(url, compact=True) for url in urls]
+    if other := next((each for each in flows if each.gaps != flows[0].gaps), None):
+        raise GwmError(
+            f"{urls[0]} has flow for estimate_flow.gaps={[*flows[0].gaps]}, and {other.dataset.url} for "
+            f"{[*other.gaps]}: one training needs the same gaps in all its flow datasets."
+        )
+    if len(flows) == 1:
+        return flows[0]
+    names = [url.rpartition("/")[2] for url in urls]
+    prefixes = [f"{name}{f'-{n}' * (names.count(name) > 1)}/" for n, name in enumerate(names, 1)]
+    by_prefix = dict(zip(prefixes, flows, strict=True))
+    say_once(f"gwm: training on {len(flows)} flow datasets: {', '.join(urls)}.", logging.INFO)
+    index = ShardIndex.joined({prefix: each.index for prefix, each in by_prefix.items()})
+    return FlowDataset(
+        index, flows[0].gaps, flows[0].dataset, {key: each.dataset for key, each in by_prefix.items()}
+    )
+
+
+def _flow_datasets_in(place: str) -> list[str]:
+    """The flow datasets that a place names; the place itself if it names none, so that opening it says why."""
+    if read_record(place) is not None:
+        return [storage.absolute(place)]
+    found = []
+    for each in expand_braces(place):
+        folder, pattern = split_glob(each) if has_glob(each) else (storage.absolute(each), "**")
+        matches = storage.glob_matcher(f"{pattern}/{FILE}")
+        records = (url for url in storage.list_files(folder) if url.endswith(f"/{FILE}"))
+        folders = [url.rpartition("/")[0] for url in records if matches(storage.relative(url, folder))]
+        flows = [url for url in folders if kind_of(url) == "flow" and not url.endswith("/work/flow")]
+        found += flows or [each]
+    return found
+
+
+def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
+    """The shards with which training into `output` began, or begins now; GwmError if one is gone or has changed."""
+    url = storage.join(output, UNITS_FILE)
+    if not storage.exists(url):
+        if storage.exists(storage.join(output, FLOW_FILE)):  # an earlier version kept only the digest
+            refuse_other_flow(output, flow)
+        storage.create_bytes(url, _lines(flow.index.units()))
+    own, named = flow, storage.read_bytes(url)
+    if named != _lines(flow.index.units()):
+        own = replace(flow, shards=flow.index.only(as_names(map(bytes.strip, BytesIO(named)))))
+    refuse_other_flow(output, own)
+    if added := flow.num_frames - own.num_frames:
+        say(
+            f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to train on "
+            f"them too, train into another output with initial_model={output}."
+        )
+    return own
+
+
+def _lines(units: Iterator[str]) -> bytes:
+    text = BytesIO()
+    text.writelines(f"{unit}\n".encode() for unit in units)
+    return text.getvalue()
+
+
+def refuse_other_flow(output: str, flow: FlowDataset) -> None:
+    """Notes in `output` with which shards training began; GwmError where it began with others."""
+    url = storage.join(output, FLOW_FILE)
+    now = {"digest": flow.content_digest(), "num_shards": len(flow.shards), "num_frames": flow.num_frames}
+    if storage.create_bytes(url, (json.dumps(now) + "\n").encode()):
+        return
+    try:
+        before = json.loads(storage.read_bytes(url))
+        is_same = before["digest"] == now["digest"]
+    except (ValueError, KeyError, TypeError) as error:
+        raise GwmError(f"{url} is damaged: choose another output.") from error
+    if not is_same:
+        raise GwmError(
+            f"The flow dataset {flow.dataset.url} has changed since training into {output} began "
+            f"({before['num_shards']} shards with {before['num_frames']} frames then, {now['num_shards']} with "
+            f"{now['num_frames']} now): one run does not mix the two; choose another output."
+        )
+
+
+class FrameReader:
+    """Reads single frames by id, each by one request for its own bytes; thread-safe."""
+
+    def __init__(self, flow: FlowDataset):
+        self.flow = flow
+        self.first_ids = flow.first_ids()
+        self.columns = ["image", *map(flow_column, flow.gaps), *map(has_flow_column, flow.gaps)]
+        self.footer = lru_cache(maxsize=KNOWN_SHARDS)(_footer)
+
+    def shard_of(self, frame_id: int) -> int:
+        """The number of the shard that holds a frame."""
+        return int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
+
+    def read(self, frame_id: int) -> Frame:
+        """The frame with this id."""
+        row = self._row(frame_id, self.columns)
+        flow = [stored_integers(row, gap)[0] for gap in self.flow.gaps]
+        return Frame(
+            image=decode_image(row["image"][0].as_py()),
+            flow=decode_flow(np.stack(flow)),
+            has_flow=np.array([row[has_flow_column(gap)][0].as_py() for gap in self.flow.gaps]),
+        )
+
+    def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
+        """Only the frame's image, and its number in its video."""
+        row = self._row(frame_id, ["image", "frame_index"])
+        return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
+
+    def read_context(self, frame_id: int, column: str) -> list[ContextFrame]:
+        """A frame's `NEARBY` frames, or the `BACKGROUND` frames of its video, in a dataset of single frames."""
+        row = frame_id if column == NEARBY else int(self.first_ids[self.shard_of(frame_id)])
+        return [ContextFrame(**each) for each in self._row(row, [column])[column][0].as_py()]
+
+    def source_size(self, frame_id: int) -> tuple[int, int]:
+        """Height and width of the frame's video."""
+        row = self._row(frame_id, ["source_height_px", "source_width_px"])
+        return row["source_height_px"][0].as_py(), row["source_width_px"][0].as_py()
+
+    def _row(self, frame_id: int, columns: Sequence[str]) -> pa.Table:
+        shard = self.shard_of(frame_id)
+        url = self.flow.origin(shard)[0].shard_url(self.flow.shards[shard].unit)
+        number = int(frame_id - self.first_ids[shard])  # of the row, which is a row group
+        footer = pq.read_metadata(BytesIO(self.footer(url)))
+        group = footer.row_group(number)
+        chunks = (group.column(place) for place in range(group.num_columns))
+        wanted = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in columns]
+        start, stop = _start(wanted[0]), _start(wanted[-1]) + wanted[-1].total_compressed_size
+        file = pq.ParquetFile(_Part(storage.read_bytes(url, start, stop), start), metadata=footer)
+        return file.read_row_group(number, columns=columns, use_threads=False)
+
+
+def _footer(url: str) -> bytes:
+    """Where the rows of a shard lie, as a Parquet file without rows: parsed, it takes ten times the memory."""
+    footer = BytesIO()
+    with storage.open_read(url) as source:
+        pq.read_metadata(source).write_metadata_file(footer)
+    return footer.getvalue()
+
+
+def _start(column: pq.ColumnChunkMetaData) -> int:
+    return int(column.dictionary_page_offset if column.has_dictionary_page else column.data_page_offset)
+
+
+class _Part(BytesIO):
+    """A file of which only the bytes from `start` on are there."""
+
+    def __init__(self, data: bytes, start: int):
+        super().__init__(data)
+        self.start = start
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        """As that of the file."""
+        return super().seek(offset if whence else offset - self.start, whence) + self.start
+
+    def tell(self) -> int:
+        """As that of the file."""
+        return super().tell() + self.start
+
+
+STILL_SIZE_PX = (16, 16)
+"""Of the zeros that stand for a motionless clip's flow."""
+INDEXED_SHARDS = 4096
+"""Shards of which is kept which frames they hold."""
+
+
+class VideoFlow(NamedTuple):
+    """Flow of frames to others."""
+
+    flow: npt.NDArray[np.float16]
+    """[N, G, 2, H, W], pixels of its own size; zeros where there is none."""
+    has_flow: npt.NDArray[np.bool_]
+    """[N, G]."""
+
+    def pick(self, frames: slice) -> "VideoFlow":
+        """That of some of the frames."""
+        return VideoFlow(self.flow[frames], self.has_flow[frames])
+
+
+def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow:
+    """The flow of a video's frames at these positions; a frame that the dataset left out has none.
+
+    The video is known by its source, or else by its last name where one source alone has it. GwmError: the dataset does
+    not hold it. UnitError: none of the frames is there, and no clip of the video was skipped as motionless.
+    """
+    by_source, by_name, gaps, with_skipped = _index(url)
+    shards = by_source.get(video) or by_name.get(sequence_name(video), ())
+    may_be_still = sequence_name(video) in with_skipped
+    if not shards and not may_be_still:
+        raise GwmError(f"flow={url} holds no video {video}.")
+    places = {position: place for place, position in enumerate(positions)}
+    frames = {
+        places[position]: (flow, has_flow)
+        for shard in shards
+        for position, flow, has_flow in _frames(shard, gaps, places)
+    }
+    if not frames and not may_be_still:
+        raise UnitError(f"flow={url} holds none of these frames of {video}")
+    shape = next((flow.shape for flow, _ in frames.values()), (len(gaps), 2, *STILL_SIZE_PX))
+    found = VideoFlow(
+        np.zeros((len(positions), *shape), np.float16), np.zeros((len(positions), len(gaps)), np.bool_)
+    )
+    for place, (flow, has_flow) in frames.items():
+        found.flow[place], found.has_flow[place] = flow, has_flow
+    return found
+
+
+@lru_cache(maxsize=2)
+def _index(
+    url: str,
+) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...], set[str]]:
+    """Shards by source, and by each last name that one source alone has; the gaps; last names with skipped clips."""
+    dataset = open_flow_dataset(url)
+    by_source: dict[str, list[str]] = {}
+    for entry in dataset.shards:
+        by_source.setdefault(entry.source, []).append(dataset.dataset.shard_url(entry.unit))
+    num_sources = Counter(map(sequence_name, by_source))
+    by_name = {sequence_name(source): shards for source, shards in by_source.items()}
+    by_name = {name: by_name[name] for name in by_name if num_sources[name] == 1}
+    return (
+        by_source,
+        by_name,
+        dataset.gaps,
+        {sequence_name(entry.source) for entry in dataset.dataset.skipped()},
+    )
+
+
+def _frames(
+    shard: str, gaps: Sequence[int], wanted: Mapping[int, int]
+) -> Iterator[tuple[int, npt.NDArray[np.float32], list[bool]]]:
+    """Position, flow [G, 2, H, W] and whether it exists, of the wanted frames in a shard."""
+    rows = [(row, position) for row, position in enumerate(_positions(shard)) if position in wanted]
+    if not rows:
+        return
+    columns = [*map(flow_column, gaps), *map(has_flow_column, gaps)]
+    with storage.open_read(shard) as source:
+        file = pq.ParquetFile(source)
+        for number, position in rows:
+            row = file.read_row_group(number, columns=columns)  # a row group is one row
+            flow = [stored_integers(row, gap)[0] for gap in gaps]
+            has_flow = [row[has_flow_column(gap)][0].as_py() for gap in gaps]
+            yield position, decode_flow(np.stack(flow)), has_flow
+
+
+@lru_cache(maxsize=INDEXED_SHARDS)
+def _positions(shard: str) -> tuple[int, ...]:
+    """The positions of a shard's frames: read once, as every chunk of a video asks for those of all its shards."""
+    with storage.open_read(shard) as source:
+        return tuple(pq.read_table(source, columns=["frame_index"])["frame_index"].to_pylist())

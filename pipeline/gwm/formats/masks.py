@@ -1,0 +1,375 @@
+"""The mask record: one row for each image or video frame, masks as COCO run lengths at the source's size."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+from pycocotools import mask as coco
+
+from gwm.common.console import REFUSED, with_mark
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.config import DecodeLimits
+from gwm.formats.dataset import Dataset
+from gwm.formats.record import MASK_METHOD
+from gwm.inputs.columns import KEY, column_of
+from gwm.inputs.files import is_nameless, shown
+from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
+from gwm.inputs.lists import name_today
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.search import input_root
+from gwm.inputs.sources import find_images, frame_urls
+from gwm.inputs.tables import LIST_SUFFIXES
+from gwm.io import storage
+from gwm.media.frames import FrameList
+from gwm.media.images import read_jpeg
+from gwm_model.images import encode_image
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.postprocessing.postprocess import Prediction
+
+MASK_SCHEMA_VERSION = 2
+NUM_ERRORS = b"num_errors"
+"""Schema metadata: rows of the shard without a mask."""
+BOX = pa.list_(pa.int32())
+LONGEST_RUN_CHARACTERS = 7
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MaskRow:
+    """One image or frame; where `error` says why it has no mask, only `source` and `frame_index` are set."""
+
+    source: str
+    """Image or video, relative to the input root; stable across runs."""
+    frame_index: int | None = None
+    """0-based in presentation order; none for a single image."""
+    height_px: int | None = None
+    """Displayed height, after the rotation that an image's EXIF data or a video asks for."""
+    width_px: int | None = None
+    mask_rle: bytes | None = None
+    """The object: COCO compressed run lengths of height_px x width_px pixels."""
+    area_fraction: float | None = None
+    """Share of the pixels that belong to the object."""
+    quality: float | None = None
+    """The mask's sharpness, 0 to 1, and 0 if it is empty; none in shards of schema version 1."""
+    object_score: float | None = None
+    """How much the image shows of the trained objects, 0 to 1; none for models without one, and in older outputs."""
+    segments_rle: list[bytes] | None = None
+    """The K regions, each pixel in its most probable one; by option."""
+    object_ids: list[int] | None = None
+    """Numbers of the separate objects from 1, the same for one object in all frames of a video; by option."""
+    objects_rle: list[bytes] | None = None
+    """The masks of `object_ids`, which do not overlap; specks of the mask belong to none."""
+    alpha_png: bytes | None = None
+    """The object's opacity with soft edges, a grey PNG with no side above 854 px; by option."""
+    error: str | None = None
+    """Why this image has no mask."""
+    key: str | None = None
+    """What its archive or its list calls it, or else `source`; none in outputs that were begun without this column."""
+    archive: str | None = None
+    """The tar, zip or Parquet file that holds it, named as `source` is."""
+    position: int | None = None
+    """Where it lies in there, as in `Member`."""
+
+
+def mask_schema(
+    *, source: str, segments: bool, objects: bool = False, alpha: bool = False, scores: bool = False
+) -> pa.Schema:
+    """The columns of a mask shard; `source` names the work unit's input in the schema metadata."""
+    fields = [
+        pa.field("source", pa.string(), nullable=False),
+        pa.field("frame_index", pa.int32()),
+        pa.field("height_px", pa.int32()),
+        pa.field("width_px", pa.int32()),
+        pa.field("mask_rle", pa.binary()),
+        pa.field("area_fraction", pa.float64()),
+        pa.field("quality", pa.float64()),
+    ]
+    if scores:
+        fields.append(pa.field("object_score", pa.float64()))
+    if segments:
+        fields.append(pa.field("segments_rle", pa.list_(pa.binary())))
+    if objects:
+        fields.append(pa.field("object_ids", pa.list_(pa.int32())))
+        fields.append(pa.field("objects_rle", pa.list_(pa.binary())))
+    if alpha:
+        fields.append(pa.field("alpha_png", pa.binary()))
+    fields.append(pa.field("error", pa.string()))
+    versions = {b"schema_version": MASK_SCHEMA_VERSION, b"method": MASK_METHOD}
+    metadata = {b"source": source.encode()} | {key: str(each).encode() for key, each in versions.items()}
+    return pa.schema(fields, metadata=metadata)
+
+
+def mask_table(rows: Sequence[MaskRow], *, source: str, segments: bool, **columns: bool) -> pa.Table:
+    """A mask shard's table, rows in the order given; `columns` as in `mask_schema`."""
+    schema = mask_schema(source=source, segments=segments, **columns)
+    num_errors = sum(row.error is not None for row in rows)
+    schema = schema.with_metadata({**schema.metadata, NUM_ERRORS: str(num_errors).encode()})
+    values = {name: [getattr(row, name) for row in rows] for name in schema.names}
+    return pa.table(values, schema=schema)
+
+
+def with_input_columns(
+    table: pa.Table, inputs: Sequence[Source], archive: str | None, output: Dataset
+) -> pa.Table:
+    """A shard's table with the columns by which people find their own rows; `inputs` has a source for each row."""
+    if not output.record.has_keys:
+        return table
+    members = (member_at(source.url) if archive else None for source in inputs)
+    columns = {
+        KEY: pa.array([source.name if source.key is None else source.key for source in inputs], pa.string()),
+        "archive": pa.array([archive] * len(inputs), pa.string()),
+        "position": pa.array([member and member.position for member in members], pa.int64()),
+    }
+    rows = [dict(source.columns) for source in inputs]
+    for name, type_name in output.record.kept_types:
+        if name != KEY:
+            is_taken = name in MaskRow.__slots__ and (
+                name != "object_score" or output.record.has_object_scores
+            )
+            own_name = f"input_{name}" if is_taken else name
+            columns[own_name] = column_of((row.get(name) for row in rows), type_name)
+    for name, column in columns.items():
+        table = table.append_column(name, column)
+    return table
+
+
+def own_column(output: Dataset, name: str) -> str:
+    """What one of the columns `pts_s`, `box` and `object_boxes` is called: a kept column of its name keeps that."""
+    return f"gwm_{name}" if name in dict(output.record.kept_types) else name
+
+
+def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Dataset) -> pa.Table:
+    """A shard's table with the times of its frames, if they have any, and the boxes of its masks and objects."""
+    if not output.record.has_times:
+        return table
+    rows = table.select(["mask_rle", "height_px", "width_px"]).to_pylist()
+    columns = {
+        "pts_s": pa.array(pts_s, pa.float64()) if pts_s else pa.nulls(len(rows), pa.float64()),
+        "box": pa.array([row["mask_rle"] and box_of(*row.values()) for row in rows], BOX),
+    }
+    if "objects_rle" in table.schema.names:
+        columns["object_boxes"] = _object_boxes(table)
+    for name, column in columns.items():
+        table = table.append_column(own_column(output, name), column)
+    return table
+
+
+def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None], output: Dataset) -> pa.Table:
+    """A shard's table with other objects: of each row their run lengths by number."""
+
+    def replaced(table: pa.Table, name: str, column: pa.Array) -> pa.Table:
+        return table.set_column(table.schema.get_field_index(name), name, column)
+
+    for name, part in (("object_ids", Mapping.keys), ("objects_rle", Mapping.values)):
+        values = [None if own is None else [*part(own)] for own in objects]
+        table = replaced(table, name, pa.array(values, table.schema.field(name).type))
+    return (
+        replaced(table, own_column(output, "object_boxes"), _object_boxes(table))
+        if output.record.has_times
+        else table
+    )
+
+
+def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
+    """Left, top, right and bottom of a mask, all of them pixels of it; None if it is empty."""
+    left, top, width, height = map(int, coco.toBbox({"size": [height_px, width_px], "counts": rle}))
+    return [left, top, left + width - 1, top + height - 1] if width else None
+
+
+def _object_boxes(table: pa.Table) -> pa.Array:
+    rows = (row.values() for row in table.select(["objects_rle", "height_px", "width_px"]).to_pylist())
+    return pa.array([rles and [box_of(rle, *size) for rle in rles] for rles, *size in rows], pa.list_(BOX))
+
+
+def mask_rows(table: pa.Table) -> list[MaskRow]:
+    """The rows of a mask shard."""
+    names = [name for name in table.schema.names if name in MaskRow.__slots__]
+    return [MaskRow(**row) for row in table.select(names).to_pylist()]
+
+
+def mask_columns(prediction: "Prediction") -> dict[str, Any]:
+    """The columns that every row with a mask has."""
+    mask = prediction.mask
+    return {
+        "height_px": mask.shape[0],
+        "width_px": mask.shape[1],
+        "mask_rle": encode_mask(mask),
+        "area_fraction": np.count_nonzero(mask) / mask.size,
+        "quality": prediction.quality,
+        "object_score": prediction.object_score,
+    }
+
+
+def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
+    """COCO compressed run lengths of a mask [H, W]."""
+    columns = cv2.transpose(np.asarray(mask, np.uint8))  # in a tenth of NumPy's time
+    return bytes(coco.encode(columns.T)["counts"])
+
+
+def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:
+    """The mask [H, W] of COCO run lengths. ValueError if they cover more than H x W pixels.
+
+    pycocotools warns in every call with NumPy 2, and takes three times as long in HD.
+    """
+    runs, num_pixels = run_lengths(rle), height_px * width_px
+    if (rest := num_pixels - runs.sum()) < 0 or ((runs < 0) | (runs > num_pixels)).any():
+        raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
+    values = np.append(np.arange(len(runs)) % 2, 0).astype(np.uint8)
+    columns = values.repeat(np.append(runs, rest)).reshape(width_px, height_px)
+    return (
+        cv2.transpose(columns).view(np.bool_) if columns.size else np.zeros((height_px, width_px), np.bool_)
+    )
+
+
+def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
+    """COCO's signed numbers: a character has five bits of one, lowest first, and a sixth that says if more follow."""
+    codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
+    ends = np.flatnonzero(codes & 32 == 0)
+    lengths = np.diff(ends, prepend=-1)
+    if lengths.sum() < len(codes) or lengths.max(initial=0) > LONGEST_RUN_CHARACTERS:
+        raise ValueError("its RLE has a number that does not end")
+    runs = (codes[ends] & 15) - (codes[ends] & 16)
+    for back in range(1, lengths.max(initial=0)):
+        runs = np.where(lengths > back, runs * 32 + (codes[ends - back] & 31), runs)
+    for first in (1, 2):  # from the fourth on, each is the difference to the last but one
+        runs[first::2] = runs[first::2].cumsum()
+    return np.asarray(runs)
+
+
+def readable_mask(owner: str) -> AbstractContextManager[None]:
+    """Makes one sentence of whatever reading a damaged mask raises; `owner` says whose mask it is."""
+    kinds = UnitError, ArithmeticError, TypeError, ValueError
+    return as_gwm_error(kinds, f"{owner} has a mask that cannot be read")
+
+
+FRAMES_AT_ONCE = 16
+"""Decoded frames of a video that are held at a time."""
+
+
+class Inputs:
+    """The images and videos that masks were made of, found by the sources that the masks' rows name."""
+
+    def __init__(
+        self,
+        spec: str,
+        limits: DecodeLimits,
+        root: str | None = None,
+        sources: Iterable[Source] | None = None,
+    ) -> None:
+        """`sources` are those of `spec`, or the needed ones, where somebody has listed them."""
+        self._spec, self._limits = spec, limits
+        self._root = input_root(spec) if root is None else root
+        self._prefix, self._listed = _listed(spec, root, sources, limits)
+
+    def file_names(self, rows: Sequence[MaskRow]) -> list[str]:
+        """Paths of the rows' images below the input; all rows are of one source. Frames of a video get a number."""
+        source = rows[0].source
+        if rows[0].frame_index is None:
+            return [source]
+        if self._is_video_file(rows[0]):
+            return [frame_path(row) for row in rows]
+        names = [url.rsplit("/", 1)[-1] for url in self._frame_urls(rows)]
+        return [f"{source}/{name}" for name in names]
+
+    def jpegs(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
+        """The rows' images, upright; all rows are of one source. GwmError names what is missing or unlike its mask."""
+        read = self._video_frames if self._is_video_file(rows[0]) else self._images
+        with as_gwm_error(UnitError, f"images={self._spec}"):
+            yield from read(rows)
+
+    def video(self, row: MaskRow) -> Source:
+        """The video of a frame: a file, or a folder of frames."""
+        is_file = self._is_video_file(row)
+        return Source(url=self._url(row), name=row.source, kind="video" if is_file else "frames")
+
+    def frame_list(self, rows: Sequence[MaskRow]) -> FrameList:
+        """The rows' images; all rows are of one source."""
+        if self._is_video_file(rows[0]):
+            numbers = tuple(row.frame_index or 0 for row in rows)
+            return FrameList(kind="video", urls=(self._url(rows[0]),), numbers=numbers)
+        is_image = rows[0].frame_index is None
+        urls = [self._url(rows[0])] if is_image else self._frame_urls(rows)
+        return FrameList(kind="files", urls=tuple(urls))
+
+    def _images(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
+        for url, row in zip(self.frame_list(rows).urls, rows, strict=True):
+            jpeg, size = sandboxed(self._limits, read_jpeg, url)
+            if size != (row.height_px, row.width_px):
+                raise UnitError(f"{shown(url)} is not the size of its mask")
+            yield jpeg
+
+    def _video_frames(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
+        remaining = iter(rows)
+        while some := list(islice(remaining, FRAMES_AT_ONCE)):
+            size = some[0].height_px or 0, some[0].width_px or 0
+            for frame in self.frame_list(some).read(*size, self._limits):
+                yield encode_image(np.ascontiguousarray(frame.transpose(1, 2, 0)))
+
+    def _frame_urls(self, rows: Sequence[MaskRow]) -> list[str]:
+        source = rows[0].source
+        urls = frame_urls(Source(url=self._url(rows[0]), name=source, kind="frames"))
+        positions = [row.frame_index or 0 for row in rows]
+        if max(positions) >= len(urls):
+            raise GwmError(f"images={self._spec}: {source} has {len(urls)} frames and more masks.")
+        return [urls[position] for position in positions]
+
+    def _is_video_file(self, row: MaskRow) -> bool:
+        """Whether a row's source is a video file, and no folder of frames or image."""
+        if row.frame_index is None:
+            return False
+        suffix = PurePosixPath(row.source).suffix.lower()
+        if suffix in VIDEO_SUFFIXES or is_web(self._url(row)):
+            return True
+        url = self._url(row)
+        may_be_file = suffix in TIFF_SUFFIXES or is_nameless(row.source)
+        return may_be_file and (member_at(url) is not None or not storage.is_folder(url))
+
+    def _url(self, row: MaskRow) -> str:
+        if row.archive is None:
+            return self._place(row.source)
+        return Member(self._place(row.archive), row.position or 0, row.source[len(row.archive) + 1 :]).url
+
+    def _place(self, name: str) -> str:
+        """An input's URL; a folder of frames that is itself the input is named like it."""
+        if self._prefix is not None:
+            listed = self._listed.get(name) or self._listed.get(name_today(name))
+            # A name that has left its list is no path of this machine.
+            return listed or (self._prefix + name if self._prefix else with_mark(REFUSED, name))
+        url = storage.follow(self._root, name)
+        if self._root.rsplit("/", 1)[-1] == name and not storage.exists(url):
+            return self._root
+        return url
+
+
+def _listed(
+    spec: str, root: str | None, sources: Iterable[Source] | None, limits: DecodeLimits
+) -> tuple[str | None, dict[str, str]]:
+    """What makes URLs of the names in lists, and the URLs that begin otherwise; None where inputs are not listed."""
+    is_named = suffix_of(spec) in LIST_SUFFIXES
+    if sources is None:
+        may_be = is_named or storage.is_folder(spec)
+        sources = find_images(spec, root, frames=False, archives=True, limits=limits) if may_be else ()
+    prefix, others = None, {}
+    with nullcontext() if is_named else suppress(GwmError):  # a folder may be empty by now
+        for source in sources:
+            if prefix is None and source.size_bytes is not None:
+                break
+            if prefix is None:
+                prefix = source.url.removesuffix(source.name) if source.url.endswith(source.name) else ""
+            if source.url != f"{prefix}{source.name}":
+                others[source.name] = source.url
+            if source.span_s is not None:  # an earlier version has read the whole video
+                others[source.name.rpartition("/")[0]] = source.url
+    return prefix, others
+
+
+def frame_path(row: MaskRow) -> str:
+    """An image's own path; a frame's number, as a JPEG in a folder called like its video."""
+    return row.source if row.frame_index is None else f"{row.source}/{row.frame_index:05d}.jpg"

@@ -1,0 +1,382 @@
+"""Trained segmenters in their folders: what a command must know of them, and how workers load them."""
+
+import hashlib
+import json
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gwm.common.console import say_once, without_secrets
+from gwm.common.errors import GwmError, as_gwm_error
+from gwm.config import EvaluateConfig, SegmentConfig
+from gwm.formats.masks import MaskRow
+from gwm.formats.record import DatasetRecord
+from gwm.inputs.kinds import Source, member_at
+from gwm.io import storage
+from gwm_model.config import (
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    InferencePrecision,
+    MergeConfig,
+    RefineConfig,
+    SegmenterConfig,
+    Supervision,
+)
+from gwm_model.images import InputSize
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from gwm_model import ObjectFinder, Segmenter
+    from gwm_model.networks.backbone import Backbone
+
+TYPICAL, LABELLED = "typical.json", "examples.json"
+QUICK_MARK = "quick"
+"""A file in the folder of a model that was only fitted to a few masks of fixed cameras."""
+CACHED_LOGITS = "work/known.safetensors"
+"""In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Model:
+    """A trained segmenter in its folder. The process that opens it keeps it; a worker that gets it opens it again."""
+
+    url: str
+    sha256: str
+    """The hash of its files: another model under the same name makes other masks."""
+    scale: float = 1.0
+    """The largest input scale."""
+    _inputs: InputSize | None = field(default=None, compare=False, repr=False)
+    _needs_anchors: bool | None = field(default=None, compare=False, repr=False)
+    _opened: "Segmenter | None" = field(default=None, compare=False, repr=False)
+
+    @staticmethod
+    def open(url: str, scales: Sequence[float] = (1.0,), *, has_served: bool = False) -> "Model":
+        """The model in a folder, seen at its input size times `scales`; GwmError if there is none that fits.
+
+        One that `has_served` is only read when it is needed: a rerun may have nothing to do.
+        """
+        path, scale = storage.absolute(url), max(scales)  # workers have other folders
+        if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
+            return Model(url=path, sha256=_sha256(Path(path)), scale=scale)
+        segmenter, sha256 = _load(url)
+        return Model(url=path, sha256=sha256, scale=scale, _opened=segmenter)
+
+    @staticmethod
+    def of(segmenter: "Segmenter", url: str, sha256: str) -> "Model":
+        """A model that was just written; one without SHA-256 was not, and cannot travel to workers."""
+        return Model(url=url, sha256=sha256, _opened=segmenter)
+
+    @property
+    def inputs(self) -> InputSize:
+        """The sizes at which frames are loaded."""
+        if self._inputs is None:
+            self._inputs = self._loaded().inputs(self.scale)
+        return self._inputs
+
+    @property
+    def needs_anchors(self) -> bool:
+        """Whether some frames of each shot must decide which regions are the object."""
+        if self._needs_anchors is None:
+            self._needs_anchors = not self._loaded().finds_objects(still=False)
+        return self._needs_anchors
+
+    def segmenter(self, device: str = "cpu") -> "Segmenter":
+        """The segmenter itself, on a device. Whoever trains it on takes a copy."""
+        return self._loaded().to(device)
+
+    def _loaded(self) -> "Segmenter":
+        """The segmenter, on whichever device it is: a stage may be using it there."""
+        if self._opened is None:
+            segmenter, sha256 = _load(self.url)
+            if self.sha256 and sha256 != self.sha256:
+                raise GwmError(
+                    f"The model in {self.url} was replaced while this job ran, and an output cannot mix the masks of "
+                    "two models: run the job again into another output."
+                )
+            self._opened = segmenter
+        return self._opened
+
+    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool]]:
+        return _unopened, (self.url, self.sha256, self.scale, self.inputs, self.needs_anchors)
+
+
+def _unopened(url: str, sha256: str, scale: float, inputs: InputSize, needs_anchors: bool) -> Model:
+    return Model(url=url, sha256=sha256, scale=scale, _inputs=inputs, _needs_anchors=needs_anchors)
+
+
+def _load(url: str) -> "tuple[Segmenter, str]":
+    """The segmenter of a model folder and the SHA-256 of its files; GwmError if there is none that fits."""
+    # Torch takes seconds to import, and stages without a network need none.
+    from gwm_model import load_segmenter
+
+    with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+        folder = _fetched(url, Path(temporary))
+        with as_gwm_error((ValueError, OSError), f"model={url} cannot be used"):
+            return load_segmenter(folder), _sha256(folder)
+
+
+def _fetched(url: str, to: Path) -> Path:
+    """A folder on this disk with a segmenter's two files: a local one as it is, or `to` with copies of just these."""
+    if storage.is_local(url):
+        if not storage.is_folder(url):
+            raise GwmError(f"There is no folder {url}.")
+        return Path(storage.absolute(url))
+    for name in (CONFIG_FILE, WEIGHTS_FILE):
+        storage.download(storage.join(url, name), to / name)
+    return to
+
+
+def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
+    """A segmenter with a fresh head; the backbone's weights may lie in a bucket."""
+    from gwm_model.networks.segmenter import build_segmenter
+
+    with storage.local_weights(config.backbone.weights) as weights:
+        backbone = replace(config.backbone, weights=weights)
+        with as_gwm_error((ValueError, OSError), "segmenter.backbone cannot be built"):
+            return build_segmenter(replace(config, backbone=backbone))
+
+
+def builtin_segmenter() -> "Segmenter":
+    """The built-in general model; GwmError if its backbone cannot be had."""
+    from gwm_model.networks.segmenter import general_segmenter
+
+    with as_gwm_error(ValueError):
+        return general_segmenter()
+
+
+def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
+    """Which weights give a segmenter its features, for the summary; what is known of them is said, too."""
+    if segmenter.backbone is None:
+        return {}
+    from gwm_model.networks.backbone import KNOWN_WEIGHTS, weights_digest
+
+    digest = weights_digest(segmenter.backbone)
+    known = KNOWN_WEIGHTS.get(digest, "")
+    if known:
+        say_once(f"gwm: about the backbone's weights: {known}.")
+    return {"name": segmenter.config.backbone.name, "weights": digest} | ({"known": known} if known else {})
+
+
+def is_quick(model: str) -> bool:
+    """Whether the model in a folder has the QUICK_MARK."""
+    return storage.exists(storage.join(model, QUICK_MARK))
+
+
+def read_supervision(url: str) -> Supervision | None:
+    """What a model in a folder records of examples; None if it has seen none."""
+    with _description(url) as description:
+        return Supervision.of(description)
+
+
+def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
+    """The postprocessing that `ObjectFinder` gives the model in a folder, without reading its weights."""
+    with _description(url) as description:
+        if (supervision := Supervision.of(description)) is None:
+            return refine.resolved()
+        config = description["segmenter"]
+        return supervision.applied_to(refine, (config["height_px"], config["width_px"]))
+
+
+@contextmanager
+def _description(url: str) -> Iterator[Any]:
+    """The content of a model's segmenter.json; GwmError where it is not what its reader expects."""
+    try:
+        yield json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE)))
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
+
+
+def expectation(examples: Mapping[str, Any]) -> str:
+    """What to expect of a model that has seen examples, in words; `examples` are the fields of its `Supervision`."""
+    count, before = examples["num_examples"], round(100 * examples["j_before"])
+    if examples["j_expected"] is None:
+        return (
+            f"The model has J {before} on the one example and is unchanged: gwm needs at least two examples to "
+            "validate a change."
+        )
+    mean, spread = 100 * examples["j_expected"], 100 * examples["j_spread"]
+    expected = f"expect J {mean:.0f} ± {spread / count**0.5:.0f} on other images (single ones differ by {spread:.0f})"
+    if examples["is_fitted"]:
+        return f"With {count} examples, {expected}; without them it was {before}."
+    return f"The {count} examples show no clear gain, so the model is unchanged: {expected}."
+
+
+def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
+    """Stores beside a model which of the photographs that it has learned from are best labelled first."""
+    members = [(source.name, member_at(source.url)) for source in sources]
+    rows = [
+        {"source": name}
+        | ({"archive": name[: -len(member.name) - 1], "position": member.position} if member else {})
+        for name, member in members
+    ]
+    storage.write_json(storage.join(url, TYPICAL), {"images": images, "rows": rows})
+
+
+def read_typical(url: str, images: str) -> list[MaskRow]:
+    """Those photographs, as rows without masks; none if the model has learned from other `images`."""
+    with suppress(GwmError, ValueError, TypeError, KeyError, RecursionError):
+        found = json.loads(storage.read_bytes(storage.join(url, TYPICAL)))
+        if found["images"] == without_secrets(images):
+            return [MaskRow(**row) for row in found["rows"]]
+    return []
+
+
+def read_labelled(url: str) -> list[tuple[str, int | None]]:
+    """Source and frame of each example that a model has seen."""
+    with suppress(GwmError, ValueError, TypeError, RecursionError):
+        return [(name, frame) for name, frame in json.loads(storage.read_bytes(storage.join(url, LABELLED)))]
+    return []
+
+
+def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
+    """Stores beside a model its logits of the photographs that it has learned from (`ObjectFinder.cached_logits`)."""
+    from safetensors.torch import save
+
+    storage.write_bytes(
+        storage.join(url, CACHED_LOGITS), save({name: each.half() for name, each in logits.items()})
+    )
+
+
+def read_cached_logits(url: str) -> "dict[str, Tensor]":
+    """The logits that are stored beside a model; empty if there are none."""
+    from safetensors.torch import load
+
+    path = storage.join(url, CACHED_LOGITS)
+    return {} if (content := storage.read_if_present(path)) is None else load(content)
+
+
+def write_segmenter(segmenter: "Segmenter", url: str) -> str:
+    """Writes a segmenter's two files into a folder or a bucket; segmenter.json comes last and marks it as whole.
+
+    Returns their SHA-256, as in `Model`.
+    """
+    from gwm_model import save_segmenter
+
+    with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
+        save_segmenter(segmenter, folder)
+        for name in (WEIGHTS_FILE, CONFIG_FILE):
+            storage.write_bytes(storage.join(url, name), Path(folder, name).read_bytes())
+        return _sha256(Path(folder))
+
+
+def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
+    """The configured object finder on a device; GwmError if something it needs is missing."""
+    from gwm_model.inference.object_finder import ObjectFinder, default_batch_size
+
+    check_refinement(config.refine)
+    check_precision(config.precision, model, device)
+    return ObjectFinder(
+        segmenter=model.segmenter(device),
+        merge=config.merge,
+        refine=config.refine,
+        merger=_open_merger(config.merge, device)
+        if _uses_merger(config.merge, lambda: model.needs_anchors)
+        else None,
+        input_scales=config.input_scales,
+        batch_size=config.batch_size or default_batch_size(device),
+        precision=config.precision,
+    )
+
+
+def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:
+    """GwmError if the model cannot compute with this precision on the device."""
+    if precision == "int8":
+        from gwm_model.networks.precision import int8_obstacle
+
+        if obstacle := int8_obstacle(model.segmenter(), device):
+            raise GwmError(obstacle)
+
+
+def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
+    """Copies a merging DINOv2's weights into the output, so that a cluster's machines need not download them."""
+    if merge.features != "backbone" or merge.backbone.weights != "pretrained":
+        return merge
+    from gwm_model.networks.backbone import weights_from_environment
+    from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
+    from gwm_model.networks.hub import published_dinov2
+
+    name = merge.backbone.name.removesuffix(TRAINED_ON)
+    if name not in SIZES or weights_from_environment(merge.backbone):
+        return merge
+    copy = storage.join(output, "models", f"{name}.safetensors")
+    if not storage.exists(copy):
+        storage.write_bytes(copy, Path(published_dinov2(name)).read_bytes())
+    return replace(merge, backbone=replace(merge.backbone, weights=copy))
+
+
+def check_finder(
+    config: SegmentConfig | EvaluateConfig, *, merges: Callable[[], bool] = lambda: True
+) -> None:
+    """Fetches what finding objects needs beside the model; GwmError if a package or weights cannot be had.
+
+    `merges` tells whether the model's regions have to be merged.
+    """
+    check_refinement(config.refine)
+    if config.refine.method == "sam2":
+        from gwm_model.postprocessing.sam import load_sam
+
+        with as_gwm_error(ValueError):
+            load_sam()
+    if _uses_merger(config.merge, merges):
+        _open_merger(config.merge, "cpu")
+
+
+def check_refinement(refine: RefineConfig) -> None:
+    """GwmError if masks are to be refined with a package that is not installed."""
+    if refine.method == "crf" and find_spec("pydensecrf") is None:
+        raise GwmError("refine.method=crf needs pydensecrf2: pip install pydensecrf2")
+    if refine.method == "sam2" and (obstacle := sam_obstacle()):
+        raise GwmError(obstacle)
+
+
+def sam_obstacle() -> str | None:
+    """The sentence that says how to install SAM 2; None if it is there."""
+    if find_spec("transformers") is None:
+        return (
+            'SAM 2, which redraws masks and draws from boxes and clicks, needs: pip install "transformers>=5"'
+        )
+    return None
+
+
+def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
+    """Whether a second network is needed to merge regions; warns if one is asked for in vain."""
+    if merge.features == "segmenter":
+        return False
+    if not (is_needed := merges()):
+        say_once(
+            "gwm: merge.features=backbone is ignored, because this model predicts the object directly. Only "
+            "segmenter.architecture=maskformer and unet have regions to merge."
+        )
+    return is_needed
+
+
+def _open_merger(merge: MergeConfig, device: str) -> "Backbone":
+    from gwm_model.networks.backbone import load_backbone
+
+    config = merge.backbone
+    with (
+        as_gwm_error((ValueError, OSError), "merge.backbone cannot be used"),
+        storage.local_weights(config.weights) as path,
+    ):
+        return load_backbone(replace(config, weights=str(path))).to(device)
+
+
+def _sha256(folder: Path) -> str:
+    digest = hashlib.sha256()
+    for name in (CONFIG_FILE, WEIGHTS_FILE):
+        digest.update(name.encode())
+        with (folder / name).open("rb") as file:
+            digest.update(hashlib.file_digest(file, "sha256").digest())
+    return digest.hexdigest()
+
+
+def with_original_architecture(segmenter: SegmenterConfig, existing: DatasetRecord | None) -> SegmenterConfig:
+    """Resolves `architecture=auto` to MaskFormer if an existing output was started with that."""
+    was_maskformer = existing is not None and existing.text("segmenter.architecture") == "maskformer"
+    is_kept = was_maskformer and segmenter.architecture == "auto"
+    return replace(segmenter, architecture="maskformer") if is_kept else segmenter

@@ -1,0 +1,219 @@
+"""dataset.json: what an output is and how it was made. Only this module knows what earlier versions left out of it."""
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypeVar
+
+from gwm.common.errors import GwmError
+from gwm.common.fingerprint import Scalar, digest
+from gwm.config import DecodeLimits
+from gwm.io import storage
+
+FILE = "dataset.json"
+
+Limits = TypeVar("Limits", bound=DecodeLimits)
+Kind = Literal["flow", "masks", "model"]
+Naming = Literal["full", "stem", "released"]
+"""Of files that people open: `full` as `names.file_url` says, `stem` without a photograph's suffix, and `released` in
+datasets that do not say it: there, `a.png` and `a.png.jpg` share a file."""
+
+MASK_METHOD = 8
+"""How masks are made, in the metadata of their shards and in dataset.json. Method 1, where none is stated, knew edges
+but no colours, and squeezed every image into one shape; with method 2, crop refinement could take away half an object,
+and with method 3 it was less exact in photographs. Up to method 4, colours cut off thin parts, and faint pieces
+stayed; up to method 5, a linear probe's output was enlarged bilinearly, and the cut smoothed more; up to method 6, bars
+counted as part of the picture; up to method 7, transparency and colour profiles were ignored."""
+IN_WORDS = {
+    **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
+    "model_sha256": "with another model",
+    "initial_model_sha256": "from another model",
+    "flow_content": "with other flow",
+    "regions": "with another decode.roi or decode.ignore",
+    "examples_sha256": "with other examples, or without any",
+}
+"""How values differ that are no numbers to look up."""
+COUNTS_BY = {"model": "model_sha256", "flow": "flow_content", "examples": "examples_sha256"}
+"""Places that may change, where their content is known."""
+INPUTS = frozenset({"images", "videos"})
+"""Those of shards may change too: the names of all inputs count from one root."""
+MAX_DIFFERENCES = 3
+"""More say only that everything is different."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DatasetRecord:
+    """The content of dataset.json; the defaults are those of a new output."""
+
+    kind: str = ""
+    schema_version: int | None = None
+    fingerprint: str = ""
+    values: Mapping[str, Scalar] = field(default_factory=dict, hash=False)
+    """All that decides the result, by dotted keys: `Job.values` of the first run."""
+    root: str = ""
+    naming: Naming = "full"
+    method: int = MASK_METHOD
+    kept_types: tuple[tuple[str, str], ...] = ()
+    """The masks' `keep_columns`, each with its Arrow type."""
+    auto_int8: bool = True
+    """Whether precision=auto may mean int8: not in masks that a version without it began, so that they stay alike."""
+    has_keys: bool = True
+    """Whether masks have the columns `key`, `archive` and `position`. Those that were begun without go on so, as all
+    shards must have the same columns, and take no archives."""
+    has_times: bool = True
+    """Whether masks have the columns `pts_s` and `box`. Those that were begun without go on so."""
+    has_object_scores: bool = True
+    """Whether masks have the column `object_score`. Those that were begun without go on so."""
+    has_probe: bool = True
+    """False for a training that was begun before the default head had a probe and whole videos were held out."""
+    has_samples: bool = True
+    """False if it was begun by a version that read every field of a tar's samples, and ignored X-Robots-Tag."""
+    knows_layouts: bool = True
+    """False if it was begun by a version that ignored the clips of a list, and read annotations as inputs."""
+    listing: str = ""
+    """Of a model that was trained from images or videos: a digest of the first ones' names and sizes."""
+    has_old_frames: bool = False
+    """Whether it was begun by a version that numbered the frames of some videos otherwise."""
+    has_old_times: bool = False
+    """Whether it was begun by a version that gave the frames of some videos other times, and took any region."""
+    has_roi: bool = False
+    """Whether it was made with `decode.roi` or `decode.ignore`."""
+    inputs: str = ""
+    """The first run's `images` or `videos`."""
+    value_range: tuple[float, ...] = ()
+    flow_gaps: tuple[int, ...] = ()
+
+    def text(self, option: str) -> str | None:
+        """An option's value, if it has one that is a text."""
+        return value if isinstance(value := self.values.get(option), str) else None
+
+    def number(self, option: str) -> int:
+        """An option's whole number or truth value; 0 if it has none, as in versions before the option."""
+        return value if isinstance(value := self.values.get(option), int) else 0
+
+    def section(self, name: str) -> dict[str, Any]:
+        """The arguments of one section of the config."""
+        return {
+            key.partition(".")[2]: each for key, each in self.values.items() if key.startswith(f"{name}.")
+        }
+
+    def list_options(self, limits: Limits) -> Limits:
+        """The limits with the options by which this output's inputs were listed, where they state none."""
+        columns = {
+            name: getattr(limits, name) or self.text(f"decode.{name}")
+            for name in ("url_column", "clip_column")
+        }
+        if self.knows_layouts:
+            return replace(limits, **columns)  # type: ignore[arg-type]
+        return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
+
+    def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
+        """GwmError unless a job that would write the `new` record can go on with this output."""
+        if self.kind != new.kind:
+            raise GwmError(f"{url} holds a {self.kind} dataset already: choose another output.")
+        if self.schema_version != new.schema_version:
+            raise GwmError(
+                f"{url} was written by another version of gwm (schema {self.schema_version}, "
+                f"this one writes {new.schema_version}): choose another output."
+            )
+        ignored = INPUTS if new.root else ()
+        expected = {**new.values, **{key: self.values.get(key) for key in unknown}}
+        differences = _differences(_without(self.values, ignored), _without(expected, ignored))
+        if self.fingerprint != new.fingerprint and differences:
+            made = " and ".join(differences[:MAX_DIFFERENCES])
+            raise GwmError(f"{url} was made {made}: choose another output, or use the original options.")
+
+
+def encode_record(
+    kind: Kind,
+    values: Mapping[str, Scalar],
+    schema_version: int,
+    root: str,
+    kept_types: Sequence[tuple[str, str]] = (),
+) -> bytes:
+    """The file of a new output."""
+    content: dict[str, object] = {
+        "kind": kind,
+        "schema_version": schema_version,
+        "fingerprint": digest(_without(values, INPUTS if root else ())),
+        "config": {**values},
+        "root": root,
+        "names": "stem" if "names" in values else "full",
+        "samples": True,
+        "layouts": True,
+    }
+    content |= {"probe": True} if kind == "model" else {"frames_as_shown": True, "times_as_shown": True}
+    if kind == "masks":
+        content |= {
+            "method": MASK_METHOD,
+            "auto_int8": True,
+            "keys": True,
+            "times": True,
+            "object_scores": True,
+        }
+        content |= {"kept_types": [*kept_types]} if kept_types else {}
+    return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
+
+
+def parse_record(encoded: bytes) -> DatasetRecord:
+    """The record of a file of any version."""
+    found = json.loads(encoded)
+    values, is_other = {**found["config"]}, found["kind"] != "masks"
+    return DatasetRecord(
+        kind=found["kind"].strip(),
+        schema_version=found.get("schema_version"),
+        fingerprint=found.get("fingerprint", ""),
+        values=values,
+        root=str(found.get("root", "")),
+        naming=found.get("names", "released"),
+        method=found.get("method", 1),
+        kept_types=tuple((name, kind) for name, kind in found.get("kept_types", ())),
+        auto_int8=bool(found.get("auto_int8", is_other)),
+        has_keys=bool(found.get("keys", is_other)),
+        has_times=bool(found.get("times", is_other)),
+        has_object_scores=bool(found.get("object_scores", is_other)),
+        has_probe="probe" in found,
+        has_samples="samples" in found,
+        knows_layouts="layouts" in found,
+        listing=str(found.get("listing", "")),
+        has_old_frames=not found.get("frames_as_shown"),
+        has_old_times=not found.get("times_as_shown"),
+        has_roi="regions" in values,
+        inputs=str(values.get("images") or values.get("videos") or ""),
+        value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),
+        flow_gaps=tuple(map(int, json.loads(values.get("estimate_flow.gaps", "[]")))),
+    )
+
+
+def read_record(output: str) -> DatasetRecord | None:
+    """That of an output; None if it has none, and GwmError if it is damaged."""
+    url = storage.join(storage.absolute(output), FILE)
+    try:
+        return None if (content := storage.read_if_present(url)) is None else parse_record(content)
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+        raise GwmError(f"{url} is damaged.") from error
+
+
+def update_record(output: str, values: Mapping[str, Scalar], **fields: str) -> None:
+    """Rewrites the record of an output whose inputs have moved, or whose training was extended."""
+    url = storage.join(storage.absolute(output), FILE)
+    content = json.loads(storage.read_bytes(url)) | {"config": {**values}, **fields}
+    content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
+    storage.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
+
+
+def _without(values: Mapping[str, Scalar], ignored: Collection[str]) -> dict[str, Scalar]:
+    return {key: value for key, value in values.items() if key not in ignored}
+
+
+def _differences(found: dict[str, Scalar], expected: dict[str, Scalar]) -> list[str]:
+    """What was different when the dataset was made, in words; what people know by its name comes first."""
+    differences = []
+    for key in sorted(found.keys() | expected.keys(), key=lambda key: (key not in IN_WORDS, key)):
+        before, now = (
+            value if isinstance(value := values.get(key), str) else json.dumps(value)
+            for values in (found, expected)
+        )
+        if before != now and COUNTS_BY.get(key) not in expected:
+            differences.append(IN_WORDS.get(key, f"with {key}={{0}}, not {{1}}").format(before, now))
+    return differences

@@ -1,0 +1,108 @@
+"""validation.json: how well the masks of each checked video agree with its motion, beside a model or its masks."""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from statistics import mean
+from typing import Any
+
+from gwm.common.errors import GwmError
+from gwm.io import storage
+
+VALIDATION = "validation.json"
+LEAST_AGREEMENT = 0.4
+"""Below this, a video's masks disagree with its motion."""
+MOST_FAILED = 0.25
+"""From this fraction of such videos on, there is a warning. Among many, some disagree by parallax or water alone."""
+VIDEOS_NAMED = 3
+
+
+def write_validation(url: str, result: Mapping[str, Any]) -> None:
+    """Stores the result of a validation beside its model."""
+    if result:
+        storage.write_json(storage.join(url, VALIDATION), result)
+
+
+def read_validation(url: str) -> dict[str, Any]:
+    """What the summary of each command says about a model's validation; empty if it had none."""
+    keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
+    found = _content(url)
+    return {key: found[key] for key in keys if key in found}
+
+
+def _content(url: str) -> dict[str, Any]:
+    path = storage.join(url, VALIDATION)
+    try:
+        found = {} if (content := storage.read_if_present(path)) is None else dict(json.loads(content))
+        for key, kind in (("video_agreements", float), ("unscored_videos", bool), ("doubtful_scenes", str)):
+            if key in found:
+                found[key] = {name: kind(value) for name, value in {**found[key]}.items()}
+    except (ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise GwmError(f"{path} is damaged: the model works without it.") from error
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Checks:
+    """The videos of a mask dataset that have been checked."""
+
+    agreements: dict[str, float] = field(default_factory=dict)
+    unscored: dict[str, bool] = field(default_factory=dict)
+    """Those in which nothing moves, or whose model need not follow motion: whether something unmarked moves."""
+    doubts: dict[str, str] = field(default_factory=dict)
+    """Those whose scenery has not stayed as their masks assume, and what was seen."""
+
+    @staticmethod
+    def read(url: str) -> "Checks":
+        """Those of an output."""
+        found = _content(url)
+        return Checks(
+            found.get("video_agreements", {}),
+            found.get("unscored_videos", {}),
+            found.get("doubtful_scenes", {}),
+        )
+
+    def __contains__(self, name: str) -> bool:
+        return name in self.agreements or name in self.unscored
+
+    def write(self, url: str, advice: str) -> None:
+        """Replaces those of an output; `advice` is as in `judged`."""
+        content = judged(self.agreements, advice) if self.agreements else {}
+        content |= {"unscored_videos": dict(sorted(self.unscored.items()))} if self.unscored else {}
+        if self.doubts:
+            name, reason = min(self.doubts.items())
+            others = f" ({len(self.doubts) - 1:,} more videos are doubtful)" * (len(self.doubts) > 1)
+            warning = f"{content.get('warning', '')} {name} is doubtful: {reason}{others}."
+            content |= {"doubtful_scenes": dict(sorted(self.doubts.items())), "warning": warning.strip()}
+        if content:
+            write_validation(url, content)
+        else:
+            storage.delete(storage.join(url, VALIDATION))
+
+
+def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
+    """The agreements of at least one video, with a warning that ends in this advice if too many are low."""
+    failed = sorted(
+        (video for video in sorted(scores) if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__
+    )
+    result = {"motion_agreement": round(mean(scores.values()), 3), "disagreeing_videos": failed}
+    result["video_agreements"] = {video: round(score, 3) for video, score in sorted(scores.items())}
+    if len(failed) >= MOST_FAILED * len(scores):
+        names = ", ".join(failed[:VIDEOS_NAMED])
+        result["warning"] = (
+            f"The masks disagree with the motion in {len(failed)} of {len(scores)} checked videos "
+            f"({names}), so they may show the wrong object: {advice}."
+        )
+    return result
+
+
+def keep_videos(url: str, stays: Callable[[str], bool]) -> None:
+    """Takes all other videos out of a validation."""
+    checks = Checks.read(url)
+    kept = Checks(
+        {name: each for name, each in checks.agreements.items() if stays(name)},
+        {name: each for name, each in checks.unscored.items() if stays(name)},
+        {name: each for name, each in checks.doubts.items() if stays(name)},
+    )
+    if kept != checks:
+        kept.write(url, "inspect them, and correct a few with gwm review")

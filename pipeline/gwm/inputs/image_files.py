@@ -1,0 +1,83 @@
+"""Reads image files within the sandbox's limits, and takes the look by which frames are told from still images."""
+
+import io
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+
+import cv2
+import numpy as np
+import PIL.Image
+from PIL.ExifTags import Base
+
+from gwm.common.errors import UnitError
+from gwm.config import DecodeLimits
+from gwm.inputs.files import read_input, shown
+from gwm.inputs.kinds import member_at
+from gwm.inputs.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
+from gwm.io import storage
+from gwm_model.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
+from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
+from gwm_model.images import Image, resize_image
+from gwm_model.originals import TURNED
+
+HEADER_BYTES = 2**18
+"""A JPEG states its size within this many bytes, behind up to 64 KiB of EXIF data and a colour profile."""
+
+
+def look_at_image(url: str) -> tuple[tuple[int, int], bool]:
+    """Height and width, and whether the file names the camera that took it; UnitError if it cannot be read.
+
+    The first bytes of a JPEG or PNG usually tell; otherwise the image is decoded.
+    """
+    with suppress(Exception):
+        return stated_size(image_bytes(url) if member_at(url) else storage.read_bytes(url, 0, HEADER_BYTES))
+    height_px, width_px = decode_within_limits(url, image_bytes(url), cv2.IMREAD_GRAYSCALE).shape
+    return (height_px, width_px), False
+
+
+def stated_size(start: bytes) -> tuple[tuple[int, int], bool]:
+    """Size and camera by the first bytes of a JPEG or PNG; any error where these do not tell."""
+    with PIL.Image.open(io.BytesIO(start), formats=("JPEG", "PNG")) as picture:
+        exif = picture.getexif() if "exif" in picture.info else {}
+        size = picture.size if exif.get(Base.Orientation) in TURNED else picture.size[::-1]
+        return size, bool(exif.get(Base.Make) or exif.get(Base.Model))
+
+
+def image_bytes(url: str, skip_noai: bool = False) -> bytes:
+    """Reads an image's file within the sandbox's limits of size and time."""
+    timeout_s = float(os.environ.get(URL_TIMEOUT_VARIABLE, DecodeLimits().url_timeout_s))
+    return read_input(url, max_bytes=max_pixels_here(), timeout_s=timeout_s, skip_noai=skip_noai)
+
+
+def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
+    """Decodes within the sandbox's limits. An image that `is_single` has its own value range by default."""
+    try:
+        return decode_file(shown(name), encoded, flags, value_range_here(is_single), max_pixels_here())
+    except UnreadableImageError as error:
+        raise UnitError(str(error)) from error
+
+
+def value_range_here(is_single: bool = False) -> tuple[float, ...] | None:
+    """What the sandbox was told is black and white; None where an image is to be measured by itself."""
+    given = os.environ.get(VALUES_VARIABLE)
+    return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
+
+
+def max_pixels_here() -> int:
+    """The sandbox's limit on the pixels of an image."""
+    return int(os.environ.get("OPENCV_IO_MAX_IMAGE_PIXELS", MAX_PIXELS))
+
+
+def are_unlike(urls: Sequence[str]) -> bool:
+    """Whether each image shows something else than the one before it, as if there were a cut between them."""
+    for pair in pairwise(urls):
+        frames = []
+        for url in pair:
+            with suppress(UnitError):
+                image = swapped(decode_within_limits(url, image_bytes(url), IN_COLOUR))
+                frames.append(resize_image(image, HEIGHT_PX, WIDTH_PX))
+        if len(frames) < 2 or not find_cuts(np.stack(frames)).any():
+            return False
+    return True

@@ -1,0 +1,157 @@
+"""The inputs that lists name. Rows pass through in batches, so a list may be of any length."""
+
+import os
+import posixpath
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import islice
+
+import numpy as np
+import numpy.typing as npt
+
+from gwm.common.console import REFUSED, say_once, split_mark
+from gwm.config import DecodeLimits
+from gwm.inputs.clip_lists import clips_of
+from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
+from gwm.inputs.kinds import (
+    ARCHIVE_SUFFIXES,
+    KINDS,
+    Kind,
+    Source,
+    is_web,
+    kind_by_content,
+    member_at,
+    suffix_of,
+)
+from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
+from gwm.inputs.web import fetch_all, public_url
+from gwm.io import storage
+
+ADDRESSES_TRIED = 8
+"""Web addresses without a suffix that are looked into. If none is a surprise, no others are."""
+REPEATED = (
+    "gwm: the list names some files more than once, and only the first row of each is used; if the rows are clips of a "
+    "video, decode.clip_column names their column."
+)
+Row = tuple[str, Mapping[str, object]]
+
+
+def listed_name(url: str) -> str:
+    """The name of an input that a list gives by its URL or its absolute path."""
+    return re.sub(r"^[a-z0-9]+://", "", public_url(split_mark(url)[1])).strip("/")
+
+
+def name_today(name: str) -> str:
+    """The `listed_name` of a web address that an earlier version has named with its whole query."""
+    return listed_name(f"https://{name}")
+
+
+class ListedSources:
+    """Makes sources of the rows of one list or of several; an input that is named again is left out."""
+
+    def __init__(
+        self,
+        *,
+        usual: Kind,
+        keep_columns: Sequence[str] = (),
+        archives: bool = False,
+        clip_column: str | None = None,
+    ) -> None:
+        """`usual` is the kind of an entry that does not say what it is."""
+        self._usual, self._keep, self._archives = usual, keep_columns, archives
+        self._clip_column = clip_column
+        self._is_mixed: bool | None = None
+        self._seen: list[npt.NDArray[np.int64]] = []
+        """Hashes of the names so far, in sorted runs that get shorter: eight bytes for each."""
+
+    def of(self, rows: Iterable[Row], folder: str, root: str, reach: Reach | None = None) -> Iterator[Source]:
+        """The sources of a list in `folder`, to which its paths are relative; names count from `root`.
+
+        Without a `reach`, the entries are gwm's own URLs, which were judged before.
+        """
+        rows, below = iter(rows), storage.path_from(folder, root)
+        while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
+            if reach and reach.leads_outside:
+                say_once(LEADS_OUTSIDE)
+            kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
+            for url, name, (entry, row) in some:
+                key = public_url(entry) if row.get(KEY) is None else row[KEY]
+                source = Source(
+                    url=url, name=name, kind=kinds[url], key=str(plain(key)), columns=kept(row, self._keep)
+                )
+                sources += (
+                    clips_of(source, row, self._clip_column)
+                    if source.kind in ("video", "frames")
+                    else [source]
+                )
+            places = self._new([source.name for source in sources])
+            if len(places) < len(sources) and reach:
+                say_once(REPEATED)
+            yield from map(sources.__getitem__, places)
+
+    def _new(self, names: Sequence[str]) -> list[int]:
+        """The places of the names that come for the first time."""
+        hashes, places = np.unique(np.array([*map(hash, names)], np.int64), return_index=True)
+        for run in self._seen:
+            is_new = run[np.searchsorted(run, hashes).clip(max=len(run) - 1)] != hashes
+            hashes, places = hashes[is_new], places[is_new]
+        while len(hashes) and self._seen and len(self._seen[-1]) <= len(hashes) < 2**20:
+            hashes = np.sort(np.concatenate([self._seen.pop(), hashes]))
+        self._seen += [hashes] if len(hashes) else []
+        return sorted(places.tolist())
+
+    def _kinds(self, urls: Sequence[str]) -> dict[str, Kind]:
+        kinds: dict[str, Kind] = {}
+        unknown = []
+        for url in urls:
+            suffix = suffix_of(url)
+            kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
+            if suffix == FRAMES_SUFFIX and member_at(
+                url
+            ):  # of gwm's own list, when it trains on an archive's videos
+                kind = "frames"
+            kinds[url] = kind or self._usual
+            if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
+                unknown.append(url)
+        for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
+            may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
+            kinds[url] = kind or ("frames" if may_be_folder else self._usual)
+        return kinds | self._kinds_on_web([url for url in unknown if is_web(url) and is_nameless(url)])
+
+    def _kinds_on_web(self, urls: Sequence[str]) -> dict[str, Kind]:
+        if urls and self._is_mixed is None:
+            self._is_mixed = not {*_looked_into(tuple(urls[:ADDRESSES_TRIED])).values()} <= {self._usual}
+        return _looked_into(tuple(urls)) if self._is_mixed else {}
+
+
+def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[str, str, Row]:
+    """URL and name of a row's input, and the row without a label."""
+    entry = row[0]
+    labelled = entry[-1].isdigit() and re.fullmatch(
+        r"(.+\.\w+)\s+\d+", entry
+    )  # `photo.jpg 3`, as in data sets
+    if labelled and suffix_of(labelled[1]) in KINDS:
+        entry = labelled[1]
+    if (
+        "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder)
+    ):  # as Windows writes paths
+        is_literal = os.path.lexists(storage.join(folder, entry))
+        entry = (
+            entry
+            if is_literal or not os.path.lexists(storage.join(folder, own := entry.replace("\\", "/")))
+            else own
+        )
+    url, is_relative = located(entry, folder)
+    name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
+    return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])
+
+
+@lru_cache(maxsize=1)  # a command begins to read its list several times
+def _looked_into(urls: tuple[str, ...]) -> dict[str, Kind]:
+    """The kinds of those web addresses whose first bytes tell."""
+    starts = fetch_all(urls, timeout_s=DecodeLimits().url_timeout_s, max_bytes=None)
+    kinds = (kind_by_content(start) if isinstance(start, bytes) else None for start in starts)
+    return {url: kind for url, kind in zip(urls, kinds, strict=True) if kind}

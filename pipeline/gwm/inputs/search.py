@@ -1,0 +1,366 @@
+"""The search behind `sources.py`: it walks a folder or reads lists, and groups numbered images into videos."""
+
+import posixpath
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from gwm.common.console import printable, say_once, without_secrets
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
+from gwm.inputs import clip_lists, metadata_files
+from gwm.inputs.columns import KEY
+from gwm.inputs.files import with_kinds, with_size
+from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of
+from gwm.inputs.image_files import are_unlike, look_at_image
+from gwm.inputs.kinds import (
+    ARCHIVE_SUFFIXES,
+    FRAME_SUFFIXES,
+    KINDS,
+    PARQUET,
+    SIDE_FILES,
+    Kind,
+    Source,
+    is_web,
+    suffix_of,
+)
+from gwm.inputs.layouts import ANNOTATIONS, AnnotationFolders
+from gwm.inputs.lists import ListedSources
+from gwm.inputs.patterns import BRACES, WILDCARD, expand_braces, has_glob, literal_start, matcher, split_glob
+from gwm.inputs.reach import Reach
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.tables import LIST_SUFFIXES, BadListError, has_bytes, read_rows
+from gwm.inputs.web import public_url
+from gwm.io import storage
+from gwm.io.listing import File
+
+TABLES_TRIED = 4
+"""Parquet files of a folder that are opened to see whether they have images: the others are taken to be like them."""
+EVERYTHING = ""
+"""The pattern of a whole folder."""
+FORMATS_NAMED = 5
+"""Of files that are left out, as many kinds are named."""
+FRAMES_READ = 6
+"""Number of images whose size and camera decide whether a folder holds the frames of a video."""
+MAX_FRAMES = 200_000
+"""More numbered images than this are photographs: two hours of video have fewer frames."""
+LISTING_LIMITS = DecodeLimits(timeout_s=60.0)
+"""Limits for files that are read while inputs are listed."""
+
+Frames = bool | Callable[[str, Sequence[str]], bool | None] | None
+"""Whether folders of numbered pictures are videos; with None, `_are_frames` decides. A function gets a folder's URL and
+those of its pictures, and returns what the folder was in an earlier run, or None for a new one."""
+
+
+def input_root(spec: str) -> str:
+    """The folder to which the names of the sources are relative."""
+    searched = searched_by(spec)
+    if searched is not None:
+        return searched[0]
+    if _is_range_on_web(spec):
+        return split_glob(without_secrets(spec))[0]
+    if not is_web(spec) and not storage.exists(spec):  # the search asks the web, as far as it may
+        raise GwmError(f"There is no file or folder {spec}.")
+    return posixpath.dirname(storage.absolute(without_secrets(spec) if is_web(spec) else spec))
+
+
+def _is_range_on_web(spec: str) -> bool:
+    """Whether braces name files of a web server, which cannot be listed."""
+    return is_web(spec) and BRACES.search(spec.partition("?")[0]) is not None
+
+
+def searched_by(spec: str) -> tuple[str, str] | None:
+    """The folder to search, and the pattern that files below it match; None for a single file, or where nothing is."""
+    if _is_range_on_web(spec) or (
+        is_web(spec)
+        and suffix_of(spec) in KINDS.keys() | ARCHIVE_SUFFIXES | LIST_SUFFIXES
+        and "*" not in spec
+    ):
+        return None
+    if has_glob(spec) and not storage.exists(spec):
+        return split_glob(spec)
+    if storage.is_folder(spec):
+        return storage.absolute(spec), EVERYTHING
+    if storage.is_local(spec) or storage.exists(spec):
+        return None
+    return split_glob(f"{spec}*")  # a prefix of keys that is no folder: s3://bucket/videos/2024-
+
+
+@dataclass(slots=True)
+class _Folder:
+    """A folder while its files are listed: its images wait until it is known whether they are frames."""
+
+    url: str
+    images: list[File] = field(default_factory=list)
+    is_sequence: bool = True
+    """Whether its images may be frames."""
+    pattern: str | None = None
+    """What their names have in common."""
+    is_told: bool = False
+    """Whether it is a video whatever these are."""
+
+    def add(self, file: File) -> bool:
+        """Adds the next image; returns whether all of them may still be frames."""
+        self.images.append(file)
+        url = file.url
+        if not self.is_told:
+            if suffix_of(url) in FRAME_SUFFIXES:
+                self.pattern = self.pattern or pattern_of(url)
+                self.is_sequence = pattern_of(url) == self.pattern
+            self.is_sequence &= len(self.images) <= MAX_FRAMES
+        return self.is_sequence
+
+
+@dataclass(slots=True, kw_only=True)
+class Search:
+    """A search for inputs, and what to say of it at its end."""
+
+    images: bool
+    """Whether photographs count."""
+    frames: Frames
+    archives: bool = False
+    keep_columns: Sequence[str] = ()
+    limits: DecodeLimits
+    annotations: AnnotationFolders = field(default_factory=AnnotationFolders)
+    with_metadata: set[str] = field(default_factory=set)
+    """Folders with a metadata file of Hugging Face: their numbered images are no frames."""
+    tables: list[Source] | None = field(default_factory=list)
+    """Files that may be lists, as long as nothing else was found."""
+    broken: list[Source] = field(default_factory=list)
+    """Parquet files that cannot be opened; as archives, they go to quarantine."""
+    tables_have_bytes: dict[str, list[bool]] = field(default_factory=dict)
+    """Of the Parquet files that were opened, by folder."""
+    guessed: list[str] = field(default_factory=list)
+    """Folders of pictures that are videos though nobody has said so."""
+    unlike: str = ""
+    """The first folder that is no video though `frames` is True."""
+    side_files: int = 0
+    photographs: int = 0
+    """Number of those that do not count."""
+    unread: Counter[str] = field(default_factory=Counter)
+    """Numbers of files that are neither images nor videos, by suffix."""
+
+    def sources(self, spec: str) -> Iterator[Source]:
+        """All of them, sorted."""
+        searched = searched_by(spec)
+        if searched is not None:
+            folder, pattern = searched
+            metadata = metadata_files.MetadataFiles(folder, self.keep_columns, LISTING_LIMITS)
+            files = self._matching(folder, pattern)
+            for source in self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None):
+                self.tables = None
+                yield metadata.described(source) if self.keep_columns and source.kind != "archive" else source
+            lists = [
+                each
+                for each in self.tables or ()
+                if suffix_of(each.url) != ".txt" or suffix_of(pattern) == ".txt"
+            ]
+            yield from self._of_lists(lists if self.archives else (), folder, is_one=False)
+            yield from self.broken
+        elif _is_range_on_web(spec):
+            listed, root = (
+                ListedSources(usual="image" if self.images else "video", archives=self.archives),
+                input_root(spec),
+            )
+            yield from listed.of(((url, {}) for url in expand_braces(spec)), root, root)
+        elif not storage.exists(spec):
+            raise GwmError(f"There is no file or folder {spec}.")
+        else:
+            url = spec if is_web(spec) else storage.absolute(spec)
+            name = posixpath.basename(public_url(url))
+            if suffix_of(url) in LIST_SUFFIXES:
+                table = Source(url=url, name=name, kind="archive")
+                yield from self._of_lists([table], input_root(spec), is_one=True)
+            else:
+                ((_, file, kind),) = with_kinds([(url, storage.details(url))])
+                yield from self._one(file, name, kind)
+
+    def _matching(self, folder: str, pattern: str) -> Iterator[File]:
+        """The files that a pattern names, less annotations; says which of those that braces spell out are missing."""
+        named = expand_braces(pattern) if BRACES.search(pattern) else []
+        missing, start = (
+            dict.fromkeys(each for each in named if not WILDCARD.search(each)),
+            len(folder.rstrip("/")),
+        )
+        skips = not (self.limits.read_annotations or ANNOTATIONS.search(f"/{pattern}/"))
+        for file in storage.list_details(folder, begins_with=literal_start(pattern)):
+            if is_matched(file.url, folder, pattern) and not (
+                skips and self.annotations.hold(file.url, start)
+            ):
+                parts = file.url[start + 1 :].split("/") if missing else []
+                for count in range(len(parts)):
+                    missing.pop("/".join(parts[: count + 1]), None)
+                yield file
+        if missing and len(missing) < len(named):
+            first = printable(next(iter(missing)))
+            say_once(
+                f"gwm: {len(missing):,} of the {len(named):,} files that the braces name are missing, such as {first}."
+            )
+
+    def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
+        """The sources that lists name. Of several lists, one that cannot be read is a source, which then fails."""
+        usual: Kind = "image" if self.images else "video"
+        listed = ListedSources(
+            usual=usual,
+            keep_columns=self.keep_columns,
+            archives=self.archives,
+            clip_column=self.limits.clip_column,
+        )
+        reach = Reach(root, self.limits.trust_lists)
+        for table in tables:
+            self.unread -= Counter([suffix_of(table.url)])
+            try:
+                if self.archives and suffix_of(table.url) == PARQUET and has_bytes(table.url, LISTING_LIMITS):
+                    yield with_size(table)
+                    continue
+                clips = [self.limits.clip_column] if self.limits.clip_column else clip_lists.COLUMNS
+                reading = replace(LISTING_LIMITS, url_column=self.limits.url_column)
+                rows = read_rows(table.url, reading, (KEY, *self.keep_columns, *clips))
+                for source in listed.of(rows, posixpath.dirname(without_secrets(table.url)), root, reach):
+                    if self.images or source.kind != "image":
+                        yield source
+                    else:
+                        self.photographs += 1
+            except BadListError:
+                if is_one:
+                    raise
+                yield table
+
+    def _one(self, file: File, name: str, kind: Kind | None) -> Iterator[Source]:
+        """The source of one file, if it counts."""
+        url = file.url
+        source = Source(
+            url=url, name=name, kind=kind or "archive", size_bytes=file.size_bytes, version=file.version
+        )
+        if kind == "image" and not self.images:
+            self.photographs += 1
+            self.tables = None
+        elif kind is not None or (self.archives and self._is_archive(source)):
+            yield source
+        elif source not in self.broken[-1:]:
+            folder, _, last = url.rpartition("/")
+            if last in metadata_files.NAMES:
+                self.with_metadata.add(folder)
+            if not (last in metadata_files.NAMES and self.keep_columns):
+                self.unread[suffix_of(url)] += 1
+            if self.tables is not None and suffix_of(url) in LIST_SUFFIXES:
+                self.tables.append(source)
+
+    def _is_archive(self, file: Source) -> bool:
+        if suffix_of(file.url) != PARQUET:
+            return suffix_of(file.url) in ARCHIVE_SUFFIXES
+        opened = self.tables_have_bytes.setdefault(file.url.rpartition("/")[0], [])
+        if not any(opened) and len(opened) < TABLES_TRIED:
+            try:
+                opened.append(has_bytes(file.url, LISTING_LIMITS))
+            except BadListError:
+                self.broken.append(file)
+        return any(opened)
+
+    def _group(self, files: Iterable[File], root: str, *, takes_all: bool) -> Iterator[Source]:
+        """Sources of a sorted stream of files; waits for at most the open folders' numbered images."""
+        open_folders: list[_Folder] = []
+        start = len(root.rstrip("/")) + 1  # of names in URLs
+        own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
+        for url, file, kind in with_kinds((each.url, each) for each in own):
+            folder = url.rpartition("/")[0]
+            while open_folders and not f"{folder}/".startswith(f"{open_folders[-1].url}/"):
+                yield from self._close(open_folders.pop(), root)
+            if kind == "image":
+                if not open_folders or open_folders[-1].url != folder:
+                    told = self.frames(folder, ()) if callable(self.frames) else self.frames
+                    is_sequence = self.frames is not False
+                    open_folders.append(_Folder(url=folder, is_sequence=is_sequence, is_told=told is True))
+                current = open_folders[-1]
+                if current.is_sequence:
+                    if not current.add(file):
+                        yield from self._close(current, root)
+                    continue
+            yield from self._one(file, url[start:], kind)
+        while open_folders:
+            yield from self._close(open_folders.pop(), root)
+
+    def _without_side_files(self, files: Iterable[File], start: int | None) -> Iterator[File]:
+        """The files whose paths, in URLs from `start` on, say that they are the user's own; all without one."""
+        for file in files:
+            if start is None or not SIDE_FILES.search(file.url, start):
+                yield file
+            elif suffix_of(file.url) in KINDS:
+                self.side_files += 1
+
+    def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
+        """A folder's frames as one source, and its other images one by one."""
+        start, images = len(root.rstrip("/")) + 1, {file.url: file for file in folder.images}
+        frames = frames_among(images) if folder.is_sequence else []
+        if frames and self._is_video(folder.url, frames):
+            name = posixpath.basename(root) if folder.url == root else folder.url[start:]
+            _, sizes, versions = zip(*map(images.pop, frames), strict=True)
+            version = str(zlib.crc32("".join(versions).encode())) if all(versions) else ""
+            yield Source(url=folder.url, name=name, kind="frames", size_bytes=sum(sizes), version=version)
+        for url, file in images.items():
+            yield from self._one(file, url[start:], "image")
+        folder.images.clear()
+
+    def _is_video(self, folder: str, urls: list[str]) -> bool:
+        """Whether a folder's pictures are frames: somebody has said it, an earlier run found it, or they look so."""
+        if self.frames is True and not are_one_sequence(urls):
+            if not urls[1:]:
+                return False
+            if len({size for size, _ in _sizes_and_cameras(urls)}) > 1:
+                self.unlike = self.unlike or folder
+                return False
+        told = self.frames(folder, urls) if callable(self.frames) else self.frames
+        if told is None and folder not in self.with_metadata and _are_frames(urls):
+            self.guessed.append(folder)
+            return True
+        return bool(told)
+
+    def left_out_in_words(self) -> str:
+        """What is there and no input, and why; nothing where all files are inputs."""
+        formats = ", ".join(
+            f"{count:,} {name or 'unnamed'}" for name, count in self.unread.most_common(FORMATS_NAMED)
+        )
+        reasons = {
+            f"that gwm does not read ({formats})": self.unread.total(),
+            "hidden or in folders of thumbnails or trash": self.side_files,
+            "with a single image, not a video": self.photographs,
+        }
+        parts = [f"{count:,} file{'s' * (count > 1)} {why}" for why, count in reasons.items() if count]
+        return f"left out {' and '.join(parts)}" if parts else ""
+
+
+def _are_frames(urls: list[str]) -> bool:
+    """Whether numbered images are one video, and not photographs.
+
+    The numbers of frames have an (almost) constant step, their files have one size and name no camera, and neighbours
+    look alike; a few files are read. Photographs of one afternoon name the camera, and those of data sets, which are
+    numbered and often have one size, show something else each.
+    """
+    if suffix_of(urls[0]) not in FRAME_SUFFIXES or not are_counted(urls):
+        return False
+    seen = _sizes_and_cameras(urls)
+    if len(seen) > 1 or any(by_camera for _, by_camera in seen):
+        return False
+    middle = max(0, (len(urls) - FRAMES_READ) // 2)
+    with suppress(UnitError):
+        return not sandboxed(LISTING_LIMITS, are_unlike, urls[middle : middle + FRAMES_READ])
+    return True
+
+
+def _sizes_and_cameras(urls: list[str]) -> set[tuple[tuple[int, int], bool]]:
+    """The sizes of a few of the pictures, each with whether it names a camera."""
+    seen = set()
+    for url in urls[:: max(1, len(urls) // FRAMES_READ)]:
+        with suppress(UnitError):  # a file that is no image is reported by a stage
+            seen.add(sandboxed(LISTING_LIMITS, look_at_image, url))
+    return seen
+
+
+def is_matched(url: str, root: str, pattern: str) -> bool:
+    """Whether a file below `root` matches the pattern, or lies in a folder that does."""
+    if pattern == EVERYTHING:
+        return True
+    matches, parts = matcher(pattern), storage.relative(url, root).split("/")
+    return any(matches("/".join(parts[:count])) for count in range(1, len(parts) + 1))

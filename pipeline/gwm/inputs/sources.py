@@ -1,0 +1,195 @@
+"""Finds the videos and images that `videos=` and `images=` name by file, folder, glob, prefix or list."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Generic, TypeVar
+
+from gwm.common.console import ANYWHERE, printable, say_once, split_mark, with_mark, without_secrets
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
+from gwm.inputs.files import frames_in_archive, read_contents
+from gwm.inputs.frame_names import frames_among
+from gwm.inputs.kinds import (
+    Source,
+    is_web,
+    member_at,
+)
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.search import (
+    LISTING_LIMITS,
+    Frames,
+    Search,
+    input_root,
+    is_matched,
+    searched_by,
+)
+from gwm.io import storage
+from gwm_model.images import anchor_positions
+
+T = TypeVar("T")
+
+
+class Spread(Generic[T]):
+    """Keeps up to `at_most` items, spread evenly over all that are added, however many these are."""
+
+    def __init__(self, at_most: int) -> None:
+        self._at_most, self._step, self._seen = at_most, 1, 0
+        self._kept: list[T] = []
+
+    def add(self, item: T) -> None:
+        """Keeps the item, or not; whenever twice as many as needed are kept, every second one is dropped."""
+        if self._seen % self._step == 0:
+            self._kept.append(item)
+            if len(self._kept) == 2 * self._at_most:
+                self._kept, self._step = self._kept[::2], 2 * self._step
+        self._seen += 1
+
+    def chosen(self) -> list[T]:
+        """The items, in the order in which they were added."""
+        return [self._kept[place] for place in anchor_positions(len(self._kept), self._at_most)]
+
+
+def find_videos(
+    spec: str,
+    root: str | None = None,
+    *,
+    frames: Frames = None,
+    archives: bool = False,
+    trust_lists: bool | None = None,
+    limits: DecodeLimits | None = None,
+) -> Iterator[Source]:
+    """The videos of `videos=`: video files, and folders that hold the frames of one (one source of kind `frames` each).
+
+    A folder is a video if the names of its pictures differ only by numbers of which one increases steadily, and if they
+    have one size and name no camera (`_are_frames`); otherwise they are photographs. With `frames=True`, every folder
+    of pictures is a video (`frames_among`), unless both their names and their sizes are unlike; with False, none is.
+
+    With `archives`, each tar, zip and Parquet file with bytes is a source too, and is not opened. The lists of a folder
+    count only where it has nothing else: beside images or archives, they describe these.
+    `limits` is the config's `decode`, which says how lists are read; without it, `trust_lists` does.
+
+    Names are relative to `root`, if it is given, and not to the input's own folder. Raises GwmError where nothing is
+    there, or nothing of it is a video.
+    """
+    limits = limits or DecodeLimits(trust_lists=trust_lists)
+    return _find(spec, root, Search(images=False, frames=frames, archives=archives, limits=limits))
+
+
+def find_images(
+    spec: str,
+    root: str | None = None,
+    *,
+    frames: Frames = None,
+    archives: bool = False,
+    keep_columns: Sequence[str] = (),
+    trust_lists: bool | None = None,
+    limits: DecodeLimits | None = None,
+) -> Iterator[Source]:
+    """The images and videos of `images=`; names, errors and what is a video are as in `find_videos`.
+
+    Photographs, and the images of a list, are one source each.
+    """
+    limits = limits or DecodeLimits(trust_lists=trust_lists)
+    return _find(
+        spec,
+        root,
+        Search(images=True, frames=frames, archives=archives, keep_columns=keep_columns, limits=limits),
+    )
+
+
+def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
+    spec = with_mark(ANYWHERE, spec) if search.limits.trust_lists and is_web(spec) else spec
+    other_root = root if root and root != input_root(spec) else None
+    images, source = search.images, None
+    for source in map(_escaped, search.sources(spec)):
+        yield _named_from(other_root, source) if other_root else source
+    left_out = search.left_out_in_words()
+    if source is None:
+        what = "image or video" if images else "video"
+        hint = (
+            ""
+            if images or search.frames is True
+            else " (frames=true treats folders of numbered images as videos)"
+        )
+        raise GwmError(f"There is no {what} in {without_secrets(spec)}{hint}{left_out and f': {left_out}'}.")
+    if left_out:
+        say_once(f"gwm: {left_out}.")
+    if search.guessed:
+        others = f" and {len(search.guessed) - 1:,} other folders" if search.guessed[1:] else ""
+        say_once(
+            f"gwm: the numbered images in {search.guessed[0]}{others} are treated as videos; frames=false reads them "
+            "as still images."
+        )
+    if folders := [*search.annotations.found]:
+        others = f" and {len(folders) - 1:,} other folders" if folders[1:] else ""
+        say_once(
+            f"gwm: left out {folders[0]}{others} as annotations (masks) of the images beside them; "
+            "decode.read_annotations=true reads them too."
+        )
+    if search.with_metadata and images and search.tables is None and not search.keep_columns:
+        say_once(
+            "gwm: the columns of the metadata file are not copied to the masks; keep_columns=[NAME] does that."
+        )
+    if search.unlike:
+        say_once(
+            f"gwm: the images in {search.unlike} differ in names and sizes, so they are read as still images, not as "
+            "a video."
+        )
+
+
+def _named_from(root: str, source: Source) -> Source:
+    """The source with its name counted from another folder; a list's entry in another storage keeps its own."""
+    url = split_mark(source.url)[1]
+    is_apart = is_web(url) or url.rpartition("://")[0] != root.rpartition("://")[0]
+    if source.size_bytes is None and is_apart:
+        return source
+    clip = f"/{source.name.rpartition('/')[2]}" if source.span_s else ""
+    return replace(source, name=storage.path_from(url, root) + clip)
+
+
+def unpacked(
+    sources: Iterable[Source],
+    limits: DecodeLimits,
+    at_most: int,
+    keep_columns: Sequence[str] = (),
+    *,
+    frames: bool | None = False,
+) -> Iterator[Source]:
+    """The sources with at least the first members of each archive in its place; a stage reports one that is broken."""
+    for source in sources:
+        if source.kind != "archive":
+            yield source
+            continue
+        with suppress(UnitError):
+            contents = sandboxed(limits, read_contents, source, keep_columns, at_most, limits, frames)
+            for note in contents.notes:
+                say_once(note)
+            yield from contents.members
+
+
+def matched_by(spec: str) -> Callable[[str], bool]:
+    """Returns a function that tells whether a new file would be one of the inputs that `spec` names."""
+    searched = searched_by(spec)
+    if searched is None:
+        return lambda url: False  # noqa: ARG005
+    folder, pattern = searched
+    return lambda url: (
+        storage.absolute(url).startswith(f"{folder.rstrip('/')}/") and is_matched(url, folder, pattern)
+    )
+
+
+def frame_urls(source: Source) -> list[str]:
+    """The frames of a source of kind `frames`, in order."""
+    if member_at(source.url):
+        return sandboxed(LISTING_LIMITS, frames_in_archive, source.url)
+    return frames_among(storage.list_folder(source.url))
+
+
+def _escaped(source: Source) -> Source:
+    """Escapes a name that is not UTF-8, which a row cannot hold; the file is found by its URL."""
+    try:
+        source.name.encode()
+    except UnicodeEncodeError:
+        return replace(source, name=printable(source.name))
+    return source

@@ -1,0 +1,317 @@
+"""Lists of files, read row by row, and columns of Parquet files, which others than gwm may have written."""
+
+import codecs
+import csv
+import io
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain, count, islice
+from typing import Any, BinaryIO, cast
+
+import pyarrow.parquet as pq
+
+from gwm.common.console import printable, say_once
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits
+from gwm.inputs.files import held_reader, parser_errors
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, PARQUET, suffix_of
+from gwm.inputs.parquet import ParquetReader
+from gwm.inputs.sandbox import sandboxed
+from gwm.io import storage
+
+LIST_SUFFIXES = frozenset((".txt", ".csv", ".tsv", ".jsonl", PARQUET))
+LIST_COLUMNS = (
+    *("url", "path", "file", "video", "image"),
+    *("filename", "file_name", "filepath", "file_path", "image_path", "video_path"),
+)
+"""Columns that name files, in any letter case; the first of these that a table has."""
+LIKE_A_HEADER = re.compile(r"[\w ]*(url|uri|link|path|file|name|image|photo|video)s?", re.IGNORECASE)
+ROWS_ABOVE = 5
+"""A table may have a title, and its column names in one of the rows below it."""
+ROWS_COMPARED = 1000
+"""The first rows, by which a list's form is known. A fault in them refuses the list; a later one costs its row."""
+LONGEST_LINE = 2**26
+ENCODINGS = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",  # begins like the next one
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+"""By the byte-order mark with which a text begins; PowerShell and Excel write UTF-16."""
+NO_TEXT = re.compile("[\0\ud800-\udfff]")
+"""UTF-16 without a mark, and bytes that are not UTF-8."""
+
+Row = tuple[object, Mapping[str, object]]
+"""The entry that names a file, and the row's columns."""
+
+
+class BadListError(GwmError):
+    """A list or a Parquet file is damaged, or is none; its storage is well."""
+
+
+def read_rows(
+    url: str, limits: DecodeLimits, columns: Sequence[str] = ()
+) -> Iterator[tuple[str, Mapping[str, object]]]:
+    """The lines of a text file, or a table's column of file names, each with at least these columns of its row.
+
+    That column is one of LIST_COLUMNS, or the first with names of files, or the first. GwmError says why a file is no
+    list.
+    """
+    rows = (
+        _parquet_rows(url, limits, columns)
+        if suffix_of(url) == PARQUET
+        else _text_rows(url, limits.url_column)
+    )
+    for entry, row in rows:
+        line = "" if entry is None else str(entry).strip()
+        if len(line) > 2 and line[0] == line[-1] in "\"'":
+            line = line[1:-1]
+        if line and not line.startswith(("#", "```")):  # comments, and the fences of a block from a page
+            yield line, row
+        elif not line and any(value not in (None, "") for value in row.values()):
+            say_once(
+                f"gwm: rows of {printable(url)} that name no file are left out; decode.url_column chooses the column."
+            )
+
+
+def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
+    with storage.open_read(url) as file:
+        lines = _lines(url, file)
+        first = [*islice(lines, ROWS_COMPARED)]
+        if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
+            raise BadListError(
+                f"{url} is not a list that can be read: line {bad} is not UTF-8. Save it as UTF-8."
+            )
+        try:
+            yield from (
+                _json_rows(first, lines, wanted)
+                if suffix_of(url) == ".jsonl"
+                else _table_rows(url, first, lines, wanted)
+            )
+        except csv.Error as error:
+            raise BadListError(f"{url} is not a list that can be read: {error}.") from error
+
+
+def _lines(url: str, file: BinaryIO) -> Iterator[str]:
+    """The lines of a text, with their ends, whatever these are."""
+    data = file.read(2**20)
+    encoding = next((name for mark, name in ENCODINGS.items() if data.startswith(mark)), "utf-8")
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+    begun = ""
+    while data:
+        *whole, begun = (begun + decoder.decode(data)).split("\n")
+        yield from (f"{line}\n" for line in whole)
+        if len(begun) > LONGEST_LINE:
+            raise BadListError(
+                f"{url} is not a list that can be read: a line has over {LONGEST_LINE:,} characters."
+            )
+        data = file.read(2**20)
+    if last := begun + decoder.decode(b"", final=True):
+        yield last
+
+
+def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
+    """A line that is no object is an entry itself, which then fails alone."""
+
+    def parsed(line: str) -> Any:
+        with suppress(ValueError, RecursionError):
+            return json.loads(line)
+        return line
+
+    objects = [each for each in map(parsed, first) if isinstance(each, dict)]
+    names = [*dict.fromkeys(chain.from_iterable(objects))]
+    rows = [[each.get(name) for name in names] for each in objects]
+    name = names[_said_column(names, rows, wanted)] if names else ""
+    for each in map(parsed, chain(first, others)):
+        yield (each.get(name), each) if isinstance(each, dict) else (each, {})
+
+
+def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
+    """The rows of a table; the lines themselves, where nothing says that they are one."""
+    suffix = suffix_of(url)
+    declared = re.fullmatch(r'"?sep=(.)"?\n', first[0], re.IGNORECASE) if first else None  # Excel's own line
+    first = first[1:] if declared else first
+    mark = declared[1] if declared else "\t" if suffix == ".tsv" else None
+    header = _header(first, mark, is_table=suffix != ".txt")
+    if header is None and suffix == ".txt":
+        yield from ((line, {}) for line in chain(first, others))
+        return
+    mark, num_above = header or (mark or _usual_mark(first), 0)
+    # Captions between tabs have quotes that are never closed, as in Conceptual Captions.
+    quoting: Any = csv.QUOTE_NONE if suffix == ".tsv" and header is None else csv.QUOTE_MINIMAL
+    sample = [*csv.reader(first, delimiter=mark, quoting=quoting)]
+    names = sample[num_above - 1] if header else []
+    column = _file_column(names, sample[num_above:])
+    if header is None and _is_header(sample, column):
+        names, num_above = sample[0], 1
+    if wanted and not names and sample:
+        names, num_above = sample[0], 1
+    if names:
+        column = _said_column(names, sample[num_above:], wanted)
+    rows = csv.reader(chain(first, others), delimiter=mark, quoting=quoting)
+    for number in count():
+        try:
+            row = next(rows, None)
+        except csv.Error:
+            yield f"unreadable line {rows.line_num} of {url.rpartition('/')[2]}", {}
+            continue
+        if row is None:
+            return
+        if number >= num_above and len(row) > column:
+            yield row[column], dict(zip(names, row, strict=False))
+
+
+def _header(lines: Sequence[str], mark: str | None, *, is_table: bool) -> tuple[str, int] | None:
+    """The delimiter, and the number of rows down to that with one of LIST_COLUMNS; None if there is no such row."""
+    for delimiter in mark or ",;\t":
+        for number, row in enumerate(csv.reader(lines[:ROWS_ABOVE], delimiter=delimiter)):
+            names = [*map(_plain, row)]
+            if (sum(map(bool, names)) > 1 or (is_table and number == 0)) and _first_named(names):
+                return delimiter, number + 1
+    return None
+
+
+def _usual_mark(lines: Sequence[str]) -> str:
+    has_commas = any("," in line for line in lines)
+    others = (
+        mark for mark in ";\t" if not has_commas and all(mark in line for line in lines if line.strip())
+    )
+    return next(others, ",")
+
+
+def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
+    """Whether the first row has names of columns, though none of LIST_COLUMNS: `id,image_url`."""
+    if len(rows) < 2 or len(rows[0]) <= column or not re.fullmatch(r"[\w ]+", rows[0][column]):
+        return False
+    has_files = any(_names_a_file(row[column]) for row in rows[1:] if len(row) > column)
+    return has_files and (column > 0 or LIKE_A_HEADER.fullmatch(rows[0][column]) is not None)
+
+
+def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted: str | None) -> int:
+    """The column that decode.url_column names, or else `_file_column`; says so if another one names files too."""
+    if wanted is not None:
+        if _plain(wanted) not in (plain := [*map(_plain, names)]):
+            raise BadListError(
+                f"decode.url_column={wanted}, but the list's columns are {printable(', '.join(names))}."
+            )
+        return plain.index(_plain(wanted))
+    column = _file_column(names, rows)
+    for other, name in enumerate(names):
+        files = (row[other] for row in rows if len(row) > other and isinstance(row[other], str))
+        if other != column and 2 * sum(suffix_of(str(each).strip()) in KINDS for each in files) > len(rows):
+            say_once(
+                f"gwm: the inputs are read from the list's column {printable(names[column])}, and not from "
+                f"{printable(name)}; decode.url_column chooses another column."
+            )
+            break
+    return column
+
+
+def _file_column(names: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
+    """The number of the column that names files."""
+    plain = [*map(_plain, names)]
+    if named := _first_named(plain):
+        return plain.index(named)
+    width = max(map(len, rows), default=0)
+    counts = [sum(_names_a_file(row[column]) for row in rows if len(row) > column) for column in range(width)]
+    return next((column for column, each in enumerate(counts) if 2 * each > max(counts)), 0)
+
+
+def _names_a_file(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    suffix = suffix_of(value.strip())
+    return suffix in KINDS or suffix in ARCHIVE_SUFFIXES or re.match(r"\s*\w+://", value) is not None
+
+
+def _first_named(names: Sequence[str]) -> str | None:
+    """The first of LIST_COLUMNS among the names of columns."""
+    return next((name for name in LIST_COLUMNS if name in names), None)
+
+
+def _plain(name: str) -> str:
+    """A column's name as in LIST_COLUMNS."""
+    return name.strip().lower().replace(" ", "_")
+
+
+def has_bytes(url: str, limits: DecodeLimits) -> bool:
+    """Whether a Parquet file has images or videos themselves, and is no list; GwmError if it cannot be read."""
+    with _errors_of(url):
+        return sandboxed(limits, _bytes_column, url) is not None
+
+
+def _parquet_rows(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Iterator[Row]:
+    with _errors_of(url):
+        names, first = sandboxed(limits, _head_of_parquet, url, limits.url_column)
+        name, number = names[_said_column(names, first, limits.url_column)], 0
+        while rows := sandboxed(limits, _rows_of_parquet, url, number, [*dict.fromkeys((name, *columns))]):
+            if any(isinstance(row[name], dict | bytes) for row in rows):
+                raise UnitError(f"its column {name} holds images, not file names")
+            if any(isinstance(row[name], list) for row in rows):
+                raise UnitError(f"its column {name} has a list in each row: give each image a row of its own")
+            yield from ((row[name], row) for row in rows)
+            number += len(rows)
+
+
+def _bytes_column(url: str) -> str | None:
+    with parser_errors():
+        return cast("ParquetReader", held_reader(url)).bytes_column
+
+
+def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list[object]]]:
+    """The names of the columns that may name files, and their first rows."""
+    with parser_errors():
+        reader = cast("ParquetReader", held_reader(url))
+        if not reader.names:
+            raise UnitError("it has no columns")
+        is_named = wanted or _first_named([*map(_plain, reader.names)])
+        names = [
+            name
+            for name in reader.names
+            if wanted or not is_named or LIKE_A_HEADER.fullmatch(name) or _plain(name) in LIST_COLUMNS
+        ]
+        first = None if wanted or (is_named and not names[1:]) else reader.rows_from(0, names, ROWS_ABOVE)
+        rows = [] if first is None else [[*row.values()] for row in first.to_pylist()]
+        if not is_named and not any(map(_names_a_file, chain(*rows))) and (why := reader.why_no_files()):
+            raise UnitError(why)
+        return names, [[each if isinstance(each, str) else None for each in row] for row in rows]
+
+
+def _rows_of_parquet(url: str, first: int, columns: Sequence[str]) -> list[dict[str, Any]]:
+    with parser_errors():
+        reader = cast("ParquetReader", held_reader(url))
+        rows = reader.rows_from(first, [name for name in columns if name in reader.names])
+        return [] if rows is None else cast("list[dict[str, Any]]", rows.to_pylist())
+
+
+def read_columns(
+    url: str, names: Sequence[str], limits: DecodeLimits, *, optional: Collection[str] = ()
+) -> dict[str, list[Any]]:
+    """The columns as lists, read within the limits; GwmError if the file or one of them cannot be read.
+
+    An `optional` column that the file lacks has None in all rows.
+    """
+    with _errors_of(url):
+        return sandboxed(limits, _columns, url, names, optional)
+
+
+@contextmanager
+def _errors_of(url: str) -> Iterator[None]:
+    try:
+        yield
+    except UnitError as error:
+        raise BadListError(f"{url} is not a Parquet file that can be read: {error}.") from error
+
+
+def _columns(url: str, names: Sequence[str], optional: Collection[str]) -> dict[str, list[Any]]:
+    with storage.open_read(url) as file, parser_errors():
+        shard = pq.ParquetFile(file, pre_buffer=True)
+        lacking = {*optional} - {*shard.schema_arrow.names}
+        table = shard.read([name for name in names if name not in lacking])
+        return {
+            name: [None] * table.num_rows if name in lacking else table.column(name).to_pylist()
+            for name in names
+        }

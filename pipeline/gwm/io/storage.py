@@ -1,0 +1,479 @@
+"""Files and objects behind URLs; the only module that opens a file system.
+
+A URL is a plain path, `file://`, `s3://`, `gs://`, `hf://` or whatever else fsspec knows. S3 credentials,
+region and endpoint come from the environment (`AWS_ENDPOINT_URL`, `AWS_PROFILE`, ...), as in every S3 client.
+"""
+
+import contextlib
+import errno
+import json
+import math
+import os
+import posixpath
+import re
+import shutil
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from http import HTTPStatus
+from itertools import compress, starmap
+from pathlib import Path
+from typing import Any, BinaryIO, TypeVar, cast
+
+import fsspec
+import pyarrow.fs
+from fsspec.core import split_protocol
+from fsspec.spec import AbstractBufferedFile
+from fsspec.utils import glob_translate
+
+from gwm.common.console import REFUSED, split_mark, without_secrets
+from gwm.common.errors import BadUrlError, GwmError
+from gwm.io import listing
+from gwm.io.listing import File
+from gwm.io.retries import retried
+from gwm.io.storage_errors import explained, server_status
+
+T = TypeVar("T")
+
+TEMPORARY_PREFIX = ".gwm-"
+"""Names of files that are still being written begin so; listings leave them out."""
+EMPTY_FOR_S = 5.0
+"""A file that is being created on a disk without hard links may be empty for so long."""
+DELETED_AT_ONCE = 16
+S3, GCS, AZURE = ("s3", "s3a"), ("gs", "gcs"), ("az", "abfs", "abfss")
+WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
+"""A web server may be silent or out for so long: a list names many, and some are dead."""
+
+
+def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
+    """The file system of a URL and the path inside it; fsspec keeps one for each process and thread."""
+    (protocol, rest), (mark, own) = split_protocol(url), split_mark(url)
+    if mark == REFUSED:
+        raise BadUrlError(
+            f"Access denied to {without_secrets(own)}: it lies outside its list's folder, which "
+            "decode.trust_lists=true allows."
+        )
+    if protocol in S3 and "@" in rest.partition("/")[0]:
+        raise BadUrlError(
+            f"Credentials do not belong in the URL {without_secrets(url)}: set AWS_ACCESS_KEY_ID and "
+            "AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
+        )
+    if protocol in AZURE and "@" in rest.partition("/")[0]:  # listings would lose the account
+        container, _, host = rest.partition("/")[0].partition("@")
+        raise BadUrlError(
+            f"Write {protocol}://{container}/{rest.partition('/')[2]} without the account, and set "
+            f"AZURE_STORAGE_ACCOUNT_NAME={host.partition('.')[0]}."
+        )
+    with explained(url):
+        try:
+            filesystem = _filesystem(protocol or "file", mark)
+        except (ValueError, TypeError) as error:  # the latter of those that want more than a URL
+            raise BadUrlError(
+                f"Cannot open {without_secrets(url)}: unknown kind of URL '{protocol}://'."
+            ) from error
+        return filesystem, str(filesystem._strip_protocol(url))
+
+
+def _filesystem(protocol: str, mark: str) -> fsspec.AbstractFileSystem:
+    if protocol in S3:
+        from gwm.io.s3 import OPTIONS, PatientS3  # s3fs takes a second to import
+
+        return PatientS3(**OPTIONS)
+    if protocol.lower() in WEB:
+        from gwm.io.web_client import WebFiles  # the light installation has no aiohttp
+
+        return WebFiles(mark, WEB_PATIENCE_S, use_listings_cache=False)
+    return fsspec.filesystem(protocol, use_listings_cache=False)
+
+
+def _ask(url: str, operation: Callable[[Any, str], T]) -> T:
+    """What an operation on a file system and a path returns, tried again where that helps.
+
+    It must be one that can be done twice. Errors that a user can act on are GwmErrors.
+    """
+    filesystem, path = open_filesystem(url)
+    with explained(url):
+        return _retried(url, partial(operation, filesystem, path))
+
+
+def _retried(url: str, operation: Callable[[], T]) -> T:
+    protocol, path = split_protocol(url)
+    if is_local(url):
+        return operation()
+    server = f"{protocol}://{path.partition('/')[0]}"
+    return retried(server, operation, at_most_s=WEB_PATIENCE_S if protocol in WEB else math.inf)
+
+
+def is_local(url: str) -> bool:
+    """Whether a URL is a path of this machine."""
+    return (split_protocol(url)[0] or "file") in ("file", "local")
+
+
+def absolute(url: str) -> str:
+    """The URL without a trailing slash; a local path becomes absolute, so that every worker means the same file."""
+    if is_local(url):
+        return os.path.normpath(open_filesystem(url)[1]).replace(os.sep, "/")
+    return url.rstrip("/")
+
+
+def join(url: str, *parts: str) -> str:
+    """A URL below another."""
+    return "/".join([url.rstrip("/"), *(part.strip("/") for part in parts)])
+
+
+def relative(url: str, root: str) -> str:
+    """A URL's path below `root`; ValueError where it is not below."""
+    base, path = absolute(root).rstrip("/") + "/", absolute(url)
+    if not path.startswith(base):
+        raise ValueError(f"{path} is not below {base}")
+    return path[len(base) :]
+
+
+def path_from(url: str, root: str) -> str:
+    """The path that leads from a folder to a URL, as `../more/photo.jpg`; GwmError where none does."""
+    (protocol, path), (other, start) = split_protocol(absolute(url)), split_protocol(absolute(root))
+    if protocol != other:
+        raise GwmError(
+            f"{without_secrets(url)} and {without_secrets(root)} are on different storage systems."
+        )
+    return str(posixpath.relpath(f"/{path}", f"/{start}"))
+
+
+def follow(root: str, path: str) -> str:
+    """The URL to which a path of `path_from` leads."""
+    protocol, start = split_protocol(root)
+    return f"{protocol}://" * bool(protocol) + str(posixpath.normpath(posixpath.join(start, path)))
+
+
+def _forget_listings(filesystem: Any) -> None:
+    """The Hugging Face hub's client keeps them whatever it is told, and others add files."""
+    if filesystem.protocol == "hf":
+        filesystem.invalidate_cache()
+
+
+def exists(url: str) -> bool:
+    """Whether a file or a non-empty folder is there."""
+
+    def is_there(filesystem: Any, path: str) -> bool:
+        _forget_listings(filesystem)
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            filesystem.info(path)
+            return True
+        return False
+
+    return _ask(url, is_there)
+
+
+def is_folder(url: str) -> bool:
+    """Whether a folder, or a prefix with something below it, is there."""
+    return bool(_ask(url, lambda filesystem, path: filesystem.isdir(path)))
+
+
+def size_bytes(url: str) -> int:
+    """A file's size."""
+    return int(_ask(url, lambda filesystem, path: filesystem.size(path)))
+
+
+def details(url: str) -> File:
+    """What a listing would say of one file."""
+    if is_local(url):
+        with explained(url):
+            found = Path(absolute(url)).stat()
+        return File(url, found.st_size, listing.version_on_disk(found))
+    if split_protocol(url)[0] in WEB:
+        return File(url, size_bytes(url))
+    return listing.described(url, _ask(url, lambda filesystem, path: filesystem.info(path)))
+
+
+def list_files(url: str) -> Iterator[str]:
+    """`list_file_sizes` without the sizes."""
+    for path, _ in list_file_sizes(url):
+        yield path
+
+
+def list_folder(url: str) -> list[str]:
+    """Full URLs of the files directly in a folder, sorted."""
+    return sorted(path for path, _ in list_file_sizes(url, is_deep=False))
+
+
+def list_file_sizes(url: str, *, is_deep: bool = True) -> Iterator[tuple[str, int]]:
+    """`list_details` as pairs of URL and size in bytes."""
+    for file in list_details(url, is_deep=is_deep):
+        yield file.url, file.size_bytes
+
+
+def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> Iterator[File]:
+    """All files below a folder or prefix, with full URLs; none where it is missing.
+
+    They are sorted by their URLs, and the first ones come before the listing is complete. Files whose paths below the
+    folder do not begin with `begins_with` may be left out.
+    """
+    protocol = split_protocol(url)[0]
+    filesystem, path = open_filesystem(url)
+    start = "" if is_local(url) else f"{protocol}://"
+    with explained(url):
+        if is_local(url):
+            found = listing.on_disk(Path(path), is_deep=is_deep)
+        elif protocol in S3:
+            bucket, _, prefix = path.partition("/")
+            request = partial(filesystem.call_s3, "list_objects_v2")
+            keys = listing.S3Listing(bucket, lambda **named: _retried(url, partial(request, **named)))
+            found = keys.files(f"{prefix.rstrip('/')}/" * bool(prefix) + begins_with, is_deep=is_deep)
+        elif protocol in (*GCS, *AZURE):
+            found = listing.by_folder(path, partial(_list_one, url, filesystem), is_deep=is_deep)
+        else:
+            _forget_listings(filesystem)
+            depth = None if is_deep else 1
+            entries = _retried(url, lambda: filesystem.find(path, maxdepth=depth, detail=True))
+            found = starmap(listing.described, sorted(entries.items()))
+        for name, num_bytes, version in found:
+            if not name.endswith("/") and not name.rsplit("/", 1)[-1].startswith(TEMPORARY_PREFIX):
+                yield File(start + name, num_bytes, version)
+
+
+def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
+    try:
+        return [*_retried(url, partial(filesystem.ls, path, detail=True))]
+    except FileNotFoundError:
+        return []
+
+
+def existing(urls: Iterable[str]) -> set[str]:
+    """Those of these files that are there; a bucket is asked for several at a time."""
+    urls = [*urls]
+    answers = map(exists, urls) if all(map(is_local, urls)) else listing.in_order(exists, urls)
+    return {*compress(urls, answers)}
+
+
+def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
+    """Files below a folder of this disk that a writer began that long ago and never finished; none in a bucket."""
+    if is_local(url):
+        for path in Path(absolute(url)).rglob(f"{TEMPORARY_PREFIX}*"):
+            if path.is_file() and time.time() - path.stat().st_mtime > older_than_s:
+                yield path.as_posix()
+
+
+@cache
+def glob_matcher(pattern: str) -> Callable[[str], object]:
+    """Whether a path below some folder matches a pattern with `*`, `?`, `[...]` and `**`."""
+    return re.compile(glob_translate(pattern)).fullmatch
+
+
+def read_bytes(url: str, start: int | None = None, end: int | None = None) -> bytes:
+    """A file, or as many of its bytes [start, end) as it has."""
+    try:
+        return bytes(_ask(url, lambda filesystem, path: filesystem.cat_file(path, start=start, end=end)))
+    except Exception as error:
+        if server_status(error) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # of an empty object, too
+            return b""
+        raise
+
+
+def read_if_present(url: str) -> bytes | None:
+    """A file, or None if there is none. On S3 it takes one request, where `exists` and `read_bytes` take two."""
+
+    def read(filesystem: Any, path: str) -> bytes | None:
+        with contextlib.suppress(FileNotFoundError):
+            return bytes(filesystem.cat_file(path))
+        return None
+
+    if url.startswith("s3://"):
+        return _ask(url, read)
+    return read_bytes(url) if exists(url) else None  # other clients have many errors for a missing file
+
+
+def open_read(url: str) -> BinaryIO:
+    """A seekable file; an object is read in ranges, each tried again as a whole file is."""
+    file = _ask(url, lambda filesystem, path: filesystem.open(path, "rb"))
+    if isinstance(file, AbstractBufferedFile):
+        file.cache.fetcher = partial(_fetch_range, url, file.cache.fetcher)
+    return cast("BinaryIO", file)
+
+
+def version_of(file: BinaryIO) -> str:
+    """What tells an open file apart from another one under its name; empty where its storage does not say."""
+    if isinstance(file, AbstractBufferedFile):
+        details = getattr(file, "details", {})
+        return f"{file.size} {details.get('ETag') or details.get('etag') or details.get('mtime') or ''}"
+    with contextlib.suppress(OSError, AttributeError):
+        found = os.fstat(file.fileno())
+        return f"{found.st_size} {found.st_mtime_ns}"
+    return ""
+
+
+def _fetch_range(url: str, fetch: Callable[[int, int], bytes], start: int, end: int) -> bytes:
+    """What an open file reads next: bytes [start, end)."""
+    with explained(url):
+        return _retried(url, partial(fetch, start, end))
+
+
+def write_bytes(url: str, data: bytes) -> None:
+    """Writes a file that readers see whole or not at all: one PUT, or a temporary file, fsync and rename."""
+    if is_local(url):
+        with open_write(url) as file:
+            file.write(data)
+    else:
+        _ask(url, lambda filesystem, path: filesystem.pipe_file(path, data))
+
+
+def write_json(url: str, content: Any) -> None:
+    """Writes readable JSON in one piece, without the secrets that URLs may hold."""
+    write_bytes(url, (without_secrets(json.dumps(content, indent=1)) + "\n").encode())
+
+
+@contextlib.contextmanager
+def open_write(url: str) -> Iterator[BinaryIO]:
+    """A new file, written piece by piece, that readers see at the end or, after an error, not at all.
+
+    What goes to a bucket waits on this disk.
+    """
+    _, path = open_filesystem(url)
+    if is_local(url):
+        with explained(url), _new_file(path, os.replace) as file:
+            yield file
+        return
+    with explained(url), tempfile.TemporaryDirectory(prefix="gwm-") as folder:
+        temporary = Path(folder, f"file{Path(path).suffix}")  # the suffix tells a browser that it is a video
+        with temporary.open("xb") as file:
+            yield file
+        _ask(url, lambda filesystem, path: filesystem.put_file(str(temporary), path))
+
+
+def create_bytes(url: str, data: bytes) -> bool:
+    """Writes a file unless it exists; whether it holds these bytes now: of writers that differ, exactly one wins.
+
+    The answer is the content, because a put whose answer was lost finds its own file in the way. Servers are asked
+    first, as some ignore the condition of a put, and replace what is there.
+    Arrow's own S3 client has no such operation; that is why buckets are opened through fsspec.
+    """
+    if not is_local(url) and (found := read_if_present(url)) is not None:
+        return found == data
+    try:
+        if is_local(url):
+            with explained(url), _new_file(absolute(url), _publish_once) as file:
+                file.write(data)
+        else:
+            _ask(url, lambda filesystem, path: filesystem.pipe_file(path, data, mode="create"))
+    except FileExistsError:
+        return _settled_bytes(url) == data
+    except OSError as error:
+        # A server that answers 412 without naming the condition: s3fs says EINVAL for it.
+        if error.errno == errno.EINVAL and exists(url):
+            return read_bytes(url) == data
+        raise
+    return True
+
+
+def _publish_once(temporary: str, path: str) -> None:
+    """Gives a whole file its name; FileExistsError where another has it.
+
+    Some disks have no hard links: exFAT, Google Drive in Colab, some network drives. There an empty file takes the name
+    first, which only one writer can create, and the whole one then takes its place. After a kill between the two, the
+    empty file stays, and somebody has to remove it.
+    """
+    try:
+        os.link(temporary, path)
+    except FileExistsError:
+        raise
+    except OSError:
+        Path(path).touch(exist_ok=False)
+        Path(temporary).replace(path)
+
+
+def _settled_bytes(url: str) -> bytes:
+    """The content of a file that exists, once its writer has put it in the place of an empty one."""
+    patience = time.monotonic() + EMPTY_FOR_S
+    while not (content := read_bytes(url)) and is_local(url) and time.monotonic() < patience:
+        time.sleep(0.01)
+    return content
+
+
+@contextlib.contextmanager
+def _new_file(path: str, publish: Callable[[str, str], None]) -> Iterator[BinaryIO]:
+    """A temporary file beside `path`. Once it is whole and on the disk, `publish` gives it its name."""
+    target = Path(path)
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+    except FileExistsError as error:
+        raise NotADirectoryError(errno.ENOTDIR, "not a folder", str(target.parent)) from error
+    temporary = target.with_name(f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}")
+    try:
+        with temporary.open("xb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        publish(str(temporary), path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def delete(url: str) -> None:
+    """Removes one file; a missing one is no error."""
+
+    def remove(filesystem: Any, path: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            filesystem.rm_file(path)
+
+    _ask(url, remove)
+
+
+def delete_all(urls: Iterable[str]) -> None:
+    """Removes files, several at a time."""
+    with ThreadPoolExecutor(DELETED_AT_ONCE) as threads:
+        list(threads.map(delete, urls))
+
+
+def delete_folder(url: str) -> None:
+    """Removes a folder, or all that lies below a prefix; a missing one is no error."""
+    _ask(url, lambda filesystem, path: filesystem.exists(path) and filesystem.rm(path, recursive=True))
+
+
+@contextlib.contextmanager
+def local_copy(url: str) -> Iterator[Path]:
+    """A local file with a URL's content: a local path as it is, otherwise a download removed afterwards."""
+    _, path = open_filesystem(url)
+    if is_local(url):
+        with explained(url):
+            Path(path).stat()
+        yield Path(path)
+        return
+    with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
+        target = Path(folder, path.rsplit("/", 1)[-1])
+        download(url, target)
+        yield target
+
+
+def download(url: str, target: Path) -> None:
+    """Copies a file from a bucket to this disk in ranges, so that a broken connection costs one of them."""
+    with open_read(url) as source, explained(str(target)), target.open("wb") as file:
+        shutil.copyfileobj(source, file)
+
+
+@contextlib.contextmanager
+def local_weights(weights: str) -> Iterator[str]:
+    """Weights as gwm_model reads them: a name, a path or a web address as it is, an object as a local copy."""
+    if is_local(weights) or weights.startswith(("http://", "https://")):
+        yield weights
+    else:
+        with local_copy(weights) as path:
+            yield str(path)
+
+
+def arrow_filesystem(url: str) -> tuple[pyarrow.fs.FileSystem, str]:
+    """The same file system for Arrow and Ray, and the path inside it."""
+    filesystem, path = open_filesystem(url)
+    if is_local(url):
+        return pyarrow.fs.LocalFileSystem(), path
+    return pyarrow.fs.PyFileSystem(_ArrowHandler(filesystem)), path
+
+
+class _ArrowHandler(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
+    """Lets Arrow read as we do."""
+
+    def open_input_file(self, path: str) -> pyarrow.PythonFile:
+        return pyarrow.PythonFile(open_read(self.fs.unstrip_protocol(path)), mode="r")
+
+    open_input_stream = open_input_file

@@ -1,0 +1,65 @@
+"""Writes the files that users open for each still image, such as its mask as a PNG."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+
+from gwm.config import SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.formats.manifest import name_hash
+from gwm.formats.masks import Inputs, MaskRow, decode_mask, mask_rows
+from gwm.formats.names import namesakes, write_mask
+from gwm.resume.lost_files import LostFiles
+
+
+class FileWriter:
+    """Writes one PNG for each image into `folder`. This base class writes the mask."""
+
+    def __init__(self, job: Job[SegmentConfig]) -> None:
+        self.folder, self.naming = job.output.url, job.output.naming
+
+    def write(self, row: MaskRow, url: str) -> None:  # noqa: ARG002
+        """Writes the file of the image at `url`, whose mask is in `row`."""
+        pixels = decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
+        write_mask(row.source, pixels, self.folder, self.naming)
+
+
+def write_image_files(
+    writers: Sequence[FileWriter], images: Iterable[tuple[MaskRow, str]], num_threads: int
+) -> None:
+    """Calls every writer with the row and the URL of each still image that has a mask."""
+
+    def write_in_order(group: Iterable[tuple[MaskRow, str]]) -> None:
+        for row, url in group:
+            if row.frame_index is None and row.mask_rle is not None:
+                for writer in writers:
+                    writer.write(row, url)
+
+    if writers:
+        with ThreadPoolExecutor(num_threads) as threads:
+            list(threads.map(write_in_order, namesakes(images, lambda each: each[0].source)))
+
+
+class WriteLostFiles(Stage[LostFiles, str]):
+    """Writes the missing files of images whose masks are in a shard already."""
+
+    def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter]) -> None:
+        self._job, self._writers, self._num_threads = job, writers, 1
+
+    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
+        """Keeps the number of threads that may write files."""
+        self._num_threads = num_threads
+
+    @cached_property
+    def _inputs(self) -> Inputs:
+        """The job's inputs. They are kept for all units, because a list has to be read whole."""
+        return Inputs(self._job.config.images, self._job.config.decode, self._job.output.root)
+
+    def work(self, unit: LostFiles) -> Iterator[str]:
+        """Writes the missing files of one shard, and yields the names of their images."""
+        rows = mask_rows(self._job.output.read_shard(unit.unit))
+        lost = [row for row in rows if name_hash(row.source) in unit.names and not row.error]
+        urls = [self._inputs.frame_list([row]).urls[0] for row in lost]
+        write_image_files(self._writers, zip(lost, urls, strict=True), self._num_threads)
+        yield from (row.source for row in lost)

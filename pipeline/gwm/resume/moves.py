@@ -1,0 +1,187 @@
+"""Recognises inputs that were renamed, copied to a bucket or mounted elsewhere, so that their output can continue.
+
+Names in an output count from its `root`. If a command names inputs elsewhere, some of the output's inputs are looked up
+there. Where they are found with their sizes and checksums, the root has moved; otherwise the inputs are new ones.
+"""
+
+import logging
+import posixpath
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+
+from gwm.common.console import say_once, without_secrets
+from gwm.common.errors import GwmError, UnitError
+from gwm.common.fingerprint import Scalar, digest
+from gwm.config import DecodeLimits
+from gwm.formats.dataset import Dataset
+from gwm.formats.input_index import Ledger
+from gwm.formats.record import INPUTS, DatasetRecord, read_record, update_record
+from gwm.inputs.checksums import UNKNOWN, checksum
+from gwm.inputs.files import READ_AT_ONCE, present, with_size
+from gwm.inputs.kinds import Source, is_web
+from gwm.inputs.search import input_root
+from gwm.inputs.sources import find_images, matched_by
+from gwm.io import storage
+from gwm.io.listing import in_order
+from gwm_model.images import anchor_positions
+
+NUM_COMPARED, NUM_LISTED = 8, 64
+LEVELS = 3
+"""How many folders above a place the root is looked for, and how many of its last names it may have kept."""
+
+
+def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger]) -> Dataset:
+    """The output, whose record gets a new root if `spec` names its inputs in another place."""
+    if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
+        return output
+    if (folder := input_root(spec)) == output.root or not len(known := ledger()):
+        return output
+    with suppress(GwmError):  # of another storage
+        if known.entries.has_source_in(f"{storage.path_from(folder, output.root)}/"):
+            return output
+    is_named, names = matched_by(spec), _some_names(known)
+    for root in dict.fromkeys(_places_near(folder, output.root)):
+        pairs = [(name, url) for name in names if is_named(url := storage.follow(root, name))]
+        if root == folder:
+            with suppress(GwmError):
+                listed = islice(
+                    find_images(
+                        spec,
+                        frames=lambda url, _: known.knows(_name_of(url, folder)),
+                        archives=True,
+                        limits=limits,
+                    ),
+                    NUM_LISTED,
+                )
+                pairs += [(each.name, each.url) for each in listed if known.knows(each.name)][:NUM_COMPARED]
+        if _are_same(pairs, known, output.root):
+            if root != output.root:
+                moved = _moved(output, root, storage.absolute(spec) if root == folder else None)
+                update_record(output.url, moved.record.values, root=root)
+                say_once(
+                    f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO
+                )
+                return Dataset.found(output.url) or moved
+            break
+    return output
+
+
+def with_inputs_nearby(output: Dataset) -> Dataset:
+    """For commands that name no inputs: the output with the root near it, if the two have moved together."""
+    if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
+        return output
+    roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
+    known = Ledger(rows=output.rows() if roots else ())
+    for root in roots:
+        if _are_same([(name, storage.follow(root, name)) for name in _some_names(known)], known, output.root):
+            return _moved(output, root)
+    return output
+
+
+def nearby(path: str, output: str) -> str:
+    """A local path that an output has recorded; if nothing is there, the place with its last names near the output."""
+    if not storage.is_local(path) or storage.exists(path):
+        return path
+    name = posixpath.basename(path)
+    return next(
+        (each for each in _places_near(output, path) if each.endswith(f"/{name}") and _is_there(each)), path
+    )
+
+
+def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dataset | None = None) -> bool:
+    """Notes in a model's record that the images on which it was trained have moved; returns whether these are they.
+
+    `masks` is an output that was begun with the same images, and has followed them already.
+    """
+    record, now = read_record(model), without_secrets(storage.absolute(images))
+    if record is None or record.kind != "model" or record.inputs in ("", now):
+        return False
+    is_same = (masks is not None and masks.record.inputs == now) or record.listing == listing_digest(sources)
+    if is_same := is_same or (not record.listing and _has_moved(record.inputs, now)):
+        update_record(model, {**record.values, "images": now})
+    return is_same
+
+
+def listing_digest(sources: Iterable[Source]) -> str:
+    """Stands for the names and sizes of the first inputs."""
+    return digest({source.name: source.size_bytes for source in islice(sources, READ_AT_ONCE)})
+
+
+def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
+    """A job's values with the recorded paths of weights and flow files that have moved: units are named after them."""
+    paths = (key for key in values if key.endswith((".weights", ".files")))
+    moved = (key for key in paths if _has_moved(begun.text(key) or "", str(values[key])))
+    return {**values, **{key: begun.values[key] for key in moved}}
+
+
+def _has_moved(before: str, now: str) -> bool:
+    """Whether a local path is gone, and another one has its last name."""
+    is_other = "/" in before and before != now and posixpath.basename(before) == posixpath.basename(now)
+    return is_other and storage.is_local(before) and not storage.exists(before.partition("{")[0])
+
+
+def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
+    """The output with another root, below which lie the `inputs`: by default those of its first run."""
+    if inputs is None:
+        inputs = output.record.inputs
+        with suppress(GwmError):
+            inputs = storage.follow(root, storage.path_from(inputs, output.root))
+    values = {
+        key: without_secrets(inputs) if key in INPUTS else value
+        for key, value in output.record.values.items()
+    }
+    return replace(output, root=root, record=replace(output.record, root=root, inputs=inputs, values=values))
+
+
+def _places_near(place: str, former: str) -> Iterator[str]:
+    """A place and the folders above it, each also with the last names of a former path."""
+    names = [name for name in former.rpartition("://")[2].split("/") if name]
+    for _ in range(LEVELS + 1):
+        yield from (
+            storage.join(place, *names[len(names) - count :]) for count in range(min(LEVELS, len(names)) + 1)
+        )
+        place, slash, _ = place.rpartition("/")
+        if not slash or not place or place.endswith("/"):
+            return
+
+
+def _some_names(known: Ledger) -> list[str]:
+    entries = (known.entries[place] for place in anchor_positions(len(known.entries), NUM_COMPARED))
+    names = (
+        entry.input_name if entry.video_units else entry.source.partition(" to ")[0] for entry in entries
+    )
+    return [*dict.fromkeys(name for name in names if known.knows(name))]
+
+
+def _name_of(url: str, root: str) -> str:
+    return posixpath.basename(root) if url == root else storage.path_from(url, root)
+
+
+def _are_same(pairs: Iterable[tuple[str, str]], known: Ledger, former_root: str) -> bool:
+    """Whether most of those inputs that are at their URLs are the ones that the ledger has under these names."""
+    answers = [*in_order(lambda pair: _is_same(*pair, known, former_root), dict(pairs).items())]
+    return answers.count(True) > answers.count(False)
+
+
+def _is_same(name: str, url: str, known: Ledger, former_root: str) -> bool | None:
+    """None if nothing is at the URL."""
+    if is_web(url):
+        return True
+    if not _is_there(url):
+        return None
+    source = Source(url=url, name=name, kind="frames" if storage.is_folder(url) else "video")
+    size_bytes = None if source.kind == "frames" else with_size(source).size_bytes
+    if not any(unit.is_current for unit in known.find(name, size_bytes)):
+        return False
+    expected, former = known.checksum_of(name), storage.follow(former_root, name)
+    if expected == UNKNOWN and storage.is_local(former) and _is_there(former):  # an earlier version kept none
+        expected = checksum(replace(source, url=former))
+    return expected in (UNKNOWN, checksum(source))
+
+
+def _is_there(url: str) -> bool:
+    with suppress(UnitError, GwmError), present(url):
+        return storage.exists(url)
+    return False

@@ -1,1 +1,0 @@
-"""Turns masks and ground truth into scores."""

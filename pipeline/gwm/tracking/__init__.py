@@ -1,0 +1,1 @@
+"""Experiment tracking with MLflow: runs, logged models and the model registry."""

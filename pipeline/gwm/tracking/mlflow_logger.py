@@ -1,0 +1,363 @@
+"""MLflow, at best effort: a queue and one thread, so that an outage neither stops nor slows a job."""
+
+import os
+import queue
+import re
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from gwm.common.console import inform, say, say_once, version, without_secrets
+from gwm.common.errors import GwmError, causes_of, missing_package
+from gwm.common.fingerprint import flatten
+from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
+from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import ShardEntry, content_digest
+from gwm.formats.model import Model
+from gwm.formats.shard_index import ShardIndex
+from gwm.io import storage
+from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
+from gwm.tracking.mlflow_run import (
+    METRICS_IN_BATCH,
+    DatasetUse,
+    MetricValue,
+    MlflowRun,
+    RunDescription,
+    import_mlflow,
+    is_refusal,
+    tracking_at,
+)
+from gwm.tracking.registered_model import copy_segmenter, tracking_uri
+from gwm_model.errors import first_line
+
+if TYPE_CHECKING:
+    from gwm.engine.job import Job
+
+Status = Literal["FINISHED", "FAILED", "KILLED"]
+
+LONGEST_QUEUE = 10_000
+ATTEMPTS = 3
+SECONDS_BEFORE_RETRY = 1.0
+SECONDS_BETWEEN_BATCHES = 1.0
+SQLITE = re.compile(r"sqlite(?:\+\w+)?:///([^?]+)")
+OWN_STORE = "mlflow.db"
+FINISH_TIMEOUT_S = 30.0
+MODEL_TIMEOUT_S = 600.0
+"""A segmenter is some hundred megabytes, and is worth waiting for."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Flush:
+    """Tells a waiting thread that all entries before it are delivered or dropped."""
+
+    reached: threading.Event
+
+
+Request = Callable[[MlflowRun], None]
+Entry = MetricValue | Request | _Flush
+
+
+class MlflowLogger:
+    """One run of one command; what cannot be delivered after a few attempts is dropped and counted."""
+
+    def __init__(
+        self,
+        description: RunDescription | None,
+        *,
+        watches_machine: bool = False,
+        registered_model: str | None = None,
+    ) -> None:
+        """Without a description nothing is tracked."""
+        self._description, self._registered_model = description, registered_model
+        self._watches_machine = watches_machine
+        self._queue: queue.Queue[Entry] = queue.Queue(LONGEST_QUEUE)
+        self._run: MlflowRun | None = None
+        self._dropped = 0
+        self._is_out = False
+        self._last_error = ""
+        if description is not None:
+            threading.Thread(target=self._deliver, args=[description], daemon=True).start()
+
+    @staticmethod
+    def start(job: "Job[Any]") -> "MlflowLogger":
+        """A logger on the run with a job's fingerprint and output, new or resumed.
+
+        The run is opened in the background. Without an address, runs with a local output are kept in
+        `<output>/mlflow.db`; with an output in a bucket nothing is tracked, and one sentence says so. With `none`
+        for an address nothing is tracked, and MLflow is not even imported.
+        """
+        config: TrackingConfig = job.config.tracking
+        output = without_secrets(job.output.url)
+        uri = tracking_uri(config)
+        if uri == "none":
+            return MlflowLogger(None)
+        if not uri:
+            if not storage.is_local(output):
+                say(
+                    "gwm: not tracked: the output is not on this machine, so name an MLflow server "
+                    "with tracking.uri=."
+                )
+                return MlflowLogger(None)
+            os.makedirs(output, exist_ok=True)  # noqa: PTH103
+            uri = f"sqlite:///{output}/{OWN_STORE}"
+        try:
+            import_mlflow()  # here, because two threads must not import at the same time
+        except GwmError as error:
+            say_once(f"gwm: not tracked: {error}")
+            return MlflowLogger(None)
+        except Exception as error:
+            say(f"gwm: not tracked: MLflow cannot be imported ({type(error).__name__}: {error}).")
+            return MlflowLogger(None)
+        return MlflowLogger(
+            RunDescription(
+                uri=uri,
+                artifacts=artifact_location(uri, output),
+                experiment=config.experiment,
+                command=job.command,
+                output=output,
+                fingerprint=job.fingerprint,
+                version=version(),
+                params={key: str(value) for key, value in flatten(job.config).items()},
+                part=job.part,
+            ),
+            watches_machine=config.system_metrics,
+            registered_model=getattr(config, "registered_model", None),
+        )
+
+    def log_metrics(
+        self, metrics: Mapping[str, float], step: int | None = None, *, are_scores: bool = False
+    ) -> None:
+        """Records values at a step; scores are also the model's that the run uses."""
+        now_ms = int(time.time() * 1000)
+        for name, value in metrics.items():
+            self._put(
+                MetricValue(
+                    name=name,
+                    value=float(value),
+                    step=step or 0,
+                    timestamp_ms=now_ms,
+                    is_score=are_scores,
+                    is_of_training="step" in metrics,
+                )
+            )
+
+    def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
+        """Records how busy the stages were, and says the advice, if the summary has these."""
+        if "bottleneck" in summary:
+            busy = {f"busy_workers/{stage}": value for stage, value in summary["busy_workers"].items()}
+            self.log_metrics({**busy, "network_busy": summary["network_busy"]})
+            self.set_tags({"gwm.bottleneck": summary["bottleneck"]})
+        if "advice" in summary:
+            say(f"gwm: {summary['advice']}")
+
+    def log_picture(self, name: str, encoded: bytes, step: int) -> None:
+        """Stores a picture of what the run makes at a step."""
+        self._put(lambda run: run.log_picture(name, encoded, step))
+
+    def log_dataset(self, url: str, shards: Collection[ShardEntry], *, context: str) -> None:
+        """Names a dataset of shards that the run reads or writes: its content links the runs that share it."""
+        if self._description is not None:
+            use = DatasetUse(
+                url=storage.absolute(url),
+                digest=content_digest(shards),
+                num_shards=len(shards),
+                num_rows=int(shards.num_rows.sum())
+                if isinstance(shards, ShardIndex)
+                else sum(shard.num_rows for shard in shards),
+                context=context,
+            )
+            self._put(lambda run: run.log_dataset(use))
+
+    def use_model(self, sha256: str) -> None:
+        """Names the segmenter with this content as one that the run uses, if it was logged."""
+
+        def use(run: MlflowRun) -> None:
+            model_id = find_logged_model(run, sha256)
+            if model_id is not None:
+                run.use_model(model_id)
+
+        self._put(use)
+
+    def log_segmenter(self, url: str, sha256: str, step: int, *, is_new: bool = True) -> str | None:
+        """Stores the trained segmenter as a model that MLflow serves, and registers it by option; waits for it.
+
+        Returns the reason if that was not done. Unless it `is_new`, another run may have logged it already.
+        """
+        if self._description is None:
+            return "the run is not tracked (tracking.uri= names an MLflow server)"
+        is_stored = threading.Event()
+
+        def log(run: MlflowRun) -> None:
+            with tempfile.TemporaryDirectory(prefix="gwm-") as temporary, tracking_at(run.uri):
+                files = SegmenterFiles(
+                    folder=Path(copy_segmenter(url, f"{temporary}/{FOLDER}")),
+                    sha256=sha256,
+                    registered_model=self._registered_model,
+                    step=step,
+                    is_new=is_new,
+                )
+                inform(f"gwm: the model is stored in MLflow as models:/{log_segmenter(run, files)}")
+            is_stored.set()
+
+        self._put(log)
+        self.flush(MODEL_TIMEOUT_S)
+        if is_stored.is_set():
+            return None
+        reason = self._last_error or f"MLflow took longer than {MODEL_TIMEOUT_S:.0f} s"
+        say(f"gwm: the model was not stored in MLflow ({reason}); rerun the command to try again.")
+        return reason
+
+    def set_tags(self, tags: Mapping[str, object]) -> None:
+        """Sets or replaces tags of the run."""
+        self._put(lambda run: run.set_tags({name: str(value) for name, value in tags.items()}))
+
+    def flush(self, timeout_s: float = FINISH_TIMEOUT_S) -> int:
+        """Waits until all entries so far are delivered or dropped; returns how many were dropped."""
+        self._wait(timeout_s)
+        return self._dropped
+
+    def finish(self, status: Status) -> int:
+        """Ends the run and returns how many entries were dropped; waits no longer than half a minute."""
+        if self._description is None:
+            return self._dropped
+        is_delivered = self._wait(FINISH_TIMEOUT_S)
+        if is_delivered and self._run is not None:
+            self._put(lambda run: run.end(status))
+            is_delivered = self._wait(FINISH_TIMEOUT_S)
+        if not is_delivered:
+            self._dropped += self._queue.qsize()
+        if self._dropped:
+            server, cause = (
+                without_secrets(self._description.uri),
+                f" ({self._last_error})" * bool(self._last_error),
+            )
+            say(
+                f"gwm: {self._dropped} entries did not reach MLflow at {server}{cause}; the job was not affected."
+            )
+        self._description = None
+        with suppress(queue.Full):
+            self._queue.put_nowait(_Flush(threading.Event()))  # the thread looks whether the run has ended
+        return self._dropped
+
+    def _put(self, entry: Entry) -> None:
+        if self._description is not None:
+            try:
+                self._queue.put_nowait(entry)
+            except queue.Full:
+                self._dropped += 1
+
+    def _wait(self, timeout_s: float) -> bool:
+        """Whether all entries so far are dealt with in time."""
+        if self._description is None:
+            return True
+        flush = _Flush(threading.Event())
+        try:
+            self._queue.put(flush, timeout=timeout_s)
+        except queue.Full:
+            return False
+        return flush.reached.wait(timeout_s)
+
+    def _deliver(self, description: RunDescription) -> None:
+        """The thread: opens the run, then sends batches until the run ends."""
+        if not self._attempt(lambda: self._open(description)):
+            say(
+                f"gwm: not tracked: MLflow at {without_secrets(description.uri)} cannot be used ({self._last_error})."
+            )
+        while self._description is not None:
+            self._send(self._collect())
+
+    def _open(self, description: RunDescription) -> None:
+        self._run = MlflowRun(description)
+        if self._watches_machine:
+            self._run.watch_machine()
+
+    def _collect(self) -> list[Entry]:
+        """The waiting entries; metrics gather for a second, up to one request."""
+        batch = [self._queue.get()]
+        deadline = time.monotonic() + SECONDS_BETWEEN_BATCHES
+        while len(batch) < METRICS_IN_BATCH and isinstance(batch[-1], MetricValue):
+            try:
+                batch.append(self._queue.get(timeout=max(0.0, deadline - time.monotonic())))
+            except queue.Empty:
+                break
+        return batch
+
+    def _send(self, batch: list[Entry]) -> None:
+        """The last entry of a batch may be another one than a metric."""
+        run, metrics = self._run, [entry for entry in batch if isinstance(entry, MetricValue)]
+        if metrics and (run is None or not self._attempt(partial(run.log_metrics, metrics))):
+            self._dropped += len(metrics)
+        last = batch[-1]
+        if isinstance(last, _Flush):
+            last.reached.set()
+        elif not isinstance(last, MetricValue) and (run is None or not self._attempt(partial(last, run))):
+            self._dropped += 1
+
+    def _attempt(self, request: Callable[[], None]) -> bool:
+        """Whether a request succeeded, in a few attempts; in only one while the server is out."""
+        for attempt in range(1 if self._is_out else ATTEMPTS):
+            if attempt:
+                time.sleep(SECONDS_BEFORE_RETRY * attempt)
+            try:
+                request()
+            except Exception as error:
+                reason = missing_package(error) or _cause(error)
+                self._last_error = without_secrets(reason)
+                if is_refusal(error):
+                    return False
+            else:
+                self._is_out = False
+                return True
+        self._is_out = True
+        return False
+
+
+def artifact_location(uri: str, output: str) -> str | None:
+    """Where a database's new experiment keeps files; MLflow would take the current folder, which Ray deletes."""
+    if database := SQLITE.match(uri):
+        return (Path(database[1]).absolute().parent / "mlflow_artifacts").as_uri()
+    is_database = uri.startswith(("postgresql", "mysql", "mssql"))
+    return storage.join(output, "mlflow_artifacts") if is_database else None
+
+
+def store_model(
+    logger: MlflowLogger, model: Model, tracking: TrainTrackingConfig, step: int, *, is_new: bool = True
+) -> dict[str, str]:
+    """Logs a model; returns `registration_error` for the summary if an asked registration fails."""
+    reason = logger.log_segmenter(model.url, model.sha256, step, is_new=is_new)
+    return {"registration_error": reason} if reason and tracking.registered_model else {}
+
+
+def store_again(job: "Job[Any]", step: int) -> dict[str, str]:
+    """`store_model` for a model that an earlier run has finished, and may have failed to log; none is there twice."""
+    is_asked = tracking_uri(job.config.tracking) or job.config.tracking.registered_model
+    if not is_asked and not storage.exists(storage.join(job.output.url, OWN_STORE)):
+        return {}
+    model, logger = Model.open(job.output.url, has_served=True), MlflowLogger.start(job)
+    result = store_model(logger, model, job.config.tracking, step, is_new=False)
+    logger.finish("FINISHED")
+    return result
+
+
+def link_scored(logger: MlflowLogger, job: "Job[EvaluateConfig]") -> None:
+    """Names what evaluate scores: a model, or a dataset of masks and the model that made them."""
+    masks_url = job.config.masks
+    if job.model is not None:
+        logger.use_model(job.model.sha256)
+    elif masks_url is not None and (masks := Dataset.found(masks_url)):
+        logger.log_dataset(masks.url, masks.table(), context="evaluation")
+        logger.use_model(str(masks.record.text("model_sha256")))
+
+
+def _cause(error: BaseException) -> str:
+    """The system's own words for a failed connection, which MLflow wraps several times; else the error's first line."""
+    for inner in causes_of(error):
+        if isinstance(inner, OSError) and isinstance(inner.strerror, str):
+            return f"{inner.strerror}: {inner.filename}" if inner.filename else inner.strerror
+    return f"{type(error).__name__}: {first_line(error)}"

@@ -1,0 +1,165 @@
+"""Models by name: `builtin`, or in an MLflow server models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID.
+
+What a name means is asked once, where the command starts. The segmenter is then copied into the output, which every
+worker reads anyway: workers need no MLflow and no download, and the output keeps what it was made by when the name
+moves on.
+"""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeGuard
+
+from gwm.common.console import say_once, without_secrets
+from gwm.common.errors import GwmError
+from gwm.config import (
+    ExportConfig,
+    TrackingConfig,
+)
+from gwm.formats.dataset import Dataset
+from gwm.formats.record import read_record
+from gwm.io import storage
+from gwm_model.config import CONFIG_FILE, WEIGHTS_FILE
+from gwm_model.errors import first_line
+
+if TYPE_CHECKING:
+    from gwm.tracking.mlflow_models import FoundModel
+
+PREFIX, BUILTIN = "models:/", "builtin"
+COPIES = "models"
+"""In an output: the segmenters that were copied into it, by name and version."""
+FILES = (WEIGHTS_FILE, "dataset.json", CONFIG_FILE)
+"""Of a segmenter; the last marks it as whole. dataset.json has the values of its training, if it is there."""
+
+
+def tracking_uri(tracking: TrackingConfig) -> str | None:
+    """The address of MLflow that the user has given, by option or by variable."""
+    return tracking.uri or os.environ.get("MLFLOW_TRACKING_URI")
+
+
+def is_registered(model: str | None) -> TypeGuard[str]:
+    """Whether a model is given by its name in an MLflow server."""
+    return model is not None and model.startswith(PREFIX)
+
+
+def is_builtin(model: str | None) -> bool:
+    """Whether a model's name means the built-in one; a folder of that name comes first."""
+    return model == BUILTIN and not Path(BUILTIN).is_dir()
+
+
+def is_named(model: str | None) -> TypeGuard[str]:
+    """Whether a model is given by a name, and not by its path."""
+    return is_registered(model) or is_builtin(model)
+
+
+def is_unfinished(model: str) -> bool:
+    """Whether a folder holds a training that has not written its model yet."""
+    if storage.exists(storage.join(model, CONFIG_FILE)):
+        return False
+    return (record := read_record(model)) is not None and record.kind == "model" and "flow" in record.values
+
+
+def _checkpoint_copy(training: str, output: str) -> str:
+    """The newest checkpoint of a training as a model. An output that was begun with an older one goes on with that."""
+    from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, segmenter_of, step_of  # it imports torch
+    from gwm.formats.model import write_segmenter
+
+    checkpoint, _ = Checkpoints(storage.join(training, CHECKPOINTS)).newest()
+    if checkpoint is None:
+        raise GwmError(
+            f"The training in {training} is unfinished, and has no checkpoint yet: run the same gwm train command to "
+            "continue it."
+        )
+    start = f"checkpoint-{Dataset.read(training, kind='model').record.fingerprint[:8]}-step-"
+    begun = read_record(output)
+    used = ((begun and begun.text("model")) or "").rpartition("/")[2]
+    name = used if used.startswith(start) else f"{start}{step_of(checkpoint.name)}"
+    copy = storage.join(storage.absolute(output), COPIES, name)
+    if not storage.exists(storage.join(copy, CONFIG_FILE)):
+        write_segmenter(segmenter_of(training, checkpoint), copy)
+    say_once(
+        f"gwm: the training in {training} is unfinished, so its checkpoint of step {name.removeprefix(start)} is used."
+    )
+    return copy
+
+
+def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
+    """The folder of a model. One that is given by its name, or is still in training, is copied into `output` once."""
+    if is_builtin(model):
+        return _builtin_copy(storage.join(storage.absolute(output), COPIES, BUILTIN))
+    if not is_registered(model):
+        return _checkpoint_copy(model, output) if is_unfinished(model) else model
+    from gwm.tracking.mlflow_models import download_segmenter
+
+    found, server = _find(model, tracking)
+    copy = storage.join(storage.absolute(output), COPIES, found.name)
+    if not storage.exists(storage.join(copy, CONFIG_FILE)):
+        with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+            with _explained(model, server):
+                folder = download_segmenter(found, server, Path(temporary))
+            copy_segmenter(str(folder), copy)
+    return copy
+
+
+def lasting_name(model: str, tracking: TrackingConfig) -> str:
+    """models:/NAME/VERSION or models:/MODEL_ID: what a name means now, and goes on meaning."""
+    return f"{PREFIX}{_find(model, tracking)[0].name}"
+
+
+@contextmanager
+def with_model_at_hand(config: ExportConfig) -> Iterator[ExportConfig]:
+    """The configuration with a temporary copy of a model that was given by its name."""
+    if config.model is None or not (is_named(config.model) or is_unfinished(config.model)):
+        yield config
+        return
+    with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
+        yield replace(config, model=model_folder(config.model, TrackingConfig(), temporary))
+
+
+def copy_segmenter(url: str, to: str) -> str:
+    """Copies a segmenter's files and nothing else of its folder; returns `to`."""
+    for name in FILES:
+        source = storage.join(url, name)
+        if name in (WEIGHTS_FILE, CONFIG_FILE) or storage.exists(source):
+            storage.write_bytes(storage.join(to, name), storage.read_bytes(source))
+    return to
+
+
+def _builtin_copy(url: str) -> str:
+    from gwm.formats.model import builtin_segmenter, write_segmenter  # it loads the codecs
+
+    if not storage.exists(storage.join(url, CONFIG_FILE)):
+        write_segmenter(builtin_segmenter(), url)
+    return url
+
+
+def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
+    """The model of a name, and the server that knows it."""
+    from gwm.tracking.mlflow_models import find_model
+
+    server = tracking_uri(tracking)
+    if server in (None, "", "none"):
+        raise GwmError(
+            f"{model} is a name in MLflow's model registry: give the server's address with tracking.uri= or "
+            "MLFLOW_TRACKING_URI."
+        )
+    with _explained(model, server):
+        return find_model(model, server), server
+
+
+@contextmanager
+def _explained(model: str, server: str) -> Iterator[None]:
+    """What MLflow raises, as the user's sentence."""
+    from gwm.tracking.mlflow_run import tracking_at
+
+    try:
+        with tracking_at(server):
+            yield
+    except GwmError:
+        raise
+    except Exception as error:
+        name, place, reason = map(without_secrets, (model, server, first_line(error)))
+        raise GwmError(f"{name} cannot be fetched from MLflow at {place}: {reason}.") from error
