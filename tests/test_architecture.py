@@ -28,17 +28,15 @@ MAX_MODULE_LINES, MAX_MODULES_OF_A_FOLDER = 500, 12
 """Beyond these, ask whether it still has one job. If so, list it below; if not, split it by meaning."""
 REVIEWED = {
     GWM / "config.py": "all options, and nothing else",
-    GWM / "datasets": "one module for each thing that an output holds",
-    GWM / "export": "one module for each family of formats",
-    PROJECT / "gwm_model/networks": "one module for each network or part of one",
-    GWM / "common": "small helpers that know nothing of jobs",
+    GWM / "engine": "a job at work, from its stages to its devices",
+    GWM / "extras/export": "one module for each family of formats",
+    GWM / "formats": "one module for each thing that an output holds",
     GWM / "inputs": "one module for each way in which inputs are stored or named",
-    GWM / "media": "finding, reading and writing images and videos",
     GWM / "training": "the training job, from its batches to its validation",
-    GWM / "runtime": "a job at work",
-    GWM / "masks": "the stages of batch inference, and the files that they write",
+    PROJECT / "gwm_model/networks": "one module for each network or part of one",
 }
 MAX_FUNCTION_LINES = 60
+MAX_ENTRIES_OF_GWM = 18
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -67,14 +65,22 @@ def test_folders_stay_small() -> None:
     assert {folder for folder, count in modules.items() if count > MAX_MODULES_OF_A_FOLDER} <= REVIEWED.keys()
 
 
+def test_the_package_can_be_taken_in_at_a_glance() -> None:
+    entries = {path.relative_to(GWM).parts[0] for path in GWM.rglob("*.py")} - {"__init__.py", "__main__.py"}
+    assert len(entries) <= MAX_ENTRIES_OF_GWM
+
+
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_is_one_function_of_its_module(command: str) -> None:
-    assert command in dict(functions(GWM / "commands" / f"{command}.py"))
+    folder = "extras/evaluate" if command == "evaluate" else "commands"
+    assert command in dict(functions(GWM / folder / f"{command}.py"))
 
 
-@pytest.mark.parametrize("folder", ["flow", "training", "masks", "runtime"])
-def test_the_three_jobs_and_the_runtime_do_not_mention_students(folder: str) -> None:
-    assert not [path.name for path in (GWM / folder).rglob("*.py") if "student" in path.read_text().lower()]
+@pytest.mark.parametrize("folder", ["flow", "training", "masks", "engine", "tracking"])
+def test_the_three_jobs_and_the_engine_do_not_mention_students(folder: str) -> None:
+    modules = list((GWM / folder).rglob("*.py"))
+    assert modules
+    assert not [path.name for path in modules if "student" in path.read_text().lower()]
 
 
 def test_public_names_are_sorted_and_importable() -> None:
@@ -122,7 +128,7 @@ def test_stages_and_their_records_work_without_ray_and_mlflow() -> None:
     modules = [
         *module_names("flow"),
         *module_names("masks"),
-        *module_names("evaluation"),
+        *module_names("evaluate"),
         "gwm.formats.flow_record",
         "gwm.config",
         "gwm.io.storage",
@@ -145,8 +151,16 @@ def test_commands_import_no_library_that_they_may_not_need() -> None:
         "import gwm.commands.prepare, gwm.commands.train, gwm.commands.segment, gwm.extras.evaluate.evaluate"
     )
     assert run_with_blocked({"torchvision", "timm", "scipy", "mlflow"}, pages) == ""
-    around = ("flow.plan_clips", "flow.decode_clip", "flow.write_flow_shard", "masks.job", "export.export")
-    imports = "\n".join(f"import gwm.{module}" for module in (*around, "recordings.students.predictors"))
+    around = (
+        "flow.plan_clips",
+        "flow.decode_clip",
+        "flow.write_flow_shard",
+        "masks.job",
+        "extras.export.export",
+    )
+    imports = "\n".join(
+        f"import gwm.{module}" for module in (*around, "extras.recordings.students.predictors")
+    )
     assert run_with_blocked({"torch", "scipy", "mlflow"}, imports) == ""
 
 

@@ -30,14 +30,14 @@ PAGES = {name: command.help for name, command in GROUP.commands.items()}
 EXAMPLES = re.findall(r"^  gwm (.+?)(?:   .*)?$", "\n".join(PAGES.values()), re.MULTILINE)
 ADVICE = {name: re.findall(r"^  (\w+=\S+)", page, re.MULTILINE) for name, page in PAGES.items()}
 TRIED_ELSEWHERE = {
-    "model=START": "test_adapt.py",
-    "examples=FOLDER": "test_examples.py",
-    "initial_model=MODEL": "test_train.py",
+    "model=START": "extras/adapt/test_adapt.py",
+    "examples=FOLDER": "extras/adapt/test_examples.py",
+    "initial_model=MODEL": "commands/test_train.py",
     "validation=FOLDER": "training/test_new_scenes.py",
     "min_object_score=0.6": "training/test_new_scenes.py",
     "precision=float32": "test_one_inference_path.py",
-    "max_bytes=100000000": "test_serve.py",
-    "max_requests=64": "test_serve.py",
+    "max_bytes=100000000": "extras/serve/test_serve.py",
+    "max_requests=64": "extras/serve/test_serve.py",
 }
 RELEASED = PROJECT / "tests" / "released"
 

@@ -24,7 +24,7 @@ from gwm_model.flow import shots
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.segmenter import Segmenter
 from tests.pipeline.conftest import StagesOfSegment
-from tests.pipeline.evaluation.test_score_sequence import score
+from tests.pipeline.extras.evaluate.test_score_sequence import score
 from tests.pretended_gpu import pretended_gpu
 from tests.untrained import with_edges
 

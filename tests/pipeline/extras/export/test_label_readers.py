@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.pipeline.export.test_labels import FAR, NEAR, Masks, drawn, row_of
+from tests.pipeline.extras.export.test_labels import FAR, NEAR, Masks, drawn, row_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("label_readers")]
 
-GUIDE = Path(__file__).parents[3] / "infra" / "guides" / "export.md"
+GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
 READERS = ("datumaro>=1.13", "label-studio-sdk>=2.1", "supervision>=0.34")
 NAMES = ("a.jpg", 'Kühe & <"Kälber"> 100%.jpg', "images/a.jpg")
 AREAS = [120, 200]

@@ -13,7 +13,7 @@ from gwm.common.errors import GwmError
 from gwm.formats.masks import decode_mask
 from tests.pipeline.test_guides import BLOCKS
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[3]
 MODEL = TESTS / "released-ff6732b/model"
 DUCK, CUP = (TESTS / "released/photos" / name for name in ("duck.jpg", "cup.jpg"))
 

@@ -119,7 +119,7 @@ def test_an_export_finds_the_images_that_moved_with_the_masks(project: Path, run
 def test_a_model_knows_the_images_it_was_trained_on_in_another_place(
     dinov2_weights: str, tmp_path: Path
 ) -> None:
-    shutil.copytree(Path(__file__).parents[1] / "released/photos", tmp_path / "first/in")
+    shutil.copytree(Path(__file__).parents[2] / "released/photos", tmp_path / "first/in")
 
     def adapted(images: str, model: str) -> dict[str, Any]:
         small = ["segmenter.height_px=56", "segmenter.width_px=84", "report.num_samples=0"]

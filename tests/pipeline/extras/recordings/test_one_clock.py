@@ -17,8 +17,8 @@ from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.dataset import Dataset
 from gwm.media.ffmpeg.clock import Clock
 from gwm.media.video import probe
+from tests.pipeline.extras.recordings.test_long_videos import SCENERY, seen, segment  # noqa: F401
 from tests.pipeline.media.test_frame_times import record
-from tests.pipeline.test_long_videos import SCENERY, seen, segment  # noqa: F401
 
 pytestmark = pytest.mark.filterwarnings("ignore:__array__:DeprecationWarning")
 TICKS = [0, 1, 2, 3, 100, 101, 102, 103, 113, 123, 133, 134]

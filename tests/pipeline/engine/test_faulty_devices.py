@@ -29,7 +29,7 @@ from tests.few_workers import words_of
 
 SCRIPT = """
 import sys, ray
-from tests.pipeline.runtime.test_faulty_devices import run
+from tests.pipeline.engine.test_faulty_devices import run
 ray.init(address="local", num_cpus=3, num_gpus=2, include_dashboard=False, log_to_driver=False)
 run(sys.argv[1:])
 """

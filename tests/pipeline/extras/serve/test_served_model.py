@@ -28,7 +28,7 @@ from gwm_model.config import BackboneConfig, RefineConfig, SegmenterConfig
 from gwm_model.networks.segmenter import build_segmenter
 from tests.pipeline.conftest import pass_stages
 
-PROJECT = Path(__file__).parents[3]
+PROJECT = Path(__file__).parents[4]
 
 
 @pytest.fixture

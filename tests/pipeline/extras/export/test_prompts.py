@@ -19,7 +19,7 @@ from gwm.extras.export.export import export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
 
-GUIDE = Path(__file__).parents[3] / "infra" / "guides" / "export.md"
+GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
 SIZE = 60, 80
 
 

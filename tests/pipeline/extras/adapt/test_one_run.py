@@ -145,7 +145,7 @@ def test_jobs_inside_a_command_get_its_device_and_placement() -> None:
     assert {(each.device, each.placement.address) for each in (prepare, train)} == {("cuda", "head:6379")}
 
 
-MERGING_MODEL = Path(__file__).parents[1] / "released/model"
+MERGING_MODEL = Path(__file__).parents[3] / "released/model"
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def photos(folder: Path, dinov2_weights: str) -> None:
     """Two photographs in place of the video."""
     Path("in/clip.mp4").unlink()
     for name in ("apple", "duck"):
-        shutil.copy(Path(__file__).parents[1] / f"released/photos/{name}.jpg", "in")
+        shutil.copy(Path(__file__).parents[3] / f"released/photos/{name}.jpg", "in")
 
 
 def test_an_output_of_another_model_is_refused_before_one_is_learned_for_it(

@@ -11,8 +11,8 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE
-from tests.pipeline.export.test_label_readers import pytestmark, python  # noqa: F401
-from tests.pipeline.test_tracks import OBJECTS, hide_and_seek, seen, segment  # noqa: F401
+from tests.pipeline.extras.export.test_label_readers import pytestmark, python  # noqa: F401
+from tests.pipeline.extras.recordings.test_tracks import OBJECTS, hide_and_seek, seen, segment  # noqa: F401
 
 READ = """
 import json, datumaro, trackeval

@@ -361,7 +361,7 @@ def test_tables_say_when_and_where(monkeypatch):
 
 
 def test_an_output_without_times_gets_them_from_its_videos(tmp_path):
-    released = Path(__file__).parents[1] / "released-b34fb3d" / "recordings"
+    released = Path(__file__).parents[3] / "released-b34fb3d" / "recordings"
     shutil.copytree(released, tmp_path, dirs_exist_ok=True)
     found = exported("tracks.csv", "images=videos")
     times_s = [float(row["time_s"]) for row in found if row["video"] == "sound.mp4"]

@@ -105,7 +105,7 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """Two small scenes, a few steps and few workers."""
     values = tmp_path / "conf"
     values.mkdir()
-    for path in (Path(__file__).parents[2] / VALUES).iterdir():
+    for path in (Path(__file__).parents[4] / VALUES).iterdir():
         (values / path.name).write_text(path.read_text())
     (values / "train.yaml").write_text(
         "segmenter: {architecture: unet, hidden_channels: 8, height_px: 32, width_px: 48}\n"

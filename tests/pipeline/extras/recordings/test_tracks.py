@@ -23,7 +23,16 @@ from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.resume.verify import verify
 from gwm_model.extras.tracks import teaching
-from tests.pipeline.test_long_videos import SCENERY, SIZE, files_of, mask_of, rows, seen, segment, shard_bytes  # noqa: F401
+from tests.pipeline.extras.recordings.test_long_videos import (  # noqa: F401
+    SCENERY,
+    SIZE,
+    files_of,
+    mask_of,
+    rows,
+    seen,
+    segment,
+    shard_bytes,
+)
 
 OBJECTS = "write_objects=true"
 
