@@ -1,1 +1,1 @@
-"""The command line: places and values, help, dry runs, jobs on a cluster, completion."""
+"""The command line: argument parsing, help, dry runs, status, cluster submission and shell completion."""

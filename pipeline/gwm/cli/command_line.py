@@ -1,7 +1,4 @@
-"""Turns a command line into a configuration, or into a sentence about what is wrong with it.
-
-The usual mistakes with IN and OUT are found here, before anything is written.
-"""
+"""Parses a command line into a config, and rejects common mistakes with IN and OUT before anything is written."""
 
 import posixpath
 from collections.abc import Sequence
@@ -23,7 +20,7 @@ from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
 
 MEDIA_COMMANDS = ("prepare", "adapt", "segment")
-"""Commands that read the user's own photographs and videos."""
+"""Commands that read the user's own images and videos."""
 MEDIA_SUFFIXES = tuple(IMAGE_SUFFIXES | VIDEO_SUFFIXES)
 FILES_LOOKED_AT = 1000
 LINES_TRIED = 5
@@ -31,9 +28,9 @@ LINE_SHOWN = 40
 
 
 def read_command_line(command: str, path: str | None, words: Sequence[str], *, is_here: bool = True) -> Any:
-    """The configuration that a file and words give; an output without a name gets one, which is printed.
+    """Returns the config that a file and the arguments give. If no output is named, derives and prints one.
 
-    Raises GwmError for mistakes. Those that only files show are found where the command runs, and so with `is_here`.
+    Raises GwmError for mistakes. Checks that read files run only if `is_here`: the command will run on this machine.
     """
     words = with_keys(command, words)
     values = merged_values(CONFIGS[command], path, words)
@@ -57,14 +54,14 @@ def read_command_line(command: str, path: str | None, words: Sequence[str], *, i
 
 
 def _ending(command: str, values: dict[str, Any]) -> str:
-    """The text that the output's name adds to that of the input."""
+    """Returns the suffix that is added to the input's name to make the default output name."""
     if command == "export":
         return FORMATS.get(values["format"], f"-{values['format']}")
     return f"-{RESULTS[command]}"
 
 
 def _format_of(output: str, *, has_masks: bool) -> str:
-    """The format that a file's suffix or a table's name tells; a folder made of masks has cut-outs."""
+    """Infers the export format from the output's suffix or table name. Masks exported to a folder become cut-outs."""
     stem, suffix = posixpath.splitext(output.lower())
     found = next((name for name, ending in FORMATS.items() if ending == suffix), None)
     if suffix in (".csv", ".parquet"):
@@ -96,7 +93,7 @@ def _refuse_mistakes(command: str, config: Any) -> None:
 
 
 def _is_input(command: str, place: str) -> bool:
-    """Whether the command could read this place as its input."""
+    """Whether the command could read this path or URL as its input."""
     kind = kind_of(place)
     if command not in MEDIA_COMMANDS:
         return kind == "flow" if command == "train" else kind is not None
@@ -107,7 +104,7 @@ def _is_input(command: str, place: str) -> bool:
 
 
 def _refuse_input(source: str, limits: DecodeLimits) -> None:
-    """GwmError for results of gwm, and for a text file that is no list."""
+    """Raises GwmError if the input is an output of gwm, or a text file that is not a list of inputs."""
     if not is_web(source) and storage.is_folder(source) and kind_of(source) is not None:
         raise GwmError(
             f"{source} was made by gwm and is an output, not an input: give the original images or videos."
@@ -129,7 +126,7 @@ def _is_there(url: str) -> bool:
 
 
 def _refuse_output(source: str, output: str, better: str) -> None:
-    """GwmError for an output that is the input, or a file."""
+    """Raises GwmError if the output is the input itself, or is a file rather than a folder."""
     if storage.absolute(output) == storage.absolute(source):
         raise GwmError(f"{output} is both input and output: name a new folder, such as {better}.")
     is_file = storage.exists(output) and not storage.is_folder(output)
@@ -140,7 +137,7 @@ def _refuse_output(source: str, output: str, better: str) -> None:
 
 
 def _refuse_mixture(source: str, output: str, better: str) -> None:
-    """GwmError where the next run would read results as inputs, or results could replace the user's files."""
+    """Raises GwmError if the next run would read results as inputs, or if results could overwrite the user's files."""
     is_input = matched_by(source)
     if any(is_input(storage.join(output, f"x{suffix}")) for suffix in (".png", ".mp4")):
         raise GwmError(

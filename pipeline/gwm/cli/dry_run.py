@@ -1,6 +1,6 @@
-"""What a command would do, found out cheaply: inputs are listed, a few videos are opened, and nothing is written.
+"""`--dry-run`: estimates a command's work by listing its inputs and opening a few videos. Nothing is written.
 
-How long it takes is said where an earlier run into the same output left its rate.
+The estimate includes a duration if an earlier run into the same output recorded its rate.
 """
 
 import sys
@@ -42,13 +42,12 @@ VIDEOS_OPENED = 8
 
 
 def describe(config: object) -> dict[str, Any]:
-    """Inputs found, what is done of them and what is left, for any configuration that runs on Ray."""
+    """Returns a job's plan: the inputs that were found, and how much work is done and how much remains."""
     if isinstance(config, PrepareConfig | AdaptConfig | SegmentConfig | TrainConfig):
         needs_no_gpu = isinstance(config, PrepareConfig) and not config.estimate_flow.has_network
         if is_one_machine(ClusterPlacement(address=config.placement.address)):
-            with_devices(
-                replace(config, device="cpu") if needs_no_gpu else config
-            )  # refuses what cannot be placed
+            # Raises GwmError if the job cannot be placed.
+            with_devices(replace(config, device="cpu") if needs_no_gpu else config)
     match config:
         case PrepareConfig():
             return _prepare(config)
@@ -64,7 +63,7 @@ def describe(config: object) -> dict[str, Any]:
 
 
 def _prepare(config: PrepareConfig) -> dict[str, Any]:
-    """Also about how many frames get flow, by some of the videos, and which fraction of them training reads."""
+    """Returns the plan of `gwm prepare`, with a sampled estimate of its frames and the fraction that training reads."""
     some = Spread[Source](VIDEOS_OPENED)
 
     def noted() -> Iterator[Source]:
@@ -88,7 +87,7 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
 
 
 def _num_frames(source: Source, decode: DecodeConfig) -> float:
-    """The frames that an input gives; of an archive, by some of its videos."""
+    """Returns the number of frames of an input that get flow. For an archive, it is estimated from a few videos."""
     if source.kind == "archive":
         videos = [
             member
@@ -153,7 +152,7 @@ def _evaluate(config: EvaluateConfig) -> dict[str, Any]:
 
 
 def _shards(output: str, sources: Iterable[Source], chunk_images: int = 1) -> dict[str, Any]:
-    """Sources by kind and their bytes; the units that are done, and from an earlier run's count what is left."""
+    """Counts the sources by kind, their bytes and the finished units; estimates what remains from an earlier run."""
     kinds: Counter[str] = Counter()
     num_bytes = 0
     for source in sources:

@@ -13,11 +13,11 @@ from gwm.config import ExportConfig
 
 
 def segment(images: str | Path, output: str | Path | None = None, **values: Any) -> dict[str, Any]:
-    """Writes the masks of photographs and videos as `gwm segment` does, and returns its summary.
+    """Segments images and videos as `gwm segment` does, and returns its summary.
 
     `values` are the command's options: `model="masks/model"`, `cutouts=True`, `decode={"timeout_s": 60}`.
-    Raises GwmError where the command ends with an error message. The caller's settings of torch and of Ray Data stay as
-    they were; a Ray that this starts goes on running.
+    Raises GwmError where the command ends with an error message. The caller's torch and Ray Data settings are
+    preserved. If this call starts Ray, Ray keeps running afterwards.
     """
     paths = {"images": images} if output is None else {"images": images, "output": output}
     config = read_command_line("segment", None, [*as_overrides(paths | values)])
@@ -28,12 +28,12 @@ def segment(images: str | Path, output: str | Path | None = None, **values: Any)
 
 
 def events(output: str | Path, **values: Any) -> pa.Table:
-    """The table of `gwm export OUTPUT events.csv`; `values` are its options, as `events={"max_pause_s": 5}`."""
+    """Returns the table of `gwm export OUTPUT events.csv`. `values` are its options: `events={"max_pause_s": 5}`."""
     return _table("events", output, values)
 
 
 def tracks(output: str | Path, **values: Any) -> pa.Table:
-    """The table of `gwm export OUTPUT tracks.csv`; `values` are its options, as `hidden=True`."""
+    """Returns the table of `gwm export OUTPUT tracks.csv`. `values` are its options, such as `hidden=True`."""
     return _table("tracks", output, values)
 
 

@@ -1,4 +1,4 @@
-"""The help pages above the options: example commands, and the options that most people need.
+"""The text of `--help` that precedes the flags: example commands, and the options that most people need.
 
 `gwm schema` lists all options, and conf/README.md explains the common ones. A page has at most 80 columns, and 30 lines
 for gwm or 45 for a command. test_help_pages.py follows each piece of advice.
@@ -10,7 +10,7 @@ VALUES = "conf/README.md"
 
 
 def values_page() -> Path:
-    """conf/README.md of the checkout, or the copy that a wheel installs, in share/ beside the lib/ with this file."""
+    """Returns the path of conf/README.md in the checkout, or of the copy that a wheel installs under share/gwm/."""
     pages = (folder / name for folder in Path(__file__).parents for name in (VALUES, f"share/gwm/{VALUES}"))
     return next((page for page in pages if page.is_file()), Path(VALUES))
 

@@ -1,7 +1,7 @@
-"""gwm submit: a command as a job of a Ray cluster.
+"""`gwm submit`: runs a command as a job on a Ray cluster.
 
-A job's name is made of what it computes and where it writes, and of the number of the attempt: NAME-1, NAME-2. Ray
-accepts each name once, so two simultaneous submissions start one job.
+A job's ID consists of a hash of its options and output, and of the attempt number: NAME-1, NAME-2. Ray accepts each ID
+only once, so two simultaneous submissions start one job.
 """
 
 import json
@@ -42,12 +42,12 @@ DRIVER_BYTES = 2**30
 No CPU is reserved, because the process mostly waits and the workers use all of them.
 """
 ON_THE_HEAD = {"node:__internal_head__": 0.001}
-"""Ray may put a driver that reserves memory on any machine, and the loss of a spot machine would end the job."""
+"""Pins the driver to the head node. Ray might otherwise put it on a spot machine, whose loss would end the job."""
 SECONDS_TO_STOP = 30
-"""Ray's default of 3 is too short for a command to stop in order."""
+"""How long a stopped job may take to shut down. Ray's default of 3 s is too short for a clean shutdown."""
 SECONDS_BETWEEN_LOOKS, PENDING_S = 3.0, 30.0
 MORE_WORK = ("cutouts", "prune", "retry_quarantined", "write_files")
-"""Options that are no part of a job's name, though a job without them leaves something undone."""
+"""Options that request extra work but do not affect a job's name, so a running job of that name may lack them."""
 
 
 def submit(
@@ -59,9 +59,9 @@ def submit(
     env: Sequence[str] = (),
     wait: bool = False,
 ) -> int:
-    """Starts a command's job, or finds a running one that does the same; returns its exit code with `wait`, or else 0.
+    """Submits a command as a job, unless an identical one is running. Returns its exit code with `wait`, else 0.
 
-    `env` names variables of this process's environment that the job gets too.
+    `env` names the environment variables that are passed on to the job.
     """
     if command not in RESULTS:
         raise GwmError(f"'{command}' cannot be submitted: choose {', '.join(RESULTS)}.")
@@ -84,10 +84,9 @@ def submit(
 
 
 def job_name(command: str, config: Any) -> str:
-    """A name that is equal for submissions that compute the same part of the same into the same output."""
-    if isinstance(
-        config, SegmentConfig
-    ):  # two jobs that cut one video differently would write its frames twice
+    """Returns a name that is equal for submissions with the same fingerprint, `part` and output."""
+    # Two jobs that split one video differently would write its frames twice.
+    if isinstance(config, SegmentConfig):
         defaults = SegmentConfig(images="", output="")
         config = replace(config, **{name: getattr(defaults, name) for name in WORK_SIZES})
     values = {"output": storage.absolute(config.output), "fingerprint": fingerprint(config)}
@@ -103,7 +102,7 @@ def gwm_jobs(client: JobSubmissionClient) -> list[JobDetails]:
 
 
 def job_client(address: str | None) -> JobSubmissionClient:
-    """The job server of a cluster, at the address of its dashboard; GwmError where there is none."""
+    """Returns a client for the job server at a cluster's dashboard URL. Raises GwmError if there is no such server."""
     if address is None or not address.startswith(("http://", "https://")):
         given = "is missing" if address is None else f"cannot be {address}"
         raise GwmError(
@@ -136,7 +135,7 @@ def job_errors(address: str) -> Iterator[None]:
 
 
 def _start(client: JobSubmissionClient, command: str, config: Any, variables: dict[str, str]) -> str:
-    """The submission id of the running job, or of a new one."""
+    """Submits the job unless it is already running, and returns its submission ID."""
     name = job_name(command, config)
     earlier = [
         job_id for job in gwm_jobs(client) if (job_id := str(job.submission_id)).rpartition("-")[0] == name
@@ -167,7 +166,7 @@ def _more_work(config: Any) -> str:
 def _send(
     client: JobSubmissionClient, job_id: str, command: str, config: Any, variables: dict[str, str]
 ) -> None:
-    """Uploads the two packages and one file of values, and starts the command on them."""
+    """Uploads `gwm`, `gwm_model` and the config file to the cluster, and starts the command there."""
     with tempfile.TemporaryDirectory(prefix="gwm-submit-") as folder:
         Path(folder, f"{command}.yaml").write_text(as_yaml(config))
         client.submit_job(
@@ -213,7 +212,7 @@ def _follow(client: JobSubmissionClient, job_id: str, config: Any) -> int:
 
 
 def result_in_words(log: str, config: Any, seconds: float) -> str:
-    """The lines that the job would have printed on a terminal; empty if its log has no summary."""
+    """Returns the final summary that the job would have printed on a terminal, or "" if its log has no summary."""
     for line in reversed(log.splitlines()):
         if line.startswith('{"command": '):
             with suppress(ValueError, GwmError):  # this machine may have no access to the bucket
@@ -225,7 +224,7 @@ def result_in_words(log: str, config: Any, seconds: float) -> str:
 
 
 def _exit_code(job: JobDetails) -> int:
-    """The exit code of an ended job's command; 130 where the job was stopped, and 1 where it never ran."""
+    """Returns a finished job's exit code: its command's, 130 if the job was stopped, or 1 if it ended abnormally."""
     if job.status == JobStatus.STOPPED:
         say(f"gwm: {job.submission_id} was stopped. Submit the same command again to resume.")
         return INTERRUPTED
@@ -237,7 +236,7 @@ def _exit_code(job: JobDetails) -> int:
 
 
 def _refuse_relative_places(config: Any) -> None:
-    """GwmError for a value with a relative path, which other machines cannot find."""
+    """Raises GwmError if an option holds a relative path, which other machines cannot find."""
     for name in PATHS:
         value = getattr(config, name, None)
         if not value or (name.endswith("model") and is_named(value)) or not storage.is_local(value):
@@ -253,7 +252,7 @@ def _refuse_relative_places(config: Any) -> None:
 
 
 def _variables(names: Sequence[str]) -> dict[str, str]:
-    """The named variables of this process's environment."""
+    """Returns the values of the named environment variables. Raises GwmError if one is not set."""
     missing = [name for name in names if name not in os.environ]
     if missing:
         raise GwmError(f"--env {missing[0]}: there is no such variable in the environment.")

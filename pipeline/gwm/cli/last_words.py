@@ -1,6 +1,6 @@
-"""Prints the result of a command: on a terminal three lines, of which the last one says what to open or type next.
+"""Prints a command's final summary: three lines on a terminal, or else one line of JSON.
 
-Elsewhere the result is one line of JSON, which has the last line as `next`.
+The third line, which is `next` in the JSON, says what to open or type next.
 """
 
 import json
@@ -38,7 +38,7 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
 
 
 def is_partial(summary: Summary) -> bool:
-    """Whether a command has ended with something undone, so that it exits with 2."""
+    """Whether a command left some work undone, so that it exits with 2."""
     undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
     return bool(undone or summary.get("registration_error"))
 
@@ -50,7 +50,7 @@ def show_plan(plan: Summary) -> None:
 
 
 def result_lines(summary: Summary, source: str, output: str, seconds: float) -> tuple[str, str, str]:
-    """The three lines on a terminal: the result, the failures, and the next step."""
+    """Returns the three lines of the final summary on a terminal: the result, the failures, and the next step."""
     units = summary.get("units", {})
     is_old = units.get("skipped") and not units["done"]
     took = "by an earlier run" if is_old else f"in {duration(seconds)}"
@@ -64,7 +64,7 @@ def result_lines(summary: Summary, source: str, output: str, seconds: float) -> 
 
 
 def next_step(summary: Summary, source: str, output: str) -> str:
-    """The next command, or the file to open."""
+    """Returns the suggested next step: a command to run, or a file to open."""
     match summary["command"]:
         case "prepare" if summary["dataset"]["num_rows"]:
             return _command("train", output, beside(output, "-model"))
@@ -115,7 +115,7 @@ def _what_was_done(summary: Summary, source: str) -> str:
 
 
 def _things(num_rows: int, num_photographs: int, num_videos: int, without: int = 0, **_: int) -> str:
-    """`1,000 images and 2 videos (90 frames)`; rows `without` a mask are first taken from the still images."""
+    """Formats counts as `1,000 images and 2 videos (90 frames)`. Rows `without` a mask come off the images first."""
     num_rows -= without
     num_photographs -= min(without, num_photographs)
     found = [counted(num_photographs, "image")] if num_photographs else []
@@ -125,7 +125,7 @@ def _things(num_rows: int, num_photographs: int, num_videos: int, without: int =
 
 
 def _problems(summary: Summary, output: str) -> list[str]:
-    """A sentence for each thing that went wrong."""
+    """Returns a message for each thing that went wrong."""
     sentences = _failed(summary, output)
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
         sentences.append(f"{counted(untrusted, 'video')} cannot be trusted: export videos.csv to see why.")
@@ -144,11 +144,9 @@ def _failed(summary: Summary, output: str) -> list[str]:
 
 
 def _failures(summary: Summary, output: str) -> str:
-    """The number of failures with the place of their reasons, or of inputs that are gone; empty if there are none."""
-    units, overlays = (
-        summary.get("units", {}),
-        [summary.get(name, {}) for name in ("overlays", "cutouts", "tracks")],
-    )
+    """Returns a message that counts failures and says where their reasons are, or counts missing inputs; else ""."""
+    units = summary.get("units", {})
+    overlays = [summary.get(name, {}) for name in ("overlays", "cutouts", "tracks")]
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
     failed += sum(each.get("failed", 0) - each.get("quarantined", 0) for each in overlays)
     left_out = {
@@ -184,7 +182,7 @@ def _failures(summary: Summary, output: str) -> str:
 
 
 def _how_it_went(summary: Summary, output: str) -> str:
-    """Where nothing went wrong: the lowest scores, or the place of the results."""
+    """Returns the summary's second line when nothing failed: scores if there are any, or where the results are."""
     if "examples" in summary:
         from gwm.formats.model import expectation  # it loads the codecs
 

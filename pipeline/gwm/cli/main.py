@@ -1,8 +1,7 @@
 """The command line: `gwm COMMAND IN OUT key=value …`.
 
-Heavy libraries are imported by the command that needs them, so that help and a misspelt word answer at once.
-Exit codes: 0 all done; 1 an error, one sentence on stderr; 2 done, but something is in quarantine;
-130 interrupted.
+Heavy libraries are imported by the command that needs them, so that help and usage errors appear at once.
+Exit codes: 0 all done; 1 an error, with a message on stderr; 2 done, but something is in quarantine; 130 interrupted.
 """
 
 import logging
@@ -23,7 +22,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from gwm.cli import help_pages
 from gwm.cli.schema import CONFIGS, complete_command, complete_word, see_equals_sign
-from gwm.common.console import end_waiting, getting_ready, print_result, say
+from gwm.common.console import end_waiting, getting_ready, print_result, say, version
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, causes_of
 from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
@@ -53,7 +52,7 @@ Address = Annotated[
 
 
 class _Command(TyperCommand):
-    """A command whose help begins with what to type."""
+    """A command whose help shows its page from `help_pages` and then its flags, without typer's usage line."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(f"{self.help}\n")
@@ -61,7 +60,7 @@ class _Command(TyperCommand):
 
 
 class _Group(TyperGroup):
-    """The same for gwm itself; its text also lists the commands, in their order of use."""
+    """The top-level command, whose help shows `help_pages.GWM` and then its flags, without typer's usage line."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(f"{self.help}\n")
@@ -69,7 +68,7 @@ class _Group(TyperGroup):
         formatter.write(help_pages.MORE)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Nothing is left to list."""
+        """Prints nothing, because the help text already lists the commands in their order of use."""
 
 
 app = typer.Typer(
@@ -82,10 +81,8 @@ def options(
     context: typer.Context,
     show_version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
 ) -> int:
-    """The version, or the help text."""
+    """Prints the version, or the help text if no command is given."""
     if show_version:
-        from gwm.common.console import version
-
         print_result(f"gwm {version()}\n")
     elif context.invoked_subcommand is None:
         print_result(context.get_help() + "\n")
@@ -93,7 +90,7 @@ def options(
 
 
 def _config_command(name: str) -> Callable[..., int]:
-    """The command `gwm NAME`, which reads a config and calls the function of that name."""
+    """Returns the handler of `gwm NAME`, which reads a config and calls the function of that name."""
 
     def command(
         words: Words = None,
@@ -113,13 +110,13 @@ for _name in ("segment", "adapt", "prepare", "train", "evaluate"):
 
 @app.command(cls=_Command, help=help_pages.EXPORT)
 def export(words: Words = None, debug: Debug = False) -> int:
-    """Masks, flow or a model in a format of other tools."""
+    """Converts masks, flow or a model into the format of another tool."""
     return _guarded(partial(_run_command, "export", words or [], None, False, False), debug)
 
 
 @app.command(cls=_Command, help=help_pages.SERVE)
 def serve(values: Words = None, debug: Debug = False) -> int:
-    """A model behind HTTP."""
+    """Serves a model over HTTP."""
 
     def run() -> int:
         from gwm.common.load_config import load_config
@@ -137,7 +134,7 @@ def serve(values: Words = None, debug: Debug = False) -> int:
 
 @app.command(cls=_Command, help=help_pages.REVIEW)
 def review(values: Words = None, debug: Debug = False) -> int:
-    """A page on which masks become examples."""
+    """Serves a page on which the user corrects masks and saves them as training examples."""
 
     def run() -> int:
         from gwm.common.load_config import load_config
@@ -168,7 +165,7 @@ def demo(
     ] = None,
     debug: Debug = False,
 ) -> int:
-    """Everything on sample videos."""
+    """Runs the whole pipeline on rendered videos, or on the user's."""
 
     def run() -> int:
         keep_ray_to_this_machine(None)
@@ -185,7 +182,7 @@ def status(
     address: Address = None,
     debug: Debug = False,
 ) -> int:
-    """How far outputs are, or the jobs of a cluster."""
+    """Shows the progress of outputs, or the jobs of a cluster."""
 
     def run() -> int:
         from gwm.cli.status import show_jobs, show_outputs
@@ -214,7 +211,7 @@ def submit(
     ] = None,
     debug: Debug = False,
 ) -> int:
-    """A command as a job."""
+    """Runs a command as a job on a Ray cluster."""
 
     def run() -> int:
         from gwm.cli.jobs import submit as send
@@ -232,10 +229,7 @@ def verify(
     ] = False,
     debug: Debug = False,
 ) -> int:
-    """Every shard is read and compared with the ledger.
-
-    Where all is well, and with --repair, the ledger is written anew, with shards that it did not list.
-    """
+    """Checks every shard against the manifest; if all is well, or with --repair, rebuilds it with unlisted shards."""
 
     def run() -> int:
         from gwm.resume.verify import verify as check
@@ -247,7 +241,7 @@ def verify(
 
 @app.command(cls=_Command, help=help_pages.SCHEMA)
 def schema(command: Command, debug: Debug = False) -> int:
-    """The JSON Schema of a command's config."""
+    """Prints the JSON Schema of a command's config."""
 
     def run() -> int:
         from gwm.cli.schema import schema_json
@@ -313,19 +307,19 @@ def _run_and_show(command: Callable[[], Mapping[str, Any]], source: str, output:
 
     Only the result goes to stdout, where programs read it. Ray would print its warnings there.
     """
-    from gwm.cli.last_words import show_result
+    from gwm.cli.last_words import is_partial, show_result
 
     began = time.monotonic()
     with getting_ready(), redirect_stdout(sys.stderr):
         summary = command()
     show_result(summary, source, output, time.monotonic() - began)
-    return _exit_code(summary)
+    return PARTIAL if is_partial(summary) else DONE
 
 
 def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
-    """The function that does a command's work; its libraries take seconds to import.
+    """Imports and returns the function that implements a command, whose libraries take seconds to import.
 
-    Some of them abort with a long report when an exception comes in between: an interrupt ends the process at once.
+    An interrupt during the import exits at once, because an exception makes some libraries abort with a long report.
     """
     module = f"commands.{name}" if name in JOBS else f"extras.{name}.{name}"
     before = {number: signal.signal(number, _leave) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -338,7 +332,7 @@ def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
 
 
 def _guarded(command: Callable[[], int], debug: bool) -> int:
-    """The command's exit code; an error becomes one sentence, and a traceback only with --debug."""
+    """Runs a command and returns its exit code. Prints an error as one line, with a traceback only under --debug."""
     try:
         return command()
     except KeyboardInterrupt:
@@ -360,14 +354,8 @@ def _guarded(command: Callable[[], int], debug: bool) -> int:
         return FAILED
 
 
-def _exit_code(summary: Mapping[str, Any]) -> int:
-    from gwm.cli.last_words import is_partial
-
-    return PARTIAL if is_partial(summary) else DONE
-
-
 def _unwrap(error: Exception) -> BaseException:
-    """The user's sentence inside other exceptions."""
+    """Returns the GwmError that explains an exception, which may be wrapped in others; or else the exception."""
     if isinstance(error, GwmError):
         return error
     from gwm.engine.failures import unwrap
@@ -376,12 +364,12 @@ def _unwrap(error: Exception) -> BaseException:
 
 
 def _leave(_number: int, _frame: FrameType | None) -> None:
-    """Ends a command that has not begun."""
+    """Exits immediately on a signal that arrives while a command's libraries are being imported."""
     end_waiting()
     say(GOES_ON)
     os._exit(INTERRUPTED)
 
 
 def _on_terminate(_number: int, _frame: FrameType | None) -> None:
-    """SIGTERM ends a command as Ctrl-C does: what is finished stays, and a rerun goes on."""
+    """Handles SIGTERM like Ctrl-C: completed work is kept, and a rerun resumes."""
     raise KeyboardInterrupt

@@ -1,7 +1,4 @@
-"""IN and OUT, the words of a command line without a key.
-
-`gwm segment photos masks` means `gwm segment images=photos output=masks`.
-"""
+"""Handles the positional arguments IN and OUT: `gwm segment a b` means `gwm segment images=a output=b`."""
 
 import os
 import posixpath
@@ -20,30 +17,30 @@ from gwm.tracking.registered_model import PREFIX, is_named, is_registered
 
 KEY = re.compile(r"([a-z_][a-z0-9_.]*)=")
 PATHS = ("videos", "images", "flow", "masks", "data", "model", "initial_model", "output")
-"""The values that name files, folders or buckets."""
+"""The options that name files, folders or buckets."""
 RESULTS = {"prepare": "flow", "train": "model", "adapt": "model", "segment": "masks", "evaluate": "scores"}
-"""A command's result, for the name of an output that was not given."""
+"""What each command produces, which is the suffix of its default output name."""
 FORMATS = {"coco": ".json", "prompts": ".jsonl", "onnx": ".onnx", "torch_export": ".pt2", "cvat": ".xml"}
 FORMATS |= {name: f"-{name}.json" for name in ("youtube_vis", "label_studio")}
 FORMATS |= {name: f"-{name}.csv" for name in ("videos", "events", "tracks", "objects")}
-"""How the names of the formats end that are a single file."""
+"""The ending of the default output name for each export format that is a single file."""
 READ_ONLY = ("hf", "http", "https")
 """Protocols that gwm only reads; results of such inputs go to the current folder."""
 
 
 def first_value(values: Mapping[str, Any], keys: Sequence[str]) -> Any:
-    """The first of these values that was given."""
+    """Returns the value of the first of `keys` that the user gave, or None."""
     return next((values[key] for key in keys if values[key] not in (None, TO_BE_GIVEN)), None)
 
 
 def input_of(command: str, config: Any) -> str:
-    """The input of a configuration: the first place of its command."""
+    """Returns a config's input: the value of the command's first positional argument."""
     keys = next(iter(PLACES[command].values()))
     return str(first_value({key: getattr(config, key) for key in keys}, keys))
 
 
 def with_keys(command: str, words: Sequence[str]) -> list[str]:
-    """All words as key=value. Words without a key are, in order, the places that no other word names."""
+    """Returns all arguments as `key=value`. Positional arguments fill, in order, the keys of PLACES not yet given."""
     words = _with_whole_lists(words)
     named = [word for word in words if KEY.match(word)]
     keys = {word.partition("=")[0] for word in named}
@@ -65,9 +62,9 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
 
 
 def beside(source: str, ending: str) -> str:
-    """The name of an output beside its input: `photos-masks` for `photos`; a file's name loses its suffix.
+    """Returns a default output name beside the input: `photos-masks` for `photos`. A file's name loses its suffix.
 
-    The output of a pattern is named after its folder. Inputs that gwm only reads have their output in this folder.
+    The output of a glob pattern is named after its folder. For READ_ONLY protocols, it is in the current folder.
     """
     source = config_paths.listed_places(source)[0]
     while set("*?[{").intersection(posixpath.basename(source)):
@@ -87,7 +84,7 @@ def beside(source: str, ending: str) -> str:
 
 
 def _with_whole_lists(words: Sequence[str]) -> list[str]:
-    """The words, with `key=[a,` and `b]` joined again where a shell has split a list at its spaces."""
+    """Returns the arguments, with `key=[a,` and `b]` joined again where a shell has split a list at its spaces."""
     joined = list[str]()
     for word in words:
         if joined and re.fullmatch(rf"({KEY.pattern})?\[[^]]*", joined[-1]) and not KEY.match(word):
@@ -98,7 +95,7 @@ def _with_whole_lists(words: Sequence[str]) -> list[str]:
 
 
 def _as_typed(places: list[str]) -> list[str]:
-    """The places as they were typed, with `photos/*.jpg` in place of the files that a shell has made of it."""
+    """Undoes shell globbing: returns the positional arguments with `photos/*.jpg` in place of the files it matched."""
     for files, rest in ((places, []), (places[:-1], places[-1:])):
         patterns = {posixpath.join(posixpath.dirname(file), f"*{Path(file).suffix}") for file in files}
         is_one = len(files) > 1 and len(patterns) == 1 and all(Path(file).is_file() for file in files)
@@ -108,13 +105,13 @@ def _as_typed(places: list[str]) -> list[str]:
 
 
 def _key(choices: tuple[str, ...], place: str) -> str:
-    """The key of a place; among several, the files there decide."""
+    """Returns the option that a positional argument sets. If several are possible, the files at its path decide."""
     kind = None if len(choices) == 1 else "model" if is_named(place) else kind_of(place)
     return kind if kind in choices else choices[0]
 
 
 def _tidy(place: str) -> str:
-    """The place without the slash that shells add at its end; Windows' paths with slashes of our kind."""
+    """Normalises a path or URL: drops a trailing slash, and converts Windows separators to forward slashes."""
     return (
         place.rstrip("/")
         if "://" in place or config_paths.listed_places(place) != [place]

@@ -1,4 +1,4 @@
-"""JSON Schema of a command's values for editors, and completion for shells."""
+"""Generates the JSON Schema of a command's options for editors, and completions for shells."""
 
 import json
 import os
@@ -22,9 +22,9 @@ CONFIGS: dict[str, Any] = {
     "evaluate": config.EvaluateConfig,
     "export": config.ExportConfig,
 }
-"""The commands that take `key=value` words, and end with a result."""
+"""The config class of each command that takes `key=value` arguments and ends with a result."""
 SERVERS = ("serve", "review")
-"""The others that take such words."""
+"""The commands that take `key=value` arguments and run a server."""
 PLACES: dict[str, dict[str, tuple[str, ...]]] = {
     "prepare": {"IN": ("videos",), "OUT": ("output",)},
     "train": {"FLOW": ("flow",), "MODEL": ("output",)},
@@ -33,15 +33,15 @@ PLACES: dict[str, dict[str, tuple[str, ...]]] = {
     "evaluate": {"MASKS": ("masks", "model"), "TRUTH": ("data",)},
     "export": {"IN": ("masks", "flow", "model"), "OUT": ("output",)},
 }
-"""Their words without a key, in order, with the key of each; among several keys, the files there decide."""
+"""Each command's positional arguments, in order, with the options that they may set. The files there decide which."""
 
 Schema = dict[str, Any]
 Completions = list[tuple[str, str]]
-"""Words and their descriptions, which some shells show too."""
+"""Completion candidates with their descriptions, which some shells show too."""
 
 
 def config_class(command: str) -> Any:
-    """The dataclass with a command's options; GwmError if it has none."""
+    """Returns the dataclass of a command's options. Raises GwmError if the command has none."""
     if command == "review":
         from gwm.extras.review.review import ReviewConfig  # imports torch, which takes seconds
 
@@ -54,7 +54,7 @@ def config_class(command: str) -> Any:
 
 
 def config_schema(command: str) -> Schema:
-    """The JSON Schema of a command's options; nothing is required, because `key=value` words may give the rest."""
+    """Returns the JSON Schema of a command's options. None is required, as `key=value` arguments may give the rest."""
     schema, classes = type_adapter(config_class(command)).json_schema(), vars(config) | vars(placement)
     for name, section in schema["$defs"].items():  # pydantic leaves out the texts of inherited fields
         for base in classes.get(name, object).__mro__[1:-1]:
@@ -69,22 +69,21 @@ def config_schema(command: str) -> Schema:
 
 
 def schema_json(command: str) -> str:
-    """The schema as text."""
+    """Returns the JSON Schema of a command's options as text."""
     return json.dumps(config_schema(command), indent=1) + "\n"
 
 
 def complete_command(ctx: typer.Context) -> list[str]:
-    """The commands that take `key=value` words; a cluster runs no export and no server."""
+    """Returns the command names that complete `gwm schema` or `gwm submit`; a cluster runs no export and no server."""
     if ctx.info_name == "submit":
         return [command for command in CONFIGS if command != "export"]
     return [*CONFIGS, *SERVERS]
 
 
 def complete_word(ctx: typer.Context, incomplete: str) -> Completions:
-    """Keys of the command's values, and the values of a complete key; typer drops those that do not fit the word.
+    """Returns completions: the command's option keys, and the values of a complete key. Typer filters them by prefix.
 
-    Where nothing is offered, shells complete file names. This is right for the command's places, and for any word that
-    begins no key.
+    If the list is empty, shells complete file names. That suits positional arguments, and text that starts no key.
     """
     command = ctx.params.get("command") or ctx.info_name  # `gwm submit` is told whose words follow
     if command not in CONFIGS:
@@ -117,7 +116,7 @@ def see_equals_sign() -> None:
 def _leaves(
     section: Schema, definitions: Schema, defaults: Schema, prefix: str = ""
 ) -> Iterator[tuple[str, Schema]]:
-    """The values of a section under dotted keys, each with its schema."""
+    """Yields each option of a section as its dotted key and its schema."""
     for name, value in section["properties"].items():
         default = defaults.get(name, value.get("default"))
         if "$ref" in value:
@@ -128,7 +127,7 @@ def _leaves(
 
 
 def _choices(leaf: Schema) -> list[str] | None:
-    """All possible values, or the default where these are too many; None for a text."""
+    """Returns an option's values to complete: all of an enum or a boolean, None for a string, or else the default."""
     kinds = [kind.get("type") for kind in leaf.get("anyOf", [leaf])]
     if "enum" in leaf:
         return list(leaf["enum"])
@@ -138,6 +137,6 @@ def _choices(leaf: Schema) -> list[str] | None:
 
 
 def _paths(start: str) -> list[str]:
-    """Local files whose names begin like this."""
+    """Returns the local paths that begin with `start`; folders end in a slash."""
     found = [Path(path) for path in sorted(glob(f"{escape(start)}*"))]  # noqa: PTH207  Path.glob takes no /
     return [f"{path}/" if path.is_dir() else str(path) for path in found]

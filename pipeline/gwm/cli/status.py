@@ -48,12 +48,12 @@ def show_jobs(address: str | None) -> None:
 
 
 def show_outputs(urls: Sequence[str]) -> None:
-    """Shows how far each output is: units by outcome, the rate, and the time that is left."""
+    """Shows the progress of each output: units by outcome, the rate, and the remaining time."""
     _show("outputs", [job_status(url, name) for url in urls for name in _progress_files(url)])
 
 
 def _progress_files(url: str) -> list[str]:
-    """The progress files of the jobs that write this output; GwmError where no job has begun."""
+    """Returns the names of an output's progress files. Raises GwmError if no job has started there."""
     names = [file.rsplit("/", 1)[-1] for file in storage.list_folder(url)]
     found = [name for name in names if PROGRESS_FILES.fullmatch(name)]
     if not found:
@@ -63,7 +63,7 @@ def _progress_files(url: str) -> list[str]:
 
 
 def job_status(url: str, name: str) -> Line:
-    """The progress of the job that writes this file into an output."""
+    """Returns one row of `gwm status`, from the progress file `name` in the output at `url`."""
     shown = without_secrets(storage.absolute(url))
     progress = read_progress(url, name)
     try:
@@ -87,7 +87,7 @@ def job_status(url: str, name: str) -> Line:
 
 
 def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
-    """The latest progress file of an output; empty where none can be read."""
+    """Returns the contents of an output's progress file, or an empty dict if it is missing or damaged."""
     url = storage.join(output, name)
     try:
         return {} if (content := storage.read_if_present(url)) is None else dict(json.loads(content))
@@ -96,7 +96,7 @@ def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
 
 
 def _show(title: str, lines: Sequence[Line]) -> None:
-    """A table on a terminal, otherwise one line of JSON for each."""
+    """Prints rows as a table on a terminal, or else as one line of JSON each."""
     if not sys.stdout.isatty():
         for line in lines:
             print_result(json.dumps(line) + "\n")

@@ -1,4 +1,1 @@
-"""What every other folder uses: files on disks and buckets, errors, messages, values.
-
-What only one folder needs belongs there.
-"""
+"""Helpers that several folders share: errors, console output, config loading, placement, Ray and torch setup."""

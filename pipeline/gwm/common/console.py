@@ -39,37 +39,37 @@ _QUERY = re.compile(r"(https?://[^\s?\"'<>]*|\w+://[^\s?\"'<>]*(?=\?[\w.-]+=))\?
 
 
 def without_secrets(text: str) -> str:
-    """A URL, or a text with URLs in it, without user:password@ and queries, which may hold keys and tokens.
+    """Returns a URL, or a text with URLs, without `user:password@` and queries, which may hold keys and tokens.
 
-    A question mark that is no query, as in a glob, stays.
+    A question mark that starts no query, as in a glob, is kept.
     """
     return _QUERY.sub(r"\1", _USER.sub("", text))
 
 
 PUBLIC_ONLY, ANYWHERE, REFUSED = "!public@", "!anywhere@", "refused://"
-"""Marks that say how far a list's entry may lead (`inputs/reach.py`). The first two stand in a web address where a user
-would, so `without_secrets` hides them; the last stands before a URL that is not to be opened."""
+"""Marks that say which hosts a URL from an input list may reach (`inputs/reach.py`). The first two take the place of
+the user name in a web URL, so `without_secrets` hides them. The last is the prefix of a URL that must not be opened."""
 _MARKED = re.compile(rf"(?:{REFUSED})*((?i:https?)://)?(?(1)({PUBLIC_ONLY}|{ANYWHERE})*)(.*)", re.DOTALL)
 
 
 def split_mark(url: str) -> tuple[str, str]:
-    """A URL's mark, which may be empty, and the URL without it."""
+    """Returns a URL's access mark (PUBLIC_ONLY, ANYWHERE, REFUSED or empty), and the URL without it."""
     scheme, mark, rest = cast("re.Match[str]", _MARKED.fullmatch(url)).groups("")
     return REFUSED if url.startswith(REFUSED) else mark, scheme + rest
 
 
 def with_mark(mark: str, url: str) -> str:
-    """The URL with this mark, and no other."""
+    """Returns the URL with `mark` as its only access mark (PUBLIC_ONLY, ANYWHERE or REFUSED)."""
     url = split_mark(url)[1]
     return mark + url if mark == REFUSED else url.replace("://", f"://{mark}", 1)
 
 
 SECONDS_BETWEEN_LINES, LONGEST_SILENCE_S = 5.0, 8.0
 SECONDS_OF_RATE = 300.0
-"""A rate is that of the last few minutes: what earlier runs had done passes faster, and is forgotten soon."""
+"""The window for measuring rates. It is short, so that the quickly skipped work of earlier runs soon drops out."""
 
 BAR_WIDTH = 12
-"""Beside it, the words fit a terminal of 80 columns."""
+"""The width of a progress bar in columns, chosen so that the bar and its text fit an 80-column terminal."""
 
 Field = str | int | float | bool | None
 
@@ -94,7 +94,7 @@ def say(sentence: str, level: int = logging.WARNING) -> None:
 
 @cache
 def say_once(sentence: str, level: int = logging.WARNING) -> None:
-    """As `say`, the first time only."""
+    """Logs a message like `say`, but only the first time that it occurs."""
     say(sentence, level)
 
 
@@ -109,7 +109,7 @@ def print_result(text: str) -> None:
 
 
 class Rate:
-    """Units a second over the last few minutes."""
+    """Measures throughput, in units a second, over the last few minutes."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, float]] = deque()
@@ -128,23 +128,23 @@ class Rate:
             self._seen.popleft()
 
     def per_s(self) -> float | None:
-        """The rate; none before two looks at different times."""
+        """Returns the units done per second, or None until counts were recorded at two different times."""
         (began_s, first), (now_s, last) = (self._seen[0], self._seen[-1]) if self._seen else ((0, 0), (0, 0))
         return (last - first) / (now_s - began_s) if now_s > began_s else None
 
     def left_s(self, total: int | None) -> float | None:
-        """Seconds until `total` are done at this rate; none where nobody can say."""
+        """Returns the seconds until `total` units are done at the current rate, or None if that is unknown."""
         rate = self.per_s()
         return max(0, total - self._seen[-1][1]) / rate if rate and total is not None else None
 
 
 def counted(number: int, name: str) -> str:
-    """A number with its noun: `1 video`, `1,200 videos`."""
+    """Formats a number with its noun: `1 video`, `1,200 videos`."""
     return f"{number:,} {name}{'s' * (number != 1)}"
 
 
 def duration(seconds: float) -> str:
-    """A time as people say it: `40 s`, `5 min`, `2 h 10 min`."""
+    """Formats a duration for people: `40 s`, `5 min`, `2 h 10 min`."""
     minutes = round(seconds / 60)
     if seconds < 99.5:
         return f"{round(seconds)} s"
@@ -152,7 +152,7 @@ def duration(seconds: float) -> str:
 
 
 def _pace_in_words(per_s: float) -> str:
-    """A rate in the first unit of time in which it is a number that one can picture."""
+    """Formats a rate per second, or per minute or hour if the number would be below 1."""
     number, time_unit = per_s, "a second"
     if per_s < 1:
         number, time_unit = (per_s * 60, "a minute") if per_s * 60 >= 1 else (per_s * 3600, "an hour")
@@ -160,29 +160,29 @@ def _pace_in_words(per_s: float) -> str:
 
 
 class Progress:
-    """A context manager that shows on stderr what is being done, how much of it, its rate, and the time left.
+    """A context manager that shows a stage's name, count, rate and remaining time on stderr.
 
-    Progresses may be nested: a terminal then shows one bar below the other.
+    Instances may be nested: a terminal then shows one bar below the other.
     """
 
     _any_line = time.monotonic()
-    """When the last line of any progress was printed."""
+    """When any instance last printed a line."""
     _open: ClassVar[list["Progress"]] = []
-    """Only the innermost prints lines: the others wait for it."""
+    """The active instances, outermost first. Only the innermost one prints lines."""
     relay: ClassVar[Callable[[float, str], None] | None] = None
-    """In a worker, what takes `within_unit` to the driver."""
+    """In a worker, the callback that forwards `within_unit` reports to the driver."""
 
     def __init__(self, stage: str, *, unit: str, total: int | None = None, per_unit: int = 1) -> None:
-        """A unit of work that reports `within_unit` counts `per_unit` when it is done."""
+        """`per_unit` is how much a unit of work that reports through `within_unit` adds to the count when it ends."""
         self._per_unit = per_unit
         self._stage = stage
         self._total = total
         self._unit = unit
         self._done = 0
         self._fractions: dict[str, float] = {}
-        """Of the units under way, by name."""
+        """The completed fraction of each unit in progress, by name."""
         self._begun = 0.0
-        """What these add to the count, which never goes back."""
+        """What the units in progress add to the displayed count, which never decreases."""
         self._fields: dict[str, Field] = {}
         self._began = time.monotonic()
         self._last_line = self._began
@@ -216,12 +216,12 @@ class Progress:
             self._print_line()
 
     def flush(self) -> None:
-        """Prints the count now if it is new, before a time in which this progress cannot."""
+        """Prints the count now if it has changed. Call it before a period in which this instance cannot print."""
         if self._bar is None and self._printed < self._done > 0:
             self._print_line()
 
     def advance(self, count: int = 1, **fields: Field) -> None:
-        """Counts units as done; the named values are for those who read the lines."""
+        """Counts units as done. `fields` are added to the JSON progress lines."""
         self.reach(self._done + count, **fields)
 
     def reach(self, done: int, **fields: Field) -> None:
@@ -233,7 +233,7 @@ class Progress:
 
     @classmethod
     def within_unit(cls, fraction: float, name: str = "") -> None:
-        """Tells the innermost progress how far a long unit is. One with a `name` counts until it has `ended`."""
+        """Reports a long unit's completed fraction to the innermost instance. A named unit counts until `ended`."""
         if Progress.relay is not None:
             Progress.relay(fraction, name)
             return
@@ -247,7 +247,7 @@ class Progress:
         self.advance(self._per_unit)
 
     def forget(self, name: str) -> None:
-        """Drops what a unit has reported, before it is counted in another way."""
+        """Discards the fraction that a unit has reported, before the unit is counted in another way."""
         self._fractions.pop(name, None)
 
     def _show(self) -> None:
@@ -261,7 +261,7 @@ class Progress:
             self._print_line()
 
     def _keep_printing(self) -> None:
-        """Repeats the line while a unit takes long, so that nobody takes the command for dead."""
+        """Repeats the progress line during a long unit, so that the command does not appear to hang."""
         while not self._is_over.wait(1.0):
             if time.monotonic() - Progress._any_line >= LONGEST_SILENCE_S and self._has_news():
                 self._print_line()
@@ -270,7 +270,7 @@ class Progress:
         return self._open[-1:] in ([], [self]) and not self._printed == self._done == self._total
 
     def _pace(self) -> dict[str, Field]:
-        """The rate and the seconds left, rounded for people."""
+        """Returns the rounded rate and remaining seconds, as fields of a progress line."""
         rate, left = self._rate.per_s(), self._rate.left_s(self._total)
         return {
             "per_s": None if rate is None else round(rate, 3),
@@ -278,11 +278,11 @@ class Progress:
         }
 
     def _counted_as(self) -> tuple[float, str] | None:
-        """How many of what people know are in a unit, and their name; none where nobody can say yet."""
+        """Returns how many displayed items (such as frames) a unit has, and their name; None if not yet known."""
         return 1.0, self._unit
 
     def _words(self) -> str:
-        """`320 of 1,000 photographs, 12 a second, 1 min left`."""
+        """Returns the text beside the bar, such as `320 of 1,000 images, 12 a second, 1 min left`."""
         counted_as = self._counted_as()
         if counted_as is None:
             if self._begun >= 1:  # of several workers
@@ -319,7 +319,7 @@ _waiting: "list[RichProgress]" = []
 
 @contextmanager
 def getting_ready() -> Iterator[None]:
-    """Shows on a terminal that a command has begun, until its first progress does: libraries and Ray take seconds."""
+    """Shows a "getting ready" spinner on a terminal until the first progress bar: imports and Ray take seconds."""
     bar = _bar_on_terminal()
     if bar is not None:
         bar.add_task("getting ready", total=None, words="")
@@ -332,23 +332,23 @@ def getting_ready() -> Iterator[None]:
 
 
 def end_waiting() -> None:
-    """Takes that sign off the terminal."""
+    """Removes the "getting ready" spinner from the terminal."""
     while _waiting:
         _waiting.pop().stop()
 
 
 @cache
 def _screen() -> "Console":
-    """The terminal as rich draws on it; bars that are nested must share it."""
+    """Returns the rich console for stderr, which nested bars must share."""
     from rich.console import Console
 
     return Console(stderr=True)
 
 
 def _bar_on_terminal() -> "RichProgress | None":
-    """A bar if stderr is a terminal that can move its cursor; FORCE_COLOR does not make one of a pipe.
+    """Returns a progress bar if stderr is a terminal that can move its cursor, else None, even with FORCE_COLOR.
 
-    rich is imported here, so that a command that only prints a sentence does not wait for it.
+    rich is imported here, so that a command that only prints a message does not wait for it.
     """
     if (
         not sys.stderr.isatty()
@@ -370,7 +370,7 @@ def _bar_on_terminal() -> "RichProgress | None":
 
 
 def _write(stream: TextIO, text: str) -> None:
-    """Writes at once. If the reader has gone (`| head`), the work goes on and the exit code stays the same."""
+    """Writes and flushes. If the pipe is closed (`| head`), the command continues and its exit code is unaffected."""
     try:
         stream.write(text)
         stream.flush()
@@ -381,7 +381,7 @@ def _write(stream: TextIO, text: str) -> None:
 
 
 DISTRIBUTION = "guess-what-moves"
-"""What pip calls this package; `gwm` is somebody else's on the public index."""
+"""The name of this package for pip; `gwm` is another project on PyPI."""
 
 
 def version() -> str:

@@ -1,4 +1,4 @@
-"""Errors that a user can act on: one clear sentence, no traceback."""
+"""Errors that a user can act on, which are shown as one clear message without a traceback."""
 
 import re
 from collections.abc import Iterator
@@ -9,37 +9,37 @@ from gwm.common.console import DISTRIBUTION
 
 DONE, FAILED, PARTIAL, INTERRUPTED = 0, 1, 2, 130
 LEFT_OUT = ("aiohttp", "boto3", "mlflow", "psutil", "ray", "requests", "s3fs")
-"""Packages that a light installation (infra/light.txt) lacks: photographs and videos of this machine need none."""
+"""Packages that a light installation (infra/light.txt) lacks. Local images and videos need none of them."""
 
 
 class GwmError(Exception):
-    """A sentence that says what is wrong and what to do; the command line prints it and exits with 1."""
+    """An error whose message says what is wrong and what to do. The command line prints it and exits with 1."""
 
 
 class BadUrlError(GwmError):
-    """A URL that cannot or may not be opened; in a list, it costs only its own row."""
+    """A URL cannot or may not be opened. In an input list, only that row fails."""
 
 
 class ProxyError(GwmError):
-    """This machine's proxy does not work, which is the fault of no address."""
+    """This machine's proxy does not work, so the failure is not blamed on the requested URL."""
 
 
 class UnitError(Exception):
-    """This unit cannot be done (a broken video, an unreadable image): it goes to quarantine and the job goes on."""
+    """A unit cannot be processed (a broken video, an unreadable image). It is quarantined, and the job continues."""
 
     attempts: int = 1
     """How often the unit was tried."""
     is_passing: bool = False
-    """Whether a rerun will do it: it does not go to quarantine."""
+    """Whether the failure is transient. Such a unit is not quarantined, so a rerun tries it again."""
 
 
 class NothingToDoError(UnitError):
-    """This unit is sound, and has nothing to compute: a clip without motion, an archive without images."""
+    """A unit is valid but has nothing to compute: a clip without motion, or an archive without images."""
 
 
 @contextmanager
 def as_gwm_error(kinds: type[Exception] | tuple[type[Exception], ...], subject: str = "") -> Iterator[None]:
-    """Turns errors of these kinds into the user's sentence: `subject: their message.`."""
+    """Converts exceptions of the given types to a GwmError with the message `subject: original message.`."""
     try:
         yield
     except kinds as error:
@@ -47,13 +47,13 @@ def as_gwm_error(kinds: type[Exception] | tuple[type[Exception], ...], subject: 
 
 
 def as_reason(error: GwmError) -> str:
-    """The error's sentence as those of UnitError are written."""
+    """Returns a GwmError's message in the style of UnitError: starting in lower case, without a final period."""
     sentence = str(error).rstrip(".")
     return sentence[:1].lower() + sentence[1:]
 
 
 def missing_package(error: BaseException | None) -> str | None:
-    """The sentence for a failed import of one of LEFT_OUT, also where a library has its own words for it; else None."""
+    """Returns an installation hint if `error` is, or wraps, a failed import of a package in LEFT_OUT; else None."""
     for cause in causes_of(error) if isinstance(error, ImportError) else ():
         if isinstance(cause, ImportError) and (name := (cause.name or "").partition(".")[0]) in LEFT_OUT:
             return f'{name} is not installed; this line adds it: pip install "{_requirement(name)}"'
@@ -61,7 +61,7 @@ def missing_package(error: BaseException | None) -> str | None:
 
 
 def _requirement(name: str) -> str:
-    """What gwm requires of a package, as `s3fs>=2024.12`; the name alone where gwm itself was never installed."""
+    """Returns gwm's requirement for a package, such as `s3fs>=2024.12`, or just the name if gwm is not installed."""
     try:
         required = requires(DISTRIBUTION) or []
     except PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""Fingerprints: short names for the values that decide a result."""
+"""Fingerprints: short hashes of the options that determine a job's result."""
 
 import dataclasses
 import hashlib
@@ -44,10 +44,10 @@ NOT_PART_OF_A_RESULT = (
     "log_every_steps",
     "picture_every_steps",
 )
-"""Values that say where and how a job runs, what is drawn of its result, or which model it uses: a model counts by its
-content, not by its path."""
+"""Options that a fingerprint omits. They say where and how a job runs, what is drawn from its result, or which model
+it uses: a model is identified by its content, not by its path."""
 WORK_SIZES = ("chunk_images", "batch_size")
-"""Options of `gwm segment` that an output records, and that a rerun may change all the same."""
+"""Options of `gwm segment` that an output records, but that a rerun may still change."""
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
     "decode.tar_field": None,
@@ -69,13 +69,13 @@ ADDED: Mapping[str, Scalar] = {
     "refine.remove_bars": True,
     **{f"refine.{step}": None for step in get_args(RefineStep)},
 }
-"""Values that older outputs do not know. They are left out where they change nothing, so that these outputs go on."""
+"""Options that older outputs lack, with their neutral values. Fingerprints omit these, so that such outputs resume."""
 ADDED_BESIDE_FLOW: Mapping[str, Scalar] = {"decode.stride": 1, "decode.fps": None}
-"""The same of values that only outputs of `gwm prepare` have always had."""
+"""Like ADDED, for options that `gwm prepare` always had and the other commands gained later."""
 
 
 def flatten(config: Any) -> dict[str, Scalar]:
-    """All values under dotted keys, without secrets in URLs; a sequence is written as JSON."""
+    """Returns a config's values under dotted keys, without secrets in URLs. Sequences are encoded as JSON."""
     flat: dict[str, Scalar] = {}
     for field in dataclasses.fields(config):
         match getattr(config, field.name):
@@ -91,7 +91,7 @@ def flatten(config: Any) -> dict[str, Scalar]:
 
 
 def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> str:
-    """Hex digest of the values that decide a result: the same over runs, machines and Python versions."""
+    """Returns a hex digest of the options that determine a result; it is stable across machines and Python versions."""
     values = result_values(config, exclude=exclude)
     if values.get("refine.method") == "auto":  # under its former name, so that a running job is recognised
         values["refine.method"] = "guided_filter"
@@ -99,7 +99,7 @@ def fingerprint(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESU
 
 
 def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RESULT) -> dict[str, Scalar]:
-    """The flattened values without the excluded keys and sections."""
+    """Returns the flattened options that determine a result, without the excluded keys and sections."""
     values = flatten(config)
     kept = values.items() - {**ADDED, **({} if "videos" in values else ADDED_BESIDE_FLOW)}.items()
     if values.get("decode.roi") or values.get("decode.ignore"):

@@ -1,10 +1,10 @@
-"""A command's configuration: its defaults, then a YAML file, then `key=value` words.
+"""Loads a command's config: its defaults, overridden by a YAML file, and then by `key=value` arguments.
 
-Files and words are read as text, and pydantic turns each text into what its field wants: `output: 0012` stays a name,
-and `learning_rate: 1e-5` is a number, whatever YAML takes them for.
+Files and arguments are read as text, and pydantic converts each value to its field's type: `output: 0012` stays a name,
+and `learning_rate: 1e-5` is a number, whatever YAML would make of them.
 
-No environment variable replaces a value by its name: a job would depend on something that neither its command nor its
-file shows. A file can name a variable where it wants one.
+Environment variables never override options implicitly, because a job would then depend on something that neither its
+command nor its file shows. A file can refer to a variable explicitly, as `${NAME}`.
 """
 
 import contextlib
@@ -33,19 +33,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 EXTENDS = "extends"
-"""Key of a file that names the file it differs from."""
+"""The key by which a config file names the base file that it overrides."""
 TO_BE_GIVEN = "???"
 """Shown in place of a value that has no default."""
 MAX_YAML_BYTES = 2**20
 
 
 def load_config(cls: type[T], path: str | None, words: Sequence[str]) -> T:
-    """The configuration that a YAML file and `key=value` words give, as a frozen dataclass.
+    """Returns the config that a YAML file and `key=value` arguments give, as a frozen dataclass.
 
-    `conf/NAME` means gwm's own file where there is none here. A file with `extends: OTHER.yaml`, a path beside it, says
-    only what differs from that file.
-
-    Raises GwmError with one sentence for an unknown key, a wrong value, or a value that is missing.
+    `conf/NAME` means the file that ships with gwm, unless that path exists locally. A file with `extends: OTHER.yaml`
+    (relative to itself) overrides that file. Raises GwmError for an unknown key, or an invalid or missing value.
     """
     values = merged_values(cls, path, words)
     missing = " and ".join(f"{key}=" for key, value in values.items() if value == TO_BE_GIVEN)
@@ -56,18 +54,18 @@ def load_config(cls: type[T], path: str | None, words: Sequence[str]) -> T:
 
 
 def config_yaml(cls: type[Any], path: str | None, words: Sequence[str]) -> str:
-    """The same configuration as YAML, to be shown: without secrets, and with `???` for what is missing."""
+    """Returns the merged config as YAML for display: without secrets, and with `???` for missing values."""
     return without_secrets(as_yaml(_checked(cls, merged_values(cls, path, words))))
 
 
 def as_yaml(config: Any) -> str:
-    """A whole configuration as a file that `load_config` reads."""
+    """Returns a whole config as YAML that `load_config` can read."""
     return str(yaml.safe_dump(dataclasses.asdict(config), sort_keys=False, allow_unicode=True))
 
 
 @cache
 def type_adapter(cls: Any) -> "TypeAdapter[Any]":
-    """What reads a dataclass, and describes it."""
+    """Returns the pydantic adapter that validates a dataclass and generates its JSON Schema."""
     from pydantic import ConfigDict, TypeAdapter, with_config  # here, because `gwm --help` needs none of it
 
     strict = ConfigDict(extra="forbid", allow_inf_nan=False, use_attribute_docstrings=True)
@@ -75,7 +73,7 @@ def type_adapter(cls: Any) -> "TypeAdapter[Any]":
 
 
 def _checked(cls: Any, values: Mapping[str, Any]) -> Any:
-    """The dataclass with these values; raises GwmError for a wrong type, and for what the dataclass refuses."""
+    """Builds the dataclass from `values`. Raises GwmError for a wrong type, or a value that the dataclass rejects."""
     from pydantic import ValidationError
 
     try:
@@ -90,9 +88,9 @@ def _checked(cls: Any, values: Mapping[str, Any]) -> Any:
 
 
 def merged_values(cls: type[Any], path: str | None, words: Sequence[str]) -> dict[str, Any]:
-    """All values by section: the defaults, replaced by those of the files, and these by the words.
+    """Returns the unvalidated options by section: the defaults, overridden by files, then by `key=value` arguments.
 
-    One that must still be given is TO_BE_GIVEN; none is checked.
+    A required option that is still missing has the value TO_BE_GIVEN.
     """
     needed = {field.name for field in dataclasses.fields(cls) if field.default is dataclasses.MISSING}
     values = dataclasses.asdict(cls(**dict.fromkeys(needed, TO_BE_GIVEN)))
@@ -122,7 +120,7 @@ def _replace(values: dict[str, Any], layer: Mapping[str, Any], section: str = ""
 
 
 def _as_list(text: str) -> tuple[str, ...]:
-    """The items of `[a, b]`, `['a', 'b']`, `(a,b)` or `a,b`."""
+    """Parses `[a, b]`, `['a', 'b']`, `(a,b)` or `a,b` into its items."""
     text = text.strip()
     inside = text[1:-1] if text[:1] + text[-1:] == "()" else text.strip("[]")
     items = (re.sub(r"^(['\"])(.*)\1$", r"\2", part.strip()) for part in inside.split(","))
@@ -130,7 +128,7 @@ def _as_list(text: str) -> tuple[str, ...]:
 
 
 def _nested(word: str) -> Any:
-    """`a.b=1` as {"a": {"b": "1"}}."""
+    """Parses `a.b=1` into {"a": {"b": "1"}}."""
     key, equals, value = word.partition("=")
     if not equals or not key:
         raise GwmError(f"Expected key=value, got '{word}'.")
@@ -141,7 +139,7 @@ def _nested(word: str) -> Any:
 
 
 def _files(path: str | None) -> list[dict[str, Any]]:
-    """The values of a file, after those of the files that it extends."""
+    """Returns the contents of a config file and of the files that it extends, base file first."""
     found: dict[str, dict[str, Any]] = {}
     path = path and _own_file(path)
     while path:
@@ -154,7 +152,7 @@ def _files(path: str | None) -> list[dict[str, Any]]:
 
 
 def _own_file(path: str) -> str:
-    """The path itself, or for `conf/NAME` that is not here gwm's own file: the checkout's, or what a wheel brought."""
+    """Returns `path`, or for a `conf/NAME` that does not exist locally, the file in gwm's checkout or wheel."""
     if Path(path).exists() or not path.startswith("conf/"):
         return path
     own = [Path(__file__).parents[3] / path]
@@ -184,7 +182,7 @@ def _read_yaml(path: str) -> dict[str, Any]:
 
 
 class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # yaml has no types
-    """Reads every value as text, and ${NAME} in it, or ${oc.env:NAME}, as a variable of the environment."""
+    """Reads every value as text, and expands ${NAME} or ${oc.env:NAME} from the environment."""
 
     yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012  # those that see numbers in texts
 
@@ -201,7 +199,7 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # yaml has no types
 
 
 def as_overrides(values: Mapping[str, Any], section: str = "") -> Iterator[str]:
-    """Nested options as the `key=value` arguments of a command line."""
+    """Yields nested options as the `key=value` arguments of a command line."""
     for name, value in values.items():
         match value:
             case Mapping():

@@ -1,6 +1,6 @@
-"""Ray, as far as it can be asked for without importing it, which takes seconds and needs it to be installed.
+"""Inspects Ray's state without importing Ray, which takes seconds and may not be installed.
 
-Also the environment of a Ray that a command starts itself: to be set before Ray is imported.
+Also sets the environment of a local Ray that a command starts, which must happen before Ray is imported.
 """
 
 import os
@@ -19,11 +19,14 @@ ENVIRONMENT = {
 }
 
 is_own = False
-"""Whether a command of this process has started the Ray that runs."""
+"""Whether the running Ray was started by a gwm command in this process."""
 
 
 def keep_ray_to_this_machine(address: str | None) -> None:
-    """Unless a cluster is joined, by `address` or RAY_ADDRESS; what the user has set stays."""
+    """Configures a local Ray to listen on 127.0.0.1 only, unless `address` or RAY_ADDRESS names a cluster.
+
+    Environment variables that the user has set are kept.
+    """
     if not (address or os.environ.get("RAY_ADDRESS")):
         for name, value in ENVIRONMENT.items():
             os.environ.setdefault(name, value)
@@ -31,7 +34,7 @@ def keep_ray_to_this_machine(address: str | None) -> None:
 
 @contextmanager
 def local_ray_environment(address: str | None) -> Iterator[None]:
-    """`keep_ray_to_this_machine`, taken back if no Ray was started: the calling program may start one of its own."""
+    """Applies `keep_ray_to_this_machine`, and undoes it on exit if no Ray was started: the caller may start its own."""
     added = ENVIRONMENT.keys() - os.environ.keys()
     keep_ray_to_this_machine(address)
     try:
@@ -48,6 +51,6 @@ def is_running() -> bool:
 
 
 def is_one_machine(at: ClusterPlacement) -> bool:
-    """Whether there is but this machine: no cluster is named, and no Ray runs that a command did not start itself."""
+    """Whether the job has only this machine: no cluster is named, and any running Ray was started by gwm."""
     named = at.address or os.environ.get("RAY_ADDRESS")
     return not named and (is_own or not is_running())

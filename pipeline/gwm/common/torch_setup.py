@@ -1,6 +1,6 @@
-"""Settings of torch in a worker process, made before it computes anything.
+"""Configures torch in a worker process, before it computes anything.
 
-Torch takes seconds to import, and a command that has nothing to compute needs none.
+Torch is imported lazily: that takes seconds, and a command that has nothing to compute does not need it.
 """
 
 import atexit
@@ -22,21 +22,21 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 INT32_MAX = 2**31 - 1
 YOUNG_OBJECTS = 20_000
 SPIN_COUNT = 1000
-"""How often a thread of OpenMP looks for work before it sleeps; by default 300,000. With 10,000, little is gained."""
+"""How often an idle OpenMP thread polls for work before it sleeps. OpenMP's default is 300,000; 10,000 gains little."""
 
 
 def shorten_spin_waits() -> None:
-    """Lets torch's idle threads sleep soon, unless the user has said how they wait; call it before torch is imported.
+    """Makes torch's idle threads sleep soon, unless the user has set a wait policy. Call it before importing torch.
 
-    A spinning thread keeps a core from the thread that it waits for, as soon as another process is busy too. Sleeping
-    at once, as with OMP_WAIT_POLICY=PASSIVE, costs time on an idle machine. Processes that start later inherit it.
+    When another process is busy too, a spinning thread takes a core from the thread that it waits for. Sleeping at
+    once (OMP_WAIT_POLICY=PASSIVE) is slower on an idle machine. Child processes inherit the setting.
     """
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", str(SPIN_COUNT))
 
 
 def collect_garbage_rarely() -> None:
-    """Spares a second: Python would search all of torch's objects several times during the import, and at the end."""
+    """Makes garbage collection rarer, which saves a second of scanning torch's objects during import and at exit."""
     gc.set_threshold(YOUNG_OBJECTS)
     atexit.register(_skip_last_collection)
 
@@ -49,7 +49,7 @@ def _skip_last_collection() -> None:
 
 @contextmanager
 def keeping_torch_settings() -> Iterator[None]:
-    """Gives a program that has called gwm its own threads, random numbers, denormals and TF32 back."""
+    """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and TF32."""
     import torch
 
     num_threads = torch.get_num_threads()
@@ -68,7 +68,7 @@ def keeping_torch_settings() -> Iterator[None]:
 
 @cache
 def usable_gpus() -> int:
-    """GPUs of this machine on which torch can compute; those that are too old for it are named, and hidden."""
+    """Returns the number of local GPUs that torch can use. Warns about GPUs that are too old for it, and hides them."""
     if not has_driver():
         return 0
     import torch
@@ -90,14 +90,14 @@ def usable_gpus() -> int:
 
 
 def has_driver() -> bool:
-    """Whether this machine has the driver of a GPU that torch may use: by CUDA's library, or by AMD's device."""
+    """Whether this machine has a GPU driver, judging by CUDA's library or AMD's device file."""
     with suppress(OSError):
         return bool(ctypes.CDLL("nvcuda.dll" if os.name == "nt" else "libcuda.so.1"))
     return Path("/dev/kfd").exists()
 
 
 def _has_kernels(capability: tuple[int, int]) -> bool:
-    """Whether torch was built for such a GPU: for one of its generation, or in the code that drivers translate."""
+    """Whether torch supports a compute capability, with kernels for its generation or PTX that the driver compiles."""
     import torch
 
     for built_for in torch.cuda.get_arch_list():
@@ -111,10 +111,10 @@ def _has_kernels(capability: tuple[int, int]) -> bool:
 
 
 def set_up_torch(num_threads: int, device: str = "cpu") -> None:
-    """Sets the number of torch's threads, and keeps the memory of its tensors; call it before torch is used.
+    """Sets torch's thread count, and makes malloc keep freed memory. Call it before torch is used.
 
-    RuntimeError, as CUDA's own, where the device is a GPU, and torch finds none: the driver may have lost it, and other
-    workers have theirs.
+    Raises RuntimeError, as CUDA does, if the device is a GPU but torch finds none: the driver may have lost this GPU,
+    while other workers still have theirs.
     """
     import torch
 

@@ -1,4 +1,4 @@
-"""MLflow, at best effort: a queue and one thread, so that an outage neither stops nor slows a job."""
+"""Best-effort MLflow logging through a queue and one thread, so that an outage neither stops nor slows a job."""
 
 import os
 import queue
@@ -49,7 +49,7 @@ SQLITE = re.compile(r"sqlite(?:\+\w+)?:///([^?]+)")
 OWN_STORE = "mlflow.db"
 FINISH_TIMEOUT_S = 30.0
 MODEL_TIMEOUT_S = 600.0
-"""A segmenter is some hundred megabytes, and is worth waiting for."""
+"""The timeout for uploading a model, which has some hundred megabytes and is worth waiting for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ Entry = MetricValue | Request | _Flush
 
 
 class MlflowLogger:
-    """One run of one command; what cannot be delivered after a few attempts is dropped and counted."""
+    """Logs one command's MLflow run. Entries that cannot be delivered in a few attempts are dropped and counted."""
 
     def __init__(
         self,
@@ -86,11 +86,11 @@ class MlflowLogger:
 
     @staticmethod
     def start(job: "Job[Any]") -> "MlflowLogger":
-        """A logger on the run with a job's fingerprint and output, new or resumed.
+        """Returns a logger for the new or resumed MLflow run that has the job's fingerprint and output.
 
-        The run is opened in the background. Without an address, runs with a local output are kept in
-        `<output>/mlflow.db`; with an output in a bucket nothing is tracked, and one sentence says so. With `none`
-        for an address nothing is tracked, and MLflow is not even imported.
+        The run is opened in the background. Without a tracking URI, runs with a local output are kept in
+        `<output>/mlflow.db`; with an output in a bucket nothing is tracked, and a warning says so. With the URI `none`
+        nothing is tracked, and MLflow is not even imported.
         """
         config: TrackingConfig = job.config.tracking
         output = without_secrets(job.output.url)
@@ -133,7 +133,7 @@ class MlflowLogger:
     def log_metrics(
         self, metrics: Mapping[str, float], step: int | None = None, *, are_scores: bool = False
     ) -> None:
-        """Records values at a step; scores are also the model's that the run uses."""
+        """Logs metrics at a step. With `are_scores`, they are also attached to the model that the run uses."""
         now_ms = int(time.time() * 1000)
         for name, value in metrics.items():
             self._put(
@@ -148,7 +148,7 @@ class MlflowLogger:
             )
 
     def log_bottleneck(self, summary: Mapping[str, Any]) -> None:
-        """Records how busy the stages were, and says the advice, if the summary has these."""
+        """Logs the stages' utilisation and prints the advice on the bottleneck, if the job's summary has them."""
         if "bottleneck" in summary:
             busy = {f"busy_workers/{stage}": value for stage, value in summary["busy_workers"].items()}
             self.log_metrics({**busy, "network_busy": summary["network_busy"]})
@@ -157,11 +157,11 @@ class MlflowLogger:
             say(f"gwm: {summary['advice']}")
 
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
-        """Stores a picture of what the run makes at a step."""
+        """Logs an encoded image of the run's results at a step."""
         self._put(lambda run: run.log_picture(name, encoded, step))
 
     def log_dataset(self, url: str, shards: Collection[ShardEntry], *, context: str) -> None:
-        """Names a dataset of shards that the run reads or writes: its content links the runs that share it."""
+        """Logs a sharded dataset that the run reads or writes. Its content digest links the runs that share it."""
         if self._description is not None:
             use = DatasetUse(
                 url=storage.absolute(url),
@@ -175,7 +175,7 @@ class MlflowLogger:
             self._put(lambda run: run.log_dataset(use))
 
     def use_model(self, sha256: str) -> None:
-        """Names the segmenter with this content as one that the run uses, if it was logged."""
+        """Records the logged model with this SHA-256, if there is one, as an input of the run."""
 
         def use(run: MlflowRun) -> None:
             model_id = find_logged_model(run, sha256)
@@ -185,9 +185,9 @@ class MlflowLogger:
         self._put(use)
 
     def log_segmenter(self, url: str, sha256: str, step: int, *, is_new: bool = True) -> str | None:
-        """Stores the trained segmenter as a model that MLflow serves, and registers it by option; waits for it.
+        """Uploads the trained segmenter as a servable MLflow model, registers it if configured, and waits for both.
 
-        Returns the reason if that was not done. Unless it `is_new`, another run may have logged it already.
+        Returns None on success, or else the reason. Unless `is_new`, another run may have logged the model already.
         """
         if self._description is None:
             return "the run is not tracked (tracking.uri= names an MLflow server)"
@@ -233,10 +233,8 @@ class MlflowLogger:
         if not is_delivered:
             self._dropped += self._queue.qsize()
         if self._dropped:
-            server, cause = (
-                without_secrets(self._description.uri),
-                f" ({self._last_error})" * bool(self._last_error),
-            )
+            server = without_secrets(self._description.uri)
+            cause = f" ({self._last_error})" * bool(self._last_error)
             say(
                 f"gwm: {self._dropped} entries did not reach MLflow at {server}{cause}; the job was not affected."
             )
@@ -253,7 +251,7 @@ class MlflowLogger:
                 self._dropped += 1
 
     def _wait(self, timeout_s: float) -> bool:
-        """Whether all entries so far are dealt with in time."""
+        """Waits until all queued entries are delivered or dropped; returns False on a timeout."""
         if self._description is None:
             return True
         flush = _Flush(threading.Event())
@@ -264,7 +262,7 @@ class MlflowLogger:
         return flush.reached.wait(timeout_s)
 
     def _deliver(self, description: RunDescription) -> None:
-        """The thread: opens the run, then sends batches until the run ends."""
+        """Runs in the sender thread: opens the run, then sends batches until the run ends."""
         if not self._attempt(lambda: self._open(description)):
             say(
                 f"gwm: not tracked: MLflow at {without_secrets(description.uri)} cannot be used ({self._last_error})."
@@ -278,7 +276,7 @@ class MlflowLogger:
             self._run.watch_machine()
 
     def _collect(self) -> list[Entry]:
-        """The waiting entries; metrics gather for a second, up to one request."""
+        """Returns the next batch of queued entries. Metrics are gathered for up to a second, or one full request."""
         batch = [self._queue.get()]
         deadline = time.monotonic() + SECONDS_BETWEEN_BATCHES
         while len(batch) < METRICS_IN_BATCH and isinstance(batch[-1], MetricValue):
@@ -289,7 +287,7 @@ class MlflowLogger:
         return batch
 
     def _send(self, batch: list[Entry]) -> None:
-        """The last entry of a batch may be another one than a metric."""
+        """Sends a batch, which consists of metrics except possibly for its last entry."""
         run, metrics = self._run, [entry for entry in batch if isinstance(entry, MetricValue)]
         if metrics and (run is None or not self._attempt(partial(run.log_metrics, metrics))):
             self._dropped += len(metrics)
@@ -300,7 +298,7 @@ class MlflowLogger:
             self._dropped += 1
 
     def _attempt(self, request: Callable[[], None]) -> bool:
-        """Whether a request succeeded, in a few attempts; in only one while the server is out."""
+        """Tries a request a few times, or only once while the server is down; returns whether it succeeded."""
         for attempt in range(1 if self._is_out else ATTEMPTS):
             if attempt:
                 time.sleep(SECONDS_BEFORE_RETRY * attempt)
@@ -319,7 +317,10 @@ class MlflowLogger:
 
 
 def artifact_location(uri: str, output: str) -> str | None:
-    """Where a database's new experiment keeps files; MLflow would take the current folder, which Ray deletes."""
+    """Returns the artifact location for a new experiment in a database, or None for any other tracking URI.
+
+    MLflow's default is the working directory, which Ray deletes.
+    """
     if database := SQLITE.match(uri):
         return (Path(database[1]).absolute().parent / "mlflow_artifacts").as_uri()
     is_database = uri.startswith(("postgresql", "mysql", "mssql"))
@@ -329,13 +330,13 @@ def artifact_location(uri: str, output: str) -> str | None:
 def store_model(
     logger: MlflowLogger, model: Model, tracking: TrainTrackingConfig, step: int, *, is_new: bool = True
 ) -> dict[str, str]:
-    """Logs a model; returns `registration_error` for the summary if an asked registration fails."""
+    """Logs a model. Returns `registration_error` for the summary if a requested registration fails."""
     reason = logger.log_segmenter(model.url, model.sha256, step, is_new=is_new)
     return {"registration_error": reason} if reason and tracking.registered_model else {}
 
 
 def store_again(job: "Job[Any]", step: int) -> dict[str, str]:
-    """`store_model` for a model that an earlier run has finished, and may have failed to log; none is there twice."""
+    """Calls `store_model` for a model that an earlier run finished but may have failed to log; makes no duplicate."""
     is_asked = tracking_uri(job.config.tracking) or job.config.tracking.registered_model
     if not is_asked and not storage.exists(storage.join(job.output.url, OWN_STORE)):
         return {}
@@ -346,7 +347,7 @@ def store_again(job: "Job[Any]", step: int) -> dict[str, str]:
 
 
 def link_scored(logger: MlflowLogger, job: "Job[EvaluateConfig]") -> None:
-    """Names what evaluate scores: a model, or a dataset of masks and the model that made them."""
+    """Records what `gwm evaluate` scores as the run's inputs: a model, or a mask dataset and the model that made it."""
     masks_url = job.config.masks
     if job.model is not None:
         logger.use_model(job.model.sha256)
@@ -356,7 +357,7 @@ def link_scored(logger: MlflowLogger, job: "Job[EvaluateConfig]") -> None:
 
 
 def _cause(error: BaseException) -> str:
-    """The system's own words for a failed connection, which MLflow wraps several times; else the error's first line."""
+    """Returns the OS's message for a failed connection, which MLflow wraps deeply, or else the error's first line."""
     for inner in causes_of(error):
         if isinstance(inner, OSError) and isinstance(inner.strerror, str):
             return f"{inner.strerror}: {inner.filename}" if inner.filename else inner.strerror

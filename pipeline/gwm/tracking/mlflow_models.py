@@ -1,7 +1,7 @@
-"""Segmenters as MLflow models: logged, registered, found and fetched again; raises what MLflow raises.
+"""Logs, registers, finds and downloads segmenters as MLflow models. MLflow's exceptions propagate.
 
-A logged segmenter is its own files and a copy of the two packages, whose module `served_model` loads them: nothing in
-it is pickled. Of a model that is fetched, only its weights and values are read.
+A logged model holds the segmenter's files and a copy of `gwm` and `gwm_model`, whose module `served_model` loads them:
+nothing is pickled. Only the weights and the config of a downloaded model are read.
 """
 
 import re
@@ -24,9 +24,9 @@ from gwm.tracking.mlflow_run import MlflowRun, import_mlflow
 from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
-"""The input's only column: encoded images, as bytes."""
+"""The name of a served model's only input column, which holds encoded images as bytes."""
 SERVED = ("merge", "refine", "input_scales", "precision", "decode")
-"""Those of segment's values that hold for single images."""
+"""The options of `gwm segment` that apply to single images, and so to a served model."""
 REQUIREMENTS = (
     "av",
     "fsspec",
@@ -45,19 +45,19 @@ REQUIREMENTS = (
     "torch",
     "torchvision",
 )
-"""What a served model imports, directly or not, beside the two packages."""
+"""The packages that a served model imports, directly or not, besides `gwm` and `gwm_model`."""
 
 
 def served_values() -> dict[str, Scalar]:
-    """The values of a served model under dotted keys: those of gwm segment."""
+    """Returns a served model's options under dotted keys, with the defaults of `gwm segment`."""
     config = SegmentConfig(images="", model="", output="")
     return {key: value for key, value in flatten(config).items() if key.split(".")[0] in SERVED}
 
 
 FOLDER = "segmenter"
-"""In the logged model's data: the folder with the segmenter's files."""
+"""The folder that holds the segmenter's files, inside a logged model's data."""
 CONTENT_TAG = "gwm.sha256"
-"""Of a logged model: the SHA-256 of its segmenter, by which runs that use a copy of it find it."""
+"""The tag that holds a logged segmenter's SHA-256, by which runs that use a copy of it find the logged model."""
 MODEL_URI = re.compile(r"models:/(?:(m-[^/@]+)|([^/@]+)(?:@([^/@]+)|/(\d+)))")
 
 
@@ -66,28 +66,28 @@ class SegmenterFiles:
     """A segmenter to be logged."""
 
     folder: Path
-    """On this disk: its files, and no others."""
+    """A local folder that holds only the segmenter's files."""
     sha256: str
     registered_model: str | None
-    """The name under which it becomes a new version."""
+    """The name in the model registry under which the segmenter becomes a new version."""
     step: int
-    """Steps that it was trained."""
+    """The number of steps for which the segmenter was trained."""
     is_new: bool = True
-    """Whether this run has made it."""
+    """Whether the current run trained the segmenter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundModel:
-    """A logged or registered model, named so that it stays the same one."""
+    """A logged or registered model, identified by an immutable name rather than an alias."""
 
     name: str
     """NAME/VERSION, or the model id."""
     location: str
-    """URI of its artifacts."""
+    """The URI of the model's artifacts."""
 
 
 def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
-    """The id of a segmenter as a logged model, which is uploaded unless it is there, and registered by option."""
+    """Uploads a segmenter unless it is logged already, registers it if requested, and returns its model ID."""
     model_id = find_logged_model(run, files.sha256, source_run_id=run.run_id)
     if model_id is None and not files.is_new:
         model_id = find_logged_model(run, files.sha256)
@@ -99,7 +99,7 @@ def log_segmenter(run: MlflowRun, files: SegmenterFiles) -> str:
 
 
 def find_logged_model(run: MlflowRun, sha256: str, source_run_id: str | None = None) -> str | None:
-    """The id of the newest whole model with this content, if the server has one, in whatever experiment."""
+    """Returns the ID of the newest fully uploaded model with this SHA-256 in any experiment, or None."""
     found = _logged_models(run, sha256, source_run_id)
     return next((str(model.model_id) for model in found if model.status == "READY"), None)
 
@@ -113,7 +113,7 @@ def _logged_models(run: MlflowRun, sha256: str, source_run_id: str | None) -> li
 
 
 def find_model(uri: str, tracking_uri: str) -> FoundModel:
-    """What models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID names now."""
+    """Returns the model that models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID currently refers to."""
     parts = MODEL_URI.fullmatch(uri)
     if parts is None:
         raise GwmError(f"{uri} is not models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID.")
@@ -128,7 +128,7 @@ def find_model(uri: str, tracking_uri: str) -> FoundModel:
 
 
 def download_segmenter(model: FoundModel, tracking_uri: str, to: Path) -> Path:
-    """A folder below `to` with a model's segmenter; GwmError if it is another kind of model."""
+    """Downloads a model's segmenter below `to`, and returns its folder. Raises GwmError for other kinds of model."""
     artifacts = import_mlflow().artifacts
     folder = Path(
         artifacts.download_artifacts(
@@ -143,7 +143,7 @@ def download_segmenter(model: FoundModel, tracking_uri: str, to: Path) -> Path:
 
 
 def _upload(run: MlflowRun, files: SegmenterFiles) -> str:
-    """Makes the run's model whole: the one that an earlier attempt has left, or a new one."""
+    """Uploads the segmenter to a new logged model, or to one that an earlier attempt left; returns the model ID."""
     from mlflow.entities import LoggedModelOutput
 
     client, begun = run.client, _logged_models(run, files.sha256, run.run_id)
@@ -182,7 +182,7 @@ def _save(folder: Path, segmenter: Path, names: Mapping[str, str]) -> None:
 
 
 def _signature() -> Any:
-    """One column of encoded images in (base64 in JSON); out, the columns of `served_model.answer`."""
+    """Returns the model signature: encoded images in (base64 in JSON), the columns of `served_model.answer` out."""
     from mlflow.models import ModelSignature
     from mlflow.types import ColSpec, DataType, Schema
 
@@ -201,7 +201,7 @@ def _signature() -> Any:
 
 
 def _requirement(package: str) -> str:
-    """A package in its installed version, without the mark of a build."""
+    """Returns a pip requirement that pins a package's installed version, without a local suffix such as `+cpu`."""
     try:
         return f"{package}=={metadata.version(package).partition('+')[0]}"
     except metadata.PackageNotFoundError:  # installed under another name, as OpenCV may be
@@ -209,7 +209,7 @@ def _requirement(package: str) -> str:
 
 
 def _register(run: MlflowRun, model_id: str, name: str) -> None:
-    """Makes a logged model the newest version of a registered one, unless it is a version of it."""
+    """Registers a logged model as the newest version of `name`, unless it is already one of its versions."""
     client, exceptions = run.client, import_mlflow().exceptions
     try:
         client.create_registered_model(name)

@@ -1,4 +1,4 @@
-"""One MLflow run: found again on resume, written in batches; raises what MLflow raises."""
+"""Opens or resumes one MLflow run, and writes to it in batches. MLflow's exceptions propagate."""
 
 import io
 import json
@@ -43,7 +43,7 @@ CLIENT_SETTINGS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunDescription:
-    """What a run is called, and by which tags it is found again."""
+    """The location, name and parameters of an MLflow run, and the tags by which a resumed job finds it."""
 
     uri: str
     artifacts: str | None
@@ -66,25 +66,25 @@ class MetricValue:
     step: int
     timestamp_ms: int
     is_score: bool = False
-    """Says how good the run's model is, and not how the run went."""
+    """Whether the metric measures the model's quality, as opposed to how the run went."""
     is_of_training: bool = True
-    """Whether `step` is one of training, which a resumed run may repeat."""
+    """Whether `step` is a training step, which a resumed run may repeat."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatasetUse:
-    """A dataset of shards that a run reads or writes; its content names it, wherever it lies."""
+    """A sharded dataset that a run reads or writes, identified by its content rather than its location."""
 
     url: str
     digest: str
     num_shards: int
     num_rows: int
     context: str
-    """What it is to the run: training, evaluation, or output."""
+    """The dataset's role in the run: training, evaluation, or output."""
 
 
 def import_mlflow() -> Any:
-    """The module, set up; the import takes seconds, so it happens only in commands that track."""
+    """Imports, configures and returns `mlflow`. The import takes seconds, so only commands that track call this."""
     for name, value in CLIENT_SETTINGS.items():
         os.environ.setdefault(name, value)
     try:
@@ -99,7 +99,7 @@ def import_mlflow() -> Any:
 
 @contextmanager
 def tracking_at(uri: str) -> Iterator[None]:
-    """Makes an address MLflow's own for a while. Its registry asks for that, whatever address its client has."""
+    """Temporarily sets MLflow's global tracking URI, which the model registry uses regardless of its client's URI."""
     mlflow, variable = import_mlflow(), os.environ.get("MLFLOW_TRACKING_URI")
     current = mlflow.get_tracking_uri() if mlflow.is_tracking_uri_set() else None
     mlflow.set_tracking_uri(uri)
@@ -112,7 +112,7 @@ def tracking_at(uri: str) -> Iterator[None]:
 
 
 def follow_store(database: Path, artifacts: str) -> None:
-    """Corrects the absolute paths in an SQLite store that has moved with its artifacts, which are now at this URI."""
+    """Updates the absolute paths in an SQLite store that was moved with its artifacts, which are now at `artifacts`."""
     if not database.is_file():
         return
     with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as store, store:
@@ -126,10 +126,10 @@ def follow_store(database: Path, artifacts: str) -> None:
 
 
 class MlflowRun:
-    """An open run, found again by its tags or created.
+    """An open MLflow run, which is found by its tags or else created.
 
-    A run that has a metric `step` was logged up to there: a resumed training repeats some steps, and MLflow keeps
-    every value that it is given.
+    Training metrics up to the run's last logged `step` are skipped: a resumed training repeats some steps, and MLflow
+    would keep the duplicates.
     """
 
     def __init__(self, description: RunDescription) -> None:
@@ -143,7 +143,7 @@ class MlflowRun:
         self.run_id = self._attach(description)
 
     def log_metrics(self, values: Sequence[MetricValue]) -> None:
-        """Sends values, a thousand in one request."""
+        """Sends metrics, up to a thousand in each request."""
         from mlflow.entities import Metric
 
         metrics = [
@@ -166,12 +166,12 @@ class MlflowRun:
             self.client.set_tag(self.run_id, name, without_secrets(value)[:LONGEST_TAG])
 
     def log_picture(self, name: str, encoded: bytes, step: int) -> None:
-        """Stores a picture among those of other steps; the run's page shows them by step."""
+        """Logs an encoded image under a name and a step; the run's page shows such images by step."""
         with PIL.Image.open(io.BytesIO(encoded)) as picture:
             self.client.log_image(self.run_id, picture, key=name, step=step)
 
     def log_dataset(self, use: DatasetUse) -> None:
-        """Names a dataset of shards as one that this run reads or writes."""
+        """Records a sharded dataset that this run reads or writes."""
         from mlflow.entities import Dataset, DatasetInput, InputTag
 
         url = without_secrets(use.url)
@@ -186,14 +186,14 @@ class MlflowRun:
         self.client.log_inputs(self.run_id, datasets=[DatasetInput(dataset, tags=[context])])
 
     def use_model(self, model_id: str) -> None:
-        """Names a logged model as one that this run uses; scores from now on are the model's too."""
+        """Records a logged model as an input of this run. Later scores are also attached to that model."""
         from mlflow.entities import LoggedModelInput
 
         self._model_id = model_id
         self.client.log_inputs(self.run_id, models=[LoggedModelInput(model_id)])
 
     def watch_machine(self) -> None:
-        """Logs every ten seconds, until the run ends, how busy this machine is, as metrics `system/…`."""
+        """Logs this machine's utilisation as `system/…` metrics every ten seconds, until the run ends."""
         from mlflow.system_metrics.system_metrics_monitor import SystemMetricsMonitor
 
         self._monitor = SystemMetricsMonitor(self.run_id, resume_logging=True, tracking_uri=self.uri)

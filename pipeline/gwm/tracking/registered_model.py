@@ -1,8 +1,7 @@
-"""Models by name: `builtin`, or in an MLflow server models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID.
+"""Resolves model names: `builtin`, and MLflow's models:/NAME@ALIAS, models:/NAME/VERSION or models:/MODEL_ID.
 
-What a name means is asked once, where the command starts. The segmenter is then copied into the output, which every
-worker reads anyway: workers need no MLflow and no download, and the output keeps what it was made by when the name
-moves on.
+The driver resolves a name once, and copies the segmenter into the output, which every worker reads anyway. So workers
+need no MLflow and no download, and the output keeps its model when an alias later points to another version.
 """
 
 import os
@@ -15,10 +14,7 @@ from typing import TYPE_CHECKING, TypeGuard
 
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError
-from gwm.config import (
-    ExportConfig,
-    TrackingConfig,
-)
+from gwm.config import ExportConfig, TrackingConfig
 from gwm.formats.dataset import Dataset
 from gwm.formats.record import read_record
 from gwm.io import storage
@@ -30,13 +26,13 @@ if TYPE_CHECKING:
 
 PREFIX, BUILTIN = "models:/", "builtin"
 COPIES = "models"
-"""In an output: the segmenters that were copied into it, by name and version."""
+"""The folder of an output that holds the segmenters that were copied into it, by name and version."""
 FILES = (WEIGHTS_FILE, "dataset.json", CONFIG_FILE)
-"""Of a segmenter; the last marks it as whole. dataset.json has the values of its training, if it is there."""
+"""A segmenter's files. The last one marks it as complete; the optional dataset.json has its training options."""
 
 
 def tracking_uri(tracking: TrackingConfig) -> str | None:
-    """The address of MLflow that the user has given, by option or by variable."""
+    """Returns the tracking URI that the user gave by `tracking.uri` or MLFLOW_TRACKING_URI, if any."""
     return tracking.uri or os.environ.get("MLFLOW_TRACKING_URI")
 
 
@@ -46,7 +42,7 @@ def is_registered(model: str | None) -> TypeGuard[str]:
 
 
 def is_builtin(model: str | None) -> bool:
-    """Whether a model's name means the built-in one; a folder of that name comes first."""
+    """Whether `model` names the built-in model. A local folder called `builtin` takes precedence."""
     return model == BUILTIN and not Path(BUILTIN).is_dir()
 
 
@@ -63,7 +59,10 @@ def is_unfinished(model: str) -> bool:
 
 
 def _checkpoint_copy(training: str, output: str) -> str:
-    """The newest checkpoint of a training as a model. An output that was begun with an older one goes on with that."""
+    """Copies a training's newest checkpoint into `output` as a model, and returns the copy's URL.
+
+    An existing output that was started with an older checkpoint resumes with that one.
+    """
     from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, segmenter_of, step_of  # it imports torch
     from gwm.formats.model import write_segmenter
 
@@ -87,7 +86,7 @@ def _checkpoint_copy(training: str, output: str) -> str:
 
 
 def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
-    """The folder of a model. One that is given by its name, or is still in training, is copied into `output` once."""
+    """Returns a model's folder. A model that is given by name, or is still in training, is copied to `output` once."""
     if is_builtin(model):
         return _builtin_copy(storage.join(storage.absolute(output), COPIES, BUILTIN))
     if not is_registered(model):
@@ -105,13 +104,13 @@ def model_folder(model: str, tracking: TrackingConfig, output: str) -> str:
 
 
 def lasting_name(model: str, tracking: TrackingConfig) -> str:
-    """models:/NAME/VERSION or models:/MODEL_ID: what a name means now, and goes on meaning."""
+    """Resolves a registry name to its immutable form: models:/NAME/VERSION or models:/MODEL_ID."""
     return f"{PREFIX}{_find(model, tracking)[0].name}"
 
 
 @contextmanager
 def with_model_at_hand(config: ExportConfig) -> Iterator[ExportConfig]:
-    """The configuration with a temporary copy of a model that was given by its name."""
+    """Yields the config, with a model that is given by name or is still in training replaced by a temporary copy."""
     if config.model is None or not (is_named(config.model) or is_unfinished(config.model)):
         yield config
         return
@@ -137,7 +136,7 @@ def _builtin_copy(url: str) -> str:
 
 
 def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
-    """The model of a name, and the server that knows it."""
+    """Looks up a model's name in MLflow; returns the model and the server's URI."""
     from gwm.tracking.mlflow_models import find_model
 
     server = tracking_uri(tracking)
@@ -152,7 +151,7 @@ def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
 
 @contextmanager
 def _explained(model: str, server: str) -> Iterator[None]:
-    """What MLflow raises, as the user's sentence."""
+    """Temporarily sets the global tracking URI to `server`, and converts MLflow's exceptions to GwmError."""
     from gwm.tracking.mlflow_run import tracking_at
 
     try:
