@@ -1,17 +1,19 @@
 """What people wait for: whole commands, from their start to their end, beside what they would use instead.
 
+    python infra/benchmarks/commands.py [waits] [precision]
+
 Photographs are those of ECSSD, and ten of them enlarged to the 12 megapixels of phones, some upright.
 """
 
+import json
 import shutil
-import tempfile
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import cv2
 import numpy as np
-from common import DATA, EARLIER, measured, report, rounded, side_by_side
+from common import DATA, EARLIER, measured, report, rounded, run_cases, side_by_side
 
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.hub import published_dinov2
@@ -56,44 +58,66 @@ def photographs(folder: Path, count: int, size_px: tuple[int, int] | None = None
     return folder
 
 
-def main() -> None:
+def waits(folder: Path) -> None:
     """Prints a row for each command."""
     import u2net
 
     published_dinov2(BackboneConfig().name)  # the download is not timed
     gwm = ("-m", "gwm")
     report("commands", "gwm --help", "seconds", seconds(*gwm, "--help"), at_most=0.5)
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        few, many, one = (photographs(folder / f"{count}", count) for count in (30, 100, 1))
-        large = photographs(folder / "large", 10, PHONE_PX)
-        first = seconds(*gwm, "segment", few, folder / "masks")
-        report("commands", "30 photographs, no model", "seconds", first)
-        report(
-            "commands",
-            "the same again",
-            "seconds",
-            seconds(*gwm, "segment", few, folder / "masks"),
-            at_most=3,
-        )
-        model = f"model={folder}/masks/model"
-        report(
-            "commands",
-            "1 photograph",
-            "seconds",
-            seconds(*gwm, "segment", one, folder / "a", model),
-            at_most=6,
-        )
-        at_once = seconds(*gwm, "segment", large, folder / "b", model)
-        report("commands", "10 photographs of 12 megapixels", "seconds", at_once)
+    few, many, one = (photographs(folder / f"{count}", count) for count in (30, 100, 1))
+    large = photographs(folder / "large", 10, PHONE_PX)
+    first = seconds(*gwm, "segment", few, folder / "masks")
+    report("commands", "30 photographs, no model", "seconds", first)
+    report(
+        "commands",
+        "the same again",
+        "seconds",
+        seconds(*gwm, "segment", few, folder / "masks"),
+        at_most=3,
+    )
+    model = f"model={folder}/masks/model"
+    report(
+        "commands",
+        "1 photograph",
+        "seconds",
+        seconds(*gwm, "segment", one, folder / "a", model),
+        at_most=6,
+    )
+    at_once = seconds(*gwm, "segment", large, folder / "b", model)
+    report("commands", "10 photographs of 12 megapixels", "seconds", at_once)
 
-        u2net.write_onnx(f"{folder}/u2net.onnx")
-        peer = partial(peak_mib, folder / "c", PEER, folder / "u2net.onnx", many, folder / "c")
-        ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
-        beside("rembg's way", peer, ours, at_least=4)
-        if EARLIER:
-            beside("the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1.25)
+    u2net.write_onnx(f"{folder}/u2net.onnx")
+    peer = partial(peak_mib, folder / "c", PEER, folder / "u2net.onnx", many, folder / "c")
+    ours = partial(peak_mib, folder / "d", *gwm, "segment", many, folder / "d", model)
+    beside("rembg's way", peer, ours, at_least=4)
+    if EARLIER:
+        beside("the earlier version", partial(ours, checkout=EARLIER), ours, at_least=1.25)
+
+
+def mean_j(masks: Path) -> float:
+    """J in per cent of the photographs that have ground truth."""
+    seconds("-m", "gwm", "evaluate", masks, DATA / "ECSSD", f"output={masks}-scores")
+    return 100 * float(json.loads(Path(f"{masks}-scores/summary.json").read_text())["j_mean"])
+
+
+def precision(folder: Path) -> None:
+    """`gwm segment` of 300 photographs with a model: the default precision beside float32, in time, memory and J."""
+    photos = photographs(folder / "photos", 240)
+    for path in (DATA / "ECSSD/images").iterdir():
+        shutil.copy(path, photos)
+    seconds("-m", "gwm", "adapt", photos, folder / "model")
+
+    def segment(name: str) -> float:
+        options = f"model={folder}/model", f"precision={name}"
+        return peak_mib(folder / name, "-m", "gwm", "segment", photos, folder / name, *options)
+
+    runs = side_by_side(partial(segment, "float32"), partial(segment, "auto"), rounds=2, warmup=0)
+    case, spent = "300 photographs", rounded(float32_s=runs.reference_s, auto_s=runs.ours_s)
+    report("precision", case, "times the speed", runs.ratio, at_least=1.4, **spent)
+    report("precision", case, "peak MiB", runs.result, at_most=runs.expected)
+    report("precision", case, "J of 60", mean_j(folder / "auto"), at_least=mean_j(folder / "float32") - 0.3)
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(waits, precision)

@@ -4,6 +4,7 @@ import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -74,6 +75,16 @@ def measured(*words: object, checkout: str | None = None) -> tuple[float, float]
     began, command = time.perf_counter(), [sys.executable, "-P", *map(str, words)]
     kib = subprocess.check_output([sys.executable, "-S", "-c", PEAK_OF_COMMAND, *command], env=environment)
     return time.perf_counter() - began, int(kib) / 1024
+
+
+def run_cases(*cases: Callable[[Path], None]) -> None:
+    """Runs the cases that the command line names, or all, each in an empty folder of its own."""
+    named = {case.__name__: case for case in cases}
+    if unknown := [name for name in sys.argv[1:] if name not in named]:
+        raise SystemExit(f"There is no case {unknown[0]}: choose from {', '.join(named)}.")
+    for name in sys.argv[1:] or named:
+        with tempfile.TemporaryDirectory() as folder:
+            named[name](Path(folder))
 
 
 def steady_rates(outcomes: Iterable[Outcome], stage: str) -> tuple[float, float]:
@@ -149,6 +160,18 @@ def read_frames(paths: list[Path], height_px: int, width_px: int) -> npt.NDArray
         for path in paths
     ]
     return np.ascontiguousarray(np.stack(frames))
+
+
+def write_video(path: Path, repeats: int) -> None:
+    """A DAVIS sequence as H.264 at 480 x 854, over and over, a keyframe every 2 seconds."""
+    frames = read_frames(davis_frames("blackswan"), 480, 854)
+    with av.open(str(path), "w") as container:
+        stream: Any = container.add_stream("libx264", rate=25, options={"g": "50", "preset": "fast"})
+        stream.width, stream.height, stream.pix_fmt = 854, 480, "yuv420p"
+        for _ in range(repeats):
+            for frame in frames:
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
+        container.mux(stream.encode())
 
 
 def frames_of(video: Path) -> Iterator[np.ndarray]:

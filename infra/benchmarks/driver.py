@@ -6,8 +6,8 @@
     python infra/benchmarks/driver.py WORK keys 100000000            only the manifest of so many images
 
 The commands run on a real Ray. Their inputs are the keys of a made-up S3 bucket on loopback, and stand-ins take the
-place of decoding and of the network. With GWM_EARLIER, the first size also runs on that checkout. With
-WITHOUT_RAY=1, the stages run in the driver's process: that is far quicker, and measures only gwm's own memory.
+place of decoding and of the network. With WITHOUT_RAY=1, the stages run in the driver's process: that is far
+quicker, and measures only gwm's own memory.
 """
 
 import json
@@ -124,7 +124,7 @@ class Load(Stage[Any, Any]):
 
     def work(self, unit: Any) -> Iterator[Any]:
         """The unit, with the checksums that its images would have."""
-        if hasattr(unit, "inputs") and hasattr(manifest, "input_versions"):
+        if hasattr(unit, "inputs"):
             unit.versions = manifest.input_versions([1] * len(unit.inputs), unit.inputs)
         yield unit
 
@@ -162,12 +162,10 @@ def run_command(kind: str, output: str, model: str) -> None:
     if os.environ.get("WITHOUT_RAY"):
         sys.modules["ray"] = None  # type: ignore[assignment]
         vars(import_module("gwm.engine.executor"))["UNITS_COUNTED"] = 256  # as many as wait on Ray
-    elif hasattr(manifest, "input_versions"):  # as on a cluster, even a small rerun is connected to Ray
+    else:  # as on a cluster, even a small rerun is connected to Ray
         vars(import_module("gwm.engine.run"))["uses_ray"] = lambda *_: True
     if kind == "images":
-        job = import_module(
-            "gwm.masks.job" if hasattr(manifest, "input_versions") else "gwm.commands.segment"
-        )
+        job = import_module("gwm.masks.job")
         real = vars(job)["stages_of"]
         vars(job)["stages_of"] = lambda job, *given, **named: [
             real(job, *given, **named)[0],
@@ -259,13 +257,9 @@ def read_keys(count: int, output: str) -> None:
     assert len(Dataset(url=output).table()) == num_chunks
 
 
-def measured(*words: object, checkout: str | None = None, endpoint: str = "") -> dict[str, float]:
+def measured(*words: object, endpoint: str) -> dict[str, float]:
     """The peak memory and the CPU seconds of a process that plays the driver."""
-    folders = [
-        *([checkout, f"{checkout}/pipeline"] if checkout else []),
-        os.environ.get("PYTHONPATH", ""),
-        str(Path(__file__).parent),
-    ]
+    folders = [os.environ.get("PYTHONPATH", ""), str(Path(__file__).parent)]
     environment = {
         "PYTHONPATH": os.pathsep.join(folders),
         "AWS_ENDPOINT_URL": endpoint,
@@ -299,26 +293,20 @@ def main() -> None:
     model = Path(__file__).parents[2] / "tests/released/model"
     server = ThreadingHTTPServer(("127.0.0.1", 0), Bucket)
     Thread(target=server.serve_forever, daemon=True).start()
-    endpoint, earlier = f"http://127.0.0.1:{server.server_port}", os.environ.get("GWM_EARLIER")
-    results = {}
-    for name, count in (*(("earlier", sizes[0]),) * bool(earlier), *(("this", count) for count in sizes)):
-        output = work / f"{kind}-{name}-{count}"
+    endpoint, peak_gb = f"http://127.0.0.1:{server.server_port}", {}
+    for count in sizes:
+        output = work / f"{kind}-{count}"
         if kind == "resumed":
             Bucket.keys = Keys(1, ".mp4")
             measured(kind, 1, output, model, endpoint=endpoint)
             write_manifest(str(output), finished_clips(count))
         Bucket.keys = Keys(count, ".jpg" if kind == "images" else ".mp4")
         for run in ("first run", "rerun"):
-            words = kind, count, output, model
-            results[name, count, run] = found = measured(
-                *words, checkout=earlier if name == "earlier" else None, endpoint=endpoint
-            )
-            print(
-                f"{name}, {count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s",
-                flush=True,
-            )
+            found = measured(kind, count, output, model, endpoint=endpoint)
+            peak_gb[count, run] = found["gb"]
+            print(f"{count:,} {kind}, {run}: {found['gb']:.3f} GB, {found['cpu_s']:.1f} CPU s", flush=True)
     for run in ("first run", "rerun")[kind == "keys" :] if sizes[1:] else ():
-        line = np.polyfit(sizes, [results["this", count, run]["gb"] for count in sizes], 1)
+        line = np.polyfit(sizes, [peak_gb[count, run] for count in sizes], 1)
         print(f"extrapolated to {FULL_SIZE[kind]:,}, {run}: {np.polyval(line, FULL_SIZE[kind]):.2f} GB")
 
 

@@ -1,44 +1,109 @@
-"""gwm prepare as a pipeline, against a bare loop of decoding, flow and shards in one process on the same cores.
+"""gwm prepare: its decoding beside PyAV alone, and its pipeline beside a bare loop in one process on the same cores.
 
-The pipeline's start-up does not count. Prints the share of time in which the flow workers compute, and the most memory
-that Ray's object store held.
+    python infra/benchmarks/prepare.py [decoding] [dis] [raft_small]
+
+The pipeline's start-up does not count. Its rows also give the share of time in which the flow workers compute, and the
+most memory that Ray's object store held.
 """
 
-import argparse
 import copy
-import tempfile
+import io
 import time
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
+from unittest import mock
 
+import av
+import numpy as np
 import ray
 import torch
-from common import DATA, num_rows, report, report_pipeline, steady_rates
-from decode import write_video
+from av.video.reformatter import Interpolation
+from common import (
+    DATA,
+    num_rows,
+    report,
+    report_pipeline,
+    rounded,
+    run_cases,
+    side_by_side,
+    steady_rates,
+    write_video,
+)
 
-from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig
+from gwm.config import DecodeConfig, DecodeLimits, EstimateFlowConfig, PrepareConfig
 from gwm.engine.executor import Executor
 from gwm.engine.job import Job
 from gwm.engine.ray_start import start_ray
-from gwm.engine.resolve import resolve
 from gwm.engine.stage import Stage
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.job import flow_job
 from gwm.flow.plan_clips import PlanClips
 from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.input_index import Ledger
+from gwm.inputs.kinds import Source
+from gwm.io import storage
+from gwm.media.ffmpeg.pixels import EXACT
+from gwm.media.frames import all_frames
+from gwm.media.video import Frames, probe
 from gwm.resume.to_do import JobInputs
 
 VIDEOS, REPEATS = 4, 2
+HEIGHT_PX, WIDTH_PX = 240, 428
 WEIGHTS = {"dis": "pretrained", "raft_small": str(DATA / "weights/raft-small.pth")}
+
+
+class CountedFile(io.FileIO):
+    """Adds up the bytes that are read from all such files."""
+
+    num_bytes = 0
+
+    def read(self, size: int | None = -1) -> bytes:
+        data = super().read(size)
+        CountedFile.num_bytes += len(data)
+        return data
+
+
+def by_pyav(path: Path, count: int) -> Frames:
+    """The first frames, decoded and scaled by PyAV with one thread."""
+    frames = np.empty((count, 3, HEIGHT_PX, WIDTH_PX), np.uint8)
+    with av.open(str(path)) as container:
+        stream = container.streams.video[0]
+        stream.codec_context.thread_count = 1
+        for number, frame in zip(range(count), container.decode(stream), strict=False):
+            scaled = frame.reformat(
+                WIDTH_PX, HEIGHT_PX, "rgb24", interpolation=Interpolation.AREA | EXACT, threads=1
+            )
+            frames[number] = scaled.to_ndarray().transpose(2, 0, 1)
+    return frames
+
+
+def decoding(folder: Path) -> None:
+    """What gwm reads of an MP4 file to list its frames, and how fast it decodes them in its child process."""
+    write_video(path := folder / "video.mp4", 40)
+    source, case = Source(url=str(path), name=path.name, kind="video"), "2,000 frames of 480 x 854, H.264"
+    with mock.patch.object(storage, "open_read", CountedFile):
+        frames = all_frames(source, probe(source))
+    report(
+        "prepare", case, "share of the file read to list them", CountedFile.num_bytes / path.stat().st_size
+    )
+    clip = frames.pick(range(160))
+    runs = side_by_side(
+        lambda: by_pyav(path, 160), lambda: clip.read(HEIGHT_PX, WIDTH_PX, DecodeLimits()), rounds=11
+    )
+    assert np.array_equal(runs.expected, runs.result)
+    spent = rounded(pyav_s=runs.reference_s, gwm_s=runs.ours_s)
+    report(
+        "prepare", "160 of them, 1 thread", "times the frames/s of PyAV", runs.ratio, at_least=0.9, **spent
+    )
 
 
 def open_stages(config: PrepareConfig) -> tuple[Job[PrepareConfig], JobInputs, list[Stage[Any, Any]]]:
     """What `gwm prepare` makes of a configuration."""
     videos = JobInputs(config)
-    job = resolve("prepare", config, None).begin(videos.root)
+    job = flow_job(config, videos).begin(videos.root)
     return job, videos, [PlanClips(job), DecodeClip(job), EstimateFlow(job), WriteFlowShard(job)]
 
 
@@ -79,7 +144,9 @@ def peak_store_bytes(run: Callable[[], Any]) -> tuple[Any, int]:
 
 
 def measure(estimator: str, folder: Path) -> None:
-    """Prints three rows for one network on the videos of `folder`."""
+    """Prints three rows for one estimator."""
+    for number in range(VIDEOS):
+        write_video(folder / f"{number}.mp4", REPEATS)
     flow = EstimateFlowConfig(estimator=estimator, weights=WEIGHTS[estimator])
     alone_config, config = (
         PrepareConfig(
@@ -105,17 +172,13 @@ def measure(estimator: str, folder: Path) -> None:
     report("prepare", case, "GiB of Ray's object store, at most", peak / 2**30, at_most=1.0)
 
 
-def main() -> None:
-    """Prints a row for each target."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--estimators", nargs="+", default=list(WEIGHTS), choices=list(WEIGHTS))
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary:
-        for number in range(VIDEOS):
-            write_video(Path(temporary) / f"{number}.mp4", REPEATS)
-        for estimator in arguments.estimators:
-            measure(estimator, Path(temporary))
+def dis(folder: Path) -> None:
+    measure("dis", folder)
+
+
+def raft_small(folder: Path) -> None:
+    measure("raft_small", folder)
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(decoding, dis, raft_small)

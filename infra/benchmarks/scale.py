@@ -1,6 +1,8 @@
-"""Jobs of full size, as whole commands, at N and 10 N: `scale.py [index] [rows] [tars] [urls] [ranks]`.
+"""Jobs of full size, most as whole commands at N and 10 N.
 
-Shards and images are repeated, and masks come from a tiny network: what is measured is all that surrounds it.
+    python infra/benchmarks/scale.py [index] [rows] [tars] [urls] [ranks] [workers] [videos]
+
+Shards and images are repeated, and networks are tiny or stand-ins: what is measured is all that surrounds them.
 """
 
 import io
@@ -13,7 +15,8 @@ import tarfile
 import tempfile
 import time
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -23,11 +26,22 @@ import cv2
 import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
-from common import DATA, davis_frames, report, rounded
+import ray
+import torch
+from common import DATA, davis_frames, report, rounded, run_cases, write_video
 
 from gwm.commands.segment_plan import plan_segment
-from gwm.config import SegmentConfig
-from gwm.formats.dataset import unit_id
+from gwm.common.placement import PreparePlacement, StagePlacement
+from gwm.config import DecodeConfig, EstimateFlowConfig, PrepareConfig, SegmentConfig
+from gwm.engine.executor import Executor
+from gwm.engine.ray_start import NO_DASHBOARD, start_ray
+from gwm.engine.resolve import resolve
+from gwm.engine.stage import Stage
+from gwm.flow.decode_clip import DecodeClip
+from gwm.flow.estimate_flow import EstimateFlow
+from gwm.flow.plan_clips import PlanClips
+from gwm.flow.write_flow_shard import WriteFlowShard
+from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import write_part
@@ -36,6 +50,7 @@ from gwm.masks.chunks import MaskedChunk
 from gwm.masks.plan_chunks import PlanChunks
 from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Clip, Input, Outcome
 
 PROJECT = Path(__file__).parents[2]
 sys.path.append(str(PROJECT))
@@ -43,6 +58,7 @@ from tests.web_server import web_server  # noqa: E402
 
 TINY_MODEL = str(PROJECT / "tests/released/model")
 MIB, MOST_LINKS = 2**20, 60_000
+CLIP_S = 2.0
 
 
 def gwm(*words: object, until: Callable[[], bool] = lambda: False, cores: str = "") -> dict[str, Any]:
@@ -207,25 +223,111 @@ def ranks(folder: Path) -> None:
         "max_frames=192",
     )
     rates = {}
-    for workers, cores in ((1, "0"), (2, "0,1")):
-        words = (f"num_workers={workers}", f"batch_size={8 * workers}", "placement.train_worker.num_cpus=1")
-        output = folder / f"model-{workers}"
+    for count, cores in ((1, "0"), (2, "0,1")):
+        words = (f"num_workers={count}", f"batch_size={8 * count}", "placement.train_worker.num_cpus=1")
+        output = folder / f"model-{count}"
         done = gwm("train", folder / "flow", output, *words, "num_steps=16", "cache.max_bytes=0", cores=cores)
         first, *_, last = (each for each in done["news"] if 3 <= each.get("done", 0) < 16)
-        rates[workers] = 8 * workers * (last["done"] - first["done"]) / (last["seconds"] - first["seconds"])
+        rates[count] = 8 * count * (last["done"] - first["done"]) / (last["seconds"] - first["seconds"])
     details = rounded(one_frames_per_s=rates[1], two_frames_per_s=rates[2])
     report(
         "scale", "uncached training", "two workers against one", rates[2] / rates[1], at_least=1.7, **details
     )
 
 
-def main() -> None:
-    """Prints a row for each target."""
-    cases = {case.__name__: case for case in (index, rows, tars, urls, ranks)}
-    for name in sys.argv[1:] or cases:
-        with tempfile.TemporaryDirectory() as folder:
-            cases[name](Path(folder))
+@contextmanager
+def cluster() -> Iterator[None]:
+    """A Ray on this machine that claims to have 16 CPUs and 8 GPUs."""
+    os.environ.setdefault("RAY_AUTH_MODE", "disabled")
+    ray.init(address="local", num_cpus=16, num_gpus=8, log_to_driver=False, **NO_DASHBOARD)
+    try:
+        start_ray(PreparePlacement())
+        yield
+    finally:
+        ray.shutdown()
+
+
+class SleepingFlow(EstimateFlow):
+    """Stands for a network on a GPU of its own."""
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Nothing but a log of when clips were done."""
+        self._log = Path(f"{self._config.output}-times", str(os.getpid()))
+        self._log.parent.mkdir(exist_ok=True)
+
+    def work(self, unit: Clip) -> Iterator[Clip]:
+        """The clip with no flow, after a while."""
+        time.sleep(CLIP_S)
+        with self._log.open("a") as log:
+            log.write(f"{time.time()}\n")
+        self._source = _NoFlow()  # type: ignore[assignment]
+        yield from super().work(unit)
+
+
+class _NoFlow:
+    """An estimator of still pictures."""
+
+    weights_sha256, precision = None, ""
+
+    def __call__(self, frames: torch.Tensor, gaps: Any, *, only: list[int]) -> dict[int, torch.Tensor]:
+        return {gap: torch.zeros(len(only), 2, *frames.shape[2:]) for gap in gaps}
+
+
+def clips_per_s(num_workers: int, folder: Path) -> float:
+    """Clips a second with so many logical GPUs, while each has some: from its first to its last."""
+    (folder / str(num_workers)).mkdir()
+    for number in range(num_workers):
+        write_video(folder / f"{num_workers}/{number}.mp4", 1)
+    place = StagePlacement(num_cpus=0, num_gpus=1, num_actors=num_workers)
+    config = PrepareConfig(
+        videos=str(folder / f"{num_workers}/*.mp4"),
+        output=str(folder / f"flow-{num_workers}"),
+        decode=DecodeConfig(height_px=48, clip_frames=4),
+        estimate_flow=EstimateFlowConfig(estimator="dis"),
+        placement=PreparePlacement(estimate_flow=place),
+    )
+    inputs = JobInputs(config)
+    job = resolve("prepare", config, None, has_network=False).begin(inputs.root)
+    stages = [PlanClips(job), DecodeClip(job), SleepingFlow(job), WriteFlowShard(job)]
+    for _ in Executor(config.placement, on_ray=True).run(stages, inputs.to_do(job.output, Ledger([]))):
+        pass
+    logs = [log.read_text().split() for log in Path(f"{config.output}-times").iterdir()]
+    done = [[float(time_s) for time_s in log] for log in logs]
+    assert len(done) == num_workers
+    began, ended = max(min(times) for times in done), min(max(times) for times in done)
+    return sum(began < time_s <= ended for times in done for time_s in times) / (ended - began)
+
+
+def workers(folder: Path) -> None:
+    """Flow workers that sleep a fixed time for each clip, from one to eight."""
+    with cluster():
+        rates = {count: clips_per_s(count, folder) for count in (1, 2, 4, 8)}
+    for count in (2, 4, 8):
+        case, details = f"1 to {count} flow workers, {CLIP_S:g} s a clip", rounded(clips_per_s=rates[count])
+        report("scale", case, "of linear", rates[count] / rates[1] / count, at_least=0.9, **details)
+
+
+class PlanNothing(Stage[Input, Outcome]):
+    """Plans units that need no work."""
+
+    def work(self, unit: Input) -> Iterator[Outcome]:
+        """One for each input."""
+        yield Outcome(status="skipped", source=unit.name)
+
+
+def videos(folder: Path) -> None:
+    """A Parquet list of a million videos, until the first has passed a worker. None of them is opened."""
+    paths = pa.table({"url": [f"s3://bucket/videos/{number:07d}.mp4" for number in range(1_000_000)]})
+    pq.write_table(paths, listed := folder / "videos.parquet")
+    with cluster():
+        inputs = JobInputs(PrepareConfig(videos=str(listed), output="a")).to_do(Dataset(url=""), Ledger([]))
+        began = time.perf_counter()
+        units = Executor(on_ray=True).run([PlanNothing()], inputs)
+        next(units)
+        first_s = time.perf_counter() - began
+        del units  # ends the dataset while its Ray still runs
+    report("scale", "a list of 1,000,000 videos", "seconds to the first unit", first_s, at_most=60)
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(index, rows, tars, urls, ranks, workers, videos)

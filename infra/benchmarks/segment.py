@@ -19,6 +19,7 @@ import torch
 import torch.nn.functional as F
 from common import davis_frames, report, report_pipeline, rounded, steady_rates
 
+from gwm.commands.segment import file_writers
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import SegmentConfig
 from gwm.engine.executor import Executor
@@ -61,7 +62,7 @@ def open_stages(config: SegmentConfig) -> tuple[Job[SegmentConfig], JobInputs, l
     """What `gwm segment` makes of a configuration."""
     images = JobInputs(config)
     job = plan_segment(config, images).job.begin(images.root)
-    return job, images, stages_of(job)
+    return job, images, stages_of(job, writers=file_writers(job))
 
 
 def bare(config: SegmentConfig) -> float:

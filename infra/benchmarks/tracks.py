@@ -23,7 +23,7 @@ from common import DATA, LONG, frames_of, measured, recording, report, rounded
 from gwm.formats.masks import decode_mask
 
 TARGETS = {"tune": 55, "test": 48, "pets09-s2l1": 54, "flies-three": 35.1, "zebrafish-larvae": 42.3}
-TARGETS |= {"cells-gowt1-02": 69.6, "tud-stadtmitte": 27.7, "tud-campus": 37.8}
+TARGETS |= {"tud-stadtmitte": 27.7, "tud-campus": 37.8}
 
 
 def tracked(video: Path, work: Path) -> Path:
