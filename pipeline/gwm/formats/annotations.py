@@ -1,4 +1,4 @@
-"""Masks of the files that labelling tools write: COCO, LabelMe's JSON, and YOLO's outlines."""
+"""Reads masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
 
 import base64
 import io
@@ -26,46 +26,49 @@ from gwm.media.images import Mask
 from gwm_model.errors import first_line
 
 MOST_EXAMPLES = 200
-"""More would take gigabytes, and teach a linear probe little more."""
+"""The maximum number of example masks. More would take gigabytes and barely improve a linear probe."""
 UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
-"""What Label Studio puts before the name of a file."""
+"""Matches the prefix that Label Studio adds to the name of an uploaded file."""
 ANNOTATED = re.compile(rb'"(?:annotations|shapes)"\s*:\s*\[')
-"""In the JSON files of COCO and of LabelMe."""
+"""Matches the key that identifies a JSON file as COCO or LabelMe annotations."""
 YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}")
-"""A class, and a box or the corners of an outline."""
+"""Matches a line of a YOLO label file: a class, then a box or the vertices of a polygon."""
 YOLO_SIZE_PX = (1024, 1024)
-"""Its corners are fractions of the image's sides, so any size serves."""
+"""The size at which YOLO polygons are rasterised. Their coordinates are normalised, so any size works."""
 FARTHEST_PX = 1e6
 LINE_WIDTH_PX, POINT_RADIUS_PX = 10, 5
-"""As LabelMe exports these shapes."""
+"""The sizes at which LabelMe's own export draws lines and points."""
 ONLY_A_BOX = "has a box without a mask: draw polygons or masks, or use gwm review"
 
 Size = tuple[int, int]
 Fit = Literal["same", "label_studio", "stretch", "corner"]
-"""How a mask lies on its image. `same`: pixel on pixel, as the image is shown or as it is stored. `label_studio`: as it
-is shown, but squeezed to the size in which it is stored. `stretch`: at any size. `corner`: from the top left."""
+"""How a mask aligns with its image. `same`: pixel for pixel, with the image as displayed or as stored. `label_studio`:
+as displayed, but resized to the stored size. `stretch`: resized from any size. `corner`: anchored at the top left."""
 
 
 class ExampleMask(NamedTuple):
-    """One example's mask."""
+    """The mask of one labelled example, from a mask file or an annotation."""
 
     path: str
-    """Of the mask's file below its folder; of an annotation, that of its image."""
+    """The mask file's path relative to its folder; for an annotation, the path of its image."""
     size_px: Size
     rle: bytes
     is_annotation: bool = False
     fit: Fit = "same"
     url: str = ""
-    """Of the mask's file."""
+    """The URL of the mask file."""
     may_be_photograph: bool = False
     drawn_on: str = ""
-    """The URL of the copy of its image that a tool may have exported with it."""
+    """The URL of the image copy that a labelling tool may have exported with the mask."""
     is_used: bool = True
     """False for an image that is listed, but that nobody has labelled."""
 
 
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
-    """The masks of a file; UnitError if it cannot be read. One of a `folder` may be something else, and has none."""
+    """Returns the masks in an annotation file. Raises UnitError if it cannot be read.
+
+    A file that was found in a `folder` need not be an annotation file, and then has no masks.
+    """
     content = storage.read_bytes(url)
     path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
     with _errors_of(url):
@@ -80,7 +83,7 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
 
 
 def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
-    """The masks of a JSON file for each of LabelMe's labels or COCO's categories; UnitError if it cannot be read."""
+    """Returns a JSON file's masks by LabelMe label or COCO category. Raises UnitError if it cannot be read."""
     content, path = storage.read_bytes(url), posixpath.basename(url)
     with _errors_of(url):
         parsed, masks = json.loads(content), {}
@@ -122,7 +125,7 @@ def _errors_of(url: str) -> Iterator[None]:
 
 
 def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
-    """For each image, the union of its annotations of all categories."""
+    """Returns one mask per image: the union of its annotations of all categories."""
     by_image = defaultdict[object, list[Any]](list)
     for annotation in content["annotations"]:
         by_image[annotation["image_id"]].append(annotation.get("segmentation"))
@@ -159,7 +162,7 @@ def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: F
 
 
 def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:
-    """The shapes of all labels, one over the other, as LabelMe's own export draws them."""
+    """Draws the shapes of all labels into one mask, in order, as LabelMe's own export does."""
     shapes = [shape for shape in content["shapes"] if shape.get("label") != "__ignore__"]
     size = int(content.get("imageHeight") or 0), int(content.get("imageWidth") or 0)
     fit: Fit = "same"
@@ -201,7 +204,7 @@ def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) 
 
 
 def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
-    """The union of the outlines, if the text is a label file; that of `labels/a.txt` belongs to `images/a`."""
+    """Yields the union of the polygons, if the text is a YOLO label file. `labels/a.txt` belongs to `images/a`."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not all(map(YOLO_LINE.fullmatch, lines)):
         return
@@ -228,7 +231,7 @@ def _beside(path: str, name: str) -> str:
 
 
 def _extent(outlines: Sequence[Any]) -> Size:
-    """The height and width that hold all these points."""
+    """Returns a height and width that contain all points of the outlines."""
     width_px, height_px = np.max([(0, 0), *(point for points in outlines for point in points)], axis=0)
     return int(height_px) + 2, int(width_px) + 2
 

@@ -1,10 +1,9 @@
-"""Checkpoints: all that a training run needs to go on after a kill, in one file each.
+"""Checkpoints: single files with everything that is needed to resume an interrupted training run.
 
-output/training/step_000000500-<sha256>.safetensors     weights, optimiser, and in the header how far the run has come
+output/training/step_000000500-<sha256>.safetensors     weights, optimiser state, and progress in the header
 
-A file is written in one piece and named by its own content, so a file that has its name is whole: cut short,
-changed in a bit or never a checkpoint at all, it is passed over for the one before. The format holds numbers
-only; nothing pickled is written or read. A frozen backbone is not part of it.
+Each file is written atomically and named by its hash. A truncated, corrupt or foreign file is skipped in favour of the
+previous checkpoint. Nothing pickled is written or read. A frozen backbone is not stored.
 """
 
 import hashlib
@@ -29,46 +28,46 @@ from gwm_model.networks.segmenter import Segmenter
 CHECKPOINTS = "training"
 """Folder of the checkpoints in a training's output."""
 INITIAL_MODEL = "models/initial"
-"""There too: a copy of the model that the training began with, whose frozen backbone no checkpoint holds."""
+"""The folder in a training's output with a copy of the initial model, whose frozen backbone checkpoints omit."""
 CHECKPOINTS_KEPT = 2
 NAME = re.compile(r"step_(\d{9})-([0-9a-f]{64})\.safetensors")
 
 
 @dataclass(slots=True)
 class TrainingState:
-    """How far a run has come."""
+    """The progress of a training run, as stored in a checkpoint."""
 
     step: int = 0
-    """Steps done."""
+    """The number of completed training steps."""
     bad_batches: int = 0
     """Batches skipped because their loss or gradient was not finite."""
     history: list[dict[str, float]] = field(default_factory=list)
     """Logged values: loss, gradient_norm, learning_rate, step_s, data_wait_s, bad_batches, step."""
     recent: list[dict[str, float]] = field(default_factory=list)
-    """Values of the steps since the last entry of the history."""
+    """The values of each step since the last entry in `history`."""
     fallbacks: list[str] = field(default_factory=list)
-    """A sentence for each damaged checkpoint that was passed over."""
+    """A message for each damaged checkpoint that was skipped."""
     stopped: str = ""
     """Why the run ended before its last step."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A checkpoint's file, read and found whole."""
+    """The name and content of a checkpoint file that passed the integrity check."""
 
     name: str
     content: bytes
 
 
 class Checkpoints:
-    """The checkpoints in a folder or below a bucket's prefix; the newest two that this run trusts are kept."""
+    """The checkpoints in a folder or bucket prefix. Only the two newest that this run wrote or verified are kept."""
 
     def __init__(self, url: str):
         self.url = url
         self.trusted: list[str] = []
 
     def newest(self) -> tuple[Checkpoint | None, list[str]]:
-        """The newest whole checkpoint, and the names of the damaged ones that are newer."""
+        """Returns the newest intact checkpoint, and the names of any newer ones that are damaged."""
         damaged: list[str] = []
         for name in sorted(self._names(), reverse=True):
             checkpoint = self.read(name)
@@ -79,7 +78,7 @@ class Checkpoints:
         return None, damaged
 
     def read(self, name: str) -> Checkpoint | None:
-        """The checkpoint of this name; None where it is damaged."""
+        """Returns the checkpoint with this name, or None if it is damaged."""
         content = storage.read_bytes(storage.join(self.url, name))
         return Checkpoint(name, content) if _is_whole(name, content) else None
 
@@ -98,7 +97,7 @@ class Checkpoints:
 
 
 def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
-    """The segmenter of an unfinished training, as it is in one of its checkpoints."""
+    """Loads the segmenter of an unfinished training run from one of its checkpoints."""
     record, initial = Dataset.read(output, kind="model").record, storage.join(output, INITIAL_MODEL)
     if storage.exists(storage.join(initial, CONFIG_FILE)):
         segmenter = Model.open(initial).segmenter()
@@ -123,12 +122,12 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
 
 
 def step_of(name: str) -> int:
-    """The step of a checkpoint's name."""
+    """Returns the training step in a checkpoint's file name."""
     return int(name.removeprefix("step_").partition("-")[0])
 
 
 def to_bytes(segmenter: Segmenter, optimizer: torch.optim.Optimizer, state: TrainingState) -> bytes:
-    """The content of a checkpoint: `weights.NAME`, `optimizer.PARAMETER.KEY`, and the state in the header."""
+    """Serialises a checkpoint: tensors `weights.NAME` and `optimizer.PARAMETER.KEY`, and the state in the header."""
     tensors = {f"weights.{name}": tensor for name, tensor in trained_weights(segmenter).items()}
     for parameter, values in optimizer.state_dict()["state"].items():
         tensors |= {f"optimizer.{parameter}.{key}": tensor for key, tensor in values.items()}
@@ -165,7 +164,7 @@ def trained_weights(segmenter: Segmenter) -> dict[str, Tensor]:
 
 
 def _is_whole(name: str, content: bytes) -> bool:
-    """Whether a file has the content that its name promises, and is a checkpoint."""
+    """Whether a file's content matches the hash in its name and is a valid checkpoint."""
     match = NAME.fullmatch(name)
     if match is None or hashlib.sha256(content).hexdigest() != match[2]:
         return False

@@ -1,4 +1,4 @@
-"""held_out.json, beside a model: how it compares with the built-in model on videos that it was not trained on."""
+"""Reads and writes held_out.json, which compares a trained model with the built-in model on held-out videos."""
 
 import json
 import math
@@ -27,33 +27,33 @@ class HeldOutFrame(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """Overlaps with the pseudo-labels of held-out videos, 0 to 1, as means over the videos."""
+    """The overlap (0 to 1) of both models' masks with the pseudo-labels, averaged over the held-out videos."""
 
     builtin: float
     trained: float
     num_frames: int
     is_cross_validated: bool
-    """Whether the model has seen all videos, so that `trained` is that of probes which each left some out."""
+    """Whether the model was trained on all videos, so that `trained` comes from cross-validated linear probes."""
     videos: Mapping[str, tuple[float, float]]
-    """`builtin` and `trained` of each video."""
+    """The overlaps of the built-in and the trained model, by video."""
     by_num_videos: Sequence[tuple[int, float]]
-    """The probes that were trained on a quarter, a half and all of the other videos; empty for other heads."""
+    """(Videos, overlap) of probes trained on a quarter, half and all of the other videos; empty for other heads."""
     min_object_score: float | None
 
     def summary(self) -> dict[str, Any]:
-        """Its entry in the summary."""
+        """Returns the comparison as an entry of the job's summary."""
         by_num_videos = [[*each] for each in self.by_num_videos]
         return asdict(self) | {"videos": len(self.videos), "by_num_videos": by_num_videos}
 
 
 def suggested_threshold(scores: Sequence[float | None]) -> float | None:
-    """A `min_object_score` from the scores of images that show an object; None if they have none."""
+    """Suggests a `min_object_score` from the scores of images that show an object; None if there are no scores."""
     known = [score for score in scores if score is not None]
     return math.floor(100 * np.quantile(known, 1 - KEPT_SHARE)) / 100 if known else None
 
 
 def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutFrame]) -> None:
-    """Stores a comparison beside its model, with the pictures that the report shows."""
+    """Saves a comparison beside its model, with the images that the report shows."""
     shown = []
     for number, frame in enumerate(frames):
         shown.append([frame.video, frame.frame_index])
@@ -63,7 +63,7 @@ def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutF
 
 
 def read_comparison(url: str) -> Comparison | None:
-    """The comparison beside a model; None if it has none, and GwmError if it is damaged."""
+    """Returns the comparison beside a model, or None if it has none. Raises GwmError if it is damaged."""
     if (encoded := storage.read_if_present(path := storage.join(url, FILE))) is None:
         return None
     try:
@@ -74,7 +74,7 @@ def read_comparison(url: str) -> Comparison | None:
 
 
 def read_held_out_frames(url: str) -> list[HeldOutFrame]:
-    """The frames that were stored with a comparison, as far as their pictures are still there."""
+    """Returns the frames that were saved with a comparison, except those whose images are missing."""
     frames = []
     for number, (video, frame_index) in enumerate(
         json.loads(storage.read_bytes(storage.join(url, FILE)))["frames"]

@@ -1,15 +1,15 @@
-"""A dataset of shards: one shard for each work unit, whose existence means that the unit is done.
+"""A dataset of Parquet shards, one per work unit. A unit is done exactly if its shard exists.
 
-<url>/dataset.json              what it is, and the fingerprint of the configuration that made it
-<url>/shards/<unit>.parquet     one for each finished unit; equal bytes whoever writes it
-<url>/quarantine/<unit>.json    one for each unit that cannot be done, with the reason
+<url>/dataset.json              the dataset's kind, and the fingerprint of the config that made it
+<url>/shards/<unit>.parquet     one per finished unit; byte-identical whichever worker writes it
+<url>/quarantine/<unit>.json    one per failed unit, with the reason
 <url>/skipped/<unit>.parquet    one without rows for each unit that had nothing to compute
-<url>/ledger/*.parquet          what these three folders hold, so that a rerun need not read them
-<url>/ledger/checked/<hash>     where an earlier version began it: one for each video whose frames have today's numbers
-<url>/chunk-sizes/<number>      one for each other chunk_images with which a rerun went on
+<url>/ledger/*.parquet          the manifest: an index of these three folders, so that a rerun need not read them
+<url>/ledger/checked/<hash>     in outputs of earlier versions: one per video whose frame numbering is up to date
+<url>/chunk-sizes/<number>      one per additional chunk_images value with which the job was resumed
 
-Ray Data can resume a job itself, but it counts an input as done when its first row is written. Where a stage makes
-several units of one input, the others are then lost.
+Ray Data can resume a job itself, but it counts an input as done when its first row is written. If a stage splits
+one input into several units, the others are then lost.
 """
 
 import base64
@@ -41,7 +41,7 @@ from gwm.io.listing import in_order
 from gwm_model.config import CONFIG_FILE
 
 OWN_FAULT = "UnitError"
-"""In the traceback of a unit that is in quarantine by its own fault."""
+"""Appears in the traceback of a quarantined unit if its own input caused the failure."""
 SKIPPED, CHUNK_SIZES = "skipped", "chunk-sizes"
 
 MADE_BY = {
@@ -49,13 +49,13 @@ MADE_BY = {
     "masks": ("mask", "gwm segment"),
     "model": ("model", "gwm train"),
 }
-"""What people call a dataset, and the command that writes it."""
+"""For each kind of dataset, its name in messages and the command that writes it."""
 
 NAMESPACE = uuid.UUID("6a0b4c0e-3a0f-5d7e-9a52-8f0a3f6f2a11")
 
 
 def kind_of(url: str) -> str | None:
-    """What gwm has written at a URL, if anything: flow, masks, a model."""
+    """Returns the kind of gwm output at a URL ("flow", "masks" or "model"), or None if there is none."""
     if record := read_record(url):
         return record.kind
     return "model" if storage.exists(storage.join(url, CONFIG_FILE)) else None
@@ -68,18 +68,18 @@ def unit_id(*parts: str | int) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dataset:
-    """A place with shards; small, so that it travels to the workers."""
+    """A handle to an output folder of shards, small enough to be sent to workers."""
 
     url: str
     root: str = ""
-    """The folder from which the names of all inputs count: that of the first ones."""
+    """The folder to which all input names are relative, set by the first run's inputs."""
     naming: Naming = "full"
-    """How the files of masks are called that people open."""
+    """The naming scheme of user-facing files, such as mask PNGs."""
     record: DatasetRecord = field(default_factory=DatasetRecord)
 
     @staticmethod
     def found(url: str) -> "Dataset | None":
-        """The dataset that an earlier run has begun there, whatever it is; None where there is none."""
+        """Returns the existing dataset at `url`, of any kind, or None if there is none."""
         return _recorded(url, record) if (record := read_record(url)) else None
 
     @staticmethod
@@ -92,10 +92,10 @@ class Dataset:
         root: str = "",
         kept_types: Sequence[tuple[str, str]] = (),
     ) -> "Dataset":
-        """The dataset to write into: created here, or one that the same `values` made, all that decides the result.
+        """Creates a dataset for writing, or opens one that has the same `values` (options that affect the result).
 
-        Its inputs may be others than then: their names count from the `root` that the first ones gave it. Raises
-        GwmError with the differing values where others made it.
+        The inputs may differ from the first run's; their names stay relative to that run's `root`. Raises GwmError,
+        naming the differences, if the dataset was made with other values.
         """
         check_writable(url)
         encoded = encode_record(kind, values, schema_version, root, kept_types)
@@ -112,7 +112,7 @@ class Dataset:
 
     @staticmethod
     def read(url: str, *, kind: Kind) -> "Dataset":
-        """The dataset to read; raises GwmError where there is none of this kind."""
+        """Opens a dataset for reading. Raises GwmError if there is none of this kind."""
         dataset = Dataset.found(url)
         if dataset is None:
             what, command = MADE_BY[kind]
@@ -122,7 +122,7 @@ class Dataset:
         return dataset
 
     def root_for(self, images: str) -> str | None:
-        """The folder from which the names of masks count; None if `images` lie elsewhere than when they were read."""
+        """Returns the folder to which source names are relative; None if `images` is not the original input path."""
         made_of = self.record.inputs
         return (self.root or None) if made_of in (images, without_secrets(storage.absolute(images))) else None
 
@@ -131,38 +131,38 @@ class Dataset:
         return storage.join(self.url, "shards", f"{unit}.parquet")
 
     def quarantine_url(self, unit: str) -> str:
-        """Where it is written down why a unit cannot be done."""
+        """Returns the URL of the record that says why a unit failed."""
         return storage.join(self.url, "quarantine", f"{unit}.json")
 
     def skipped_url(self, unit: str) -> str:
-        """Where it is written down that a unit had nothing to compute."""
+        """Returns the URL of the marker for a unit that had nothing to compute."""
         return storage.join(self.url, SKIPPED, f"{unit}.parquet")
 
     def add_chunk_size(self, chunk_images: int) -> None:
-        """Writes down that a rerun cuts its inputs into chunks of another size than dataset.json states."""
+        """Records that a resumed job uses a chunk size other than the one in dataset.json."""
         storage.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n")
 
     def added_chunk_sizes(self) -> list[int]:
-        """Those sizes."""
+        """Returns the chunk sizes that resumed jobs have used besides the one in dataset.json."""
         names = (url.rpartition("/")[2] for url in storage.list_folder(storage.join(self.url, CHUNK_SIZES)))
         return [int(name) for name in names if name.isdecimal() and int(name)]
 
     def take_up(self, *, retry: bool = False) -> Ledger:
-        """What earlier runs did. What the ledger did not know yet, as after a kill, is read and written down.
+        """Returns an index of the inputs that earlier runs processed, and adds any missing units to the manifest.
 
-        With `retry`, units in quarantine are forgotten, so that they are tried again. Those that an earlier version put
-        there by no fault of their own always are.
+        Units can be missing after a kill. `retry` clears the quarantine, so that its units are tried again. Units that
+        an earlier version quarantined through no fault of their input are always retried.
         """
         if retry:
             storage.delete_all(self._quarantine_urls())
         return Ledger(rows=self._updated_rows())
 
     def rewrite_ledger(self) -> None:
-        """Replaces the ledger by one part, without rows about what has gone."""
+        """Compacts the manifest into one part, dropping the rows of units that no longer exist."""
         deque(self._updated_rows(merges=True), maxlen=0)
 
     def _updated_rows(self, *, merges: bool = False) -> Iterator[pa.RecordBatch]:
-        """A row for each unit that has ended. The ledger gets those that it lacks, and too many parts merge."""
+        """Yields a row per ended unit, adds missing rows to the manifest, and compacts it if it has too many parts."""
         parts = manifest.list_parts(self.url)
         failed = ((url, 0) for url in self._quarantine_urls() if url == self.quarantine_url(unit_of(url)))
         folders = [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
@@ -188,35 +188,35 @@ class Dataset:
     def _known_rows(
         self, folders: Sequence[ListedUnits], parts: Mapping[str, int] | None = None
     ) -> Iterator[pa.RecordBatch]:
-        """The ledger's newest row about each of these files."""
+        """Yields the newest manifest row for each of the listed files."""
         for rows in manifest.newest_rows(self.url, parts) if any(len(each.units) for each in folders) else ():
             is_known = np.any([each.claim(rows) >= 0 for each in folders], 0)
             if is_known.any():
                 yield rows.filter(is_known)
 
     def rows(self, folder: str = "shards") -> Iterator[pa.RecordBatch]:
-        """A row for each shard there is, in no order; only shards that the ledger does not know are read."""
+        """Yields a manifest row per existing shard, unordered. Only shards missing from the manifest are read."""
         listed = ListedUnits(self.shard_sizes(folder))
         yield from self._known_rows([listed])
         url_of = self.skipped_url if folder == SKIPPED else self.shard_url
         yield from manifest.batches_of(_read_shards(listed, url_of))
 
     def entries(self) -> list[ShardEntry]:
-        """One for each shard there is, sorted by unit. For millions of shards, `table` takes a tenth of the memory."""
+        """Returns an entry per shard, sorted by unit. For millions of shards, `table` needs a tenth of the memory."""
         return sorted(
             chain.from_iterable(map(manifest.entries_of, self.rows())), key=lambda entry: entry.unit
         )
 
     def table(self) -> ShardTable:
-        """The `entries` in arrays."""
+        """Returns an entry per shard, sorted by unit, in compact columnar form."""
         return ShardTable(self.rows(), by_unit=True)
 
     def skipped(self) -> Sequence[ShardEntry]:
-        """One for each unit that had nothing to compute."""
+        """Returns an entry for each unit that had nothing to compute."""
         return ShardTable(self.rows(SKIPPED), by_unit=True)
 
     def index(self) -> ShardIndex:
-        """The `entries` as training needs them."""
+        """Returns a compact index of the shards, with only the fields that training needs."""
         listed, sources = ListedUnits(self.shard_sizes()), dict[str, int]()
         values = np.zeros(len(listed.units), INDEXED)
         values["num_bytes"], values["video"] = listed.sizes, -1
@@ -232,17 +232,16 @@ class Dataset:
         return ShardIndex(listed.units[is_ours], values[is_ours], [*sources])
 
     def remove(self, inputs: Mapping[str, Collection[int] | None], known: Ledger | None = None) -> None:
-        """Takes inputs out of the units that hold them: by unit, the hashes of photographs' names, or None for all.
+        """Removes inputs from the output. `inputs` maps units to the hashes of image names, or to None for all.
 
-        A shard that keeps some rows is written again in one piece, so that nobody ever misses these. Their stamps are
-        those that are `known`.
+        A shard that keeps some rows is rewritten atomically, so these are never missing. `known` gives their stamps.
         """
         with ThreadPoolExecutor(READERS) as threads:
             left = filter(None, threads.map(self._remove, inputs.keys(), inputs.values()))
             manifest.write_part(self.url, [*(left if known is None else map(known.stamped, left))])
 
     def record_stamps(self, known: Ledger) -> None:
-        """Writes down the new stamps of inputs that were only copied or touched, so that no rerun reads these again."""
+        """Saves the new stamps of inputs that were only copied or touched, so that reruns need not read them again."""
         sizes, writer = known.take_restamped(), manifest.PartWriter(self.url)
         for rows in manifest.newest_rows(self.url) if sizes else ():
             for entry in manifest.entries_of(
@@ -256,9 +255,9 @@ class Dataset:
         writer.write()
 
     def read_shard(self, unit: str, columns: Sequence[str] | None = None) -> pa.Table:
-        """Reads a shard of this output, by default all its columns; GwmError if it is damaged.
+        """Reads a shard of this output, by default all its columns. Raises GwmError if it is damaged.
 
-        Exports and scores may be given anybody's shards, and read them in the sandbox with `read_columns` instead.
+        Export and evaluation may get untrusted shards, so they use the sandboxed `read_columns` instead.
         """
         url = self.shard_url(unit)
         try:
@@ -268,13 +267,13 @@ class Dataset:
             raise GwmError(f"{url} is damaged: gwm verify --repair removes it.") from error
 
     def photographs_in(self, entry: ShardEntry) -> list[str]:
-        """The names of the photographs whose masks a shard holds; none of a unit in quarantine."""
+        """Returns the names of the images whose masks a shard holds; empty for a quarantined unit."""
         if not entry.num_rows:
             return []
         return [*map(str, self.read_shard(entry.unit, ["source"])["source"].to_pylist())]
 
     def _remove(self, unit: str, names: Collection[int] | None) -> ShardEntry | None:
-        """The new entry of a shard that was written again, or one without content for a unit that is gone."""
+        """Removes inputs from a unit. Returns its new entry (empty if the unit is gone), or None if nothing changed."""
         gone = ShardEntry(unit=unit, source="")
         if names is None:
             storage.delete_all([self.shard_url(unit), self.quarantine_url(unit), self.skipped_url(unit)])
@@ -296,14 +295,14 @@ class Dataset:
         return storage.exists(self.shard_url(unit))
 
     def is_quarantined(self, unit: str) -> bool:
-        """Whether an earlier run gave the unit up."""
+        """Whether the unit has a quarantine record."""
         return storage.exists(self.quarantine_url(unit))
 
     def write_shard(self, unit: str, table: pa.Table, **parquet_options: Any) -> ShardEntry:
-        """Serialises the table in memory and writes it in one piece: equal tables give equal bytes.
+        """Writes a unit's table atomically and returns its entry. Equal tables give identical bytes.
 
-        Every page has a checksum, so that a damaged shard is found even where the ledger does not know it.
-        The table's schema metadata names its `source`, and its inputs as `ledger.shard_metadata` does.
+        Every page has a checksum, so damage is detected even in a shard that the manifest does not list. The table's
+        schema metadata must name its `source`, and its inputs as `manifest.shard_metadata` does.
         """
         options = {"compression": "zstd", "write_page_checksum": True} | parquet_options
         data = manifest.parquet_bytes(table, **options)
@@ -311,7 +310,7 @@ class Dataset:
         return shard_entry(unit, data)
 
     def skip(self, entry: ShardEntry, reason: str) -> ShardEntry:
-        """Writes down that a unit has nothing to compute, and why."""
+        """Records that a unit has nothing to compute, and why."""
         metadata = manifest.shard_metadata(entry.keys, entry.video_units, entry.versions) | {
             "source": entry.source,
             "reason": reason,
@@ -323,7 +322,7 @@ class Dataset:
     def quarantine(
         self, entry: ShardEntry, *, stage: str, reason: str, traceback: str = "", attempts: int = 1
     ) -> None:
-        """Writes down that a unit cannot be done, and why."""
+        """Records that a unit failed, and why."""
         record = {"unit": entry.unit, "source": entry.source, "stage": stage, "attempts": attempts}
         record |= {"reason": reason, "traceback": traceback}
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
@@ -353,7 +352,7 @@ def _recorded(url: str, record: DatasetRecord) -> Dataset:
 
 
 def check_writable(url: str) -> None:
-    """GwmError for a place that cannot hold a dataset."""
+    """Raises GwmError if `url` is a Hugging Face repository, which cannot be an output."""
     if url.startswith("hf://") and not url.startswith("hf://buckets/"):
         raise GwmError(
             f"{url} cannot be an output, because a repository accepts only a few hundred files an hour: choose a "
@@ -362,7 +361,7 @@ def check_writable(url: str) -> None:
 
 
 def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[ShardEntry]:
-    """The entries of the shards that no row has claimed. A killed run has left them, and there may be many."""
+    """Yields the entries of shards that the manifest lacks, from their footers. A killed run can leave many."""
     if total := listed.num_unclaimed:
         with Progress("list of shards", unit="shards", total=total) as progress:
             for entry in in_order(
@@ -374,7 +373,7 @@ def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[
 
 
 def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
-    """The entry in a record that `Dataset.quarantine` wrote."""
+    """Returns the manifest entry for a record that `Dataset.quarantine` wrote."""
     return ShardEntry(
         unit=str(record["unit"]),
         source=str(record["source"]),
@@ -385,7 +384,7 @@ def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
 
 
 def _read_record(url: str) -> ShardEntry | None:
-    """The entry of a unit in quarantine. Its record is deleted if it is damaged, or the fault was not the unit's."""
+    """Returns a quarantined unit's entry. Deletes the record if it is damaged or the input was not at fault."""
     with suppress(ValueError, KeyError, TypeError, RecursionError):
         record = json.loads(storage.read_bytes(url))
         if OWN_FAULT in record["traceback"]:

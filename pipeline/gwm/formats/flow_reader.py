@@ -1,4 +1,4 @@
-"""A flow dataset as training sees it: an index of frames, a deterministic order, and single frames read on demand."""
+"""Reads flow datasets for training: a frame index, a deterministic order, and random access to single frames."""
 
 import json
 import logging
@@ -35,23 +35,23 @@ from gwm.io import config_paths, storage
 from gwm_model.images import decode_image
 
 SHUFFLE_SHARDS = 256
-"""Shards whose frames are shuffled together: the order stays random and a reader keeps their footers in sight."""
+"""The number of shards whose frames are shuffled together: enough for randomness, few enough to cache footers."""
 KNOWN_SHARDS = 512
-"""Shards of which is kept where their rows lie."""
+"""The number of Parquet footers that a reader caches."""
 
 
 FLOW_FILE = "flow.json"
-"""In the output of training: a digest of the shards that it began with."""
+"""The file in a training's output with a digest of the flow shards that it started with."""
 UNITS_FILE = "flow-units.txt"
-"""Beside it: these shards, a line for each."""
+"""The file in a training's output that lists the flow shards that it started with, one per line."""
 MIN_STEPS, MAX_STEPS = 800, 20_000
-"""Few frames need the first of these; the second is the paper's number, and more has not been measured."""
+"""Bounds of the default step count. Small datasets need the minimum; above the paper's 20,000, nothing was measured."""
 MIN_STEPS_WITH_PROBE = 300
-"""The default head needs fewer, because its probe has converged by then."""
+"""The lower minimum step count for the default head, whose linear probe has converged by then."""
 
 
 def steps_for(num_frames: int, *, has_probe: bool = False) -> int:
-    """Steps that training takes where nobody says how many: one for each frame."""
+    """Returns the default number of training steps: one per frame, within fixed bounds."""
     return min(max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_frames), MAX_STEPS)
 
 
@@ -66,23 +66,22 @@ class Frame(NamedTuple):
     image: npt.NDArray[np.uint8]
     """RGB [H, W, 3] at the stored size."""
     flow: npt.NDArray[np.float32]
-    """[G, 2, H, W], px, in the order of the dataset's gaps; zeros where there is none."""
+    """Flow [G, 2, H, W] in pixels, in the order of the dataset's frame gaps; zeros where there is none."""
     has_flow: npt.NDArray[np.bool_]
-    """[G]."""
+    """Whether flow exists for each frame gap, [G]."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlowDataset:
-    """The shards of a flow dataset, in a fixed order, and the gaps they hold."""
+    """The shards of a flow dataset, in a fixed order, and the frame gaps for which they hold flow."""
 
     shards: Sequence[ShardEntry]
     gaps: tuple[int, ...]
     dataset: Dataset
-    """The first one, if there are several."""
+    """The underlying dataset, or the first one if several are joined."""
     by_prefix: Mapping[str, Dataset] = field(default_factory=dict)
-    """Where it joins several datasets: each by the prefix that the sources of its shards have."""
+    """If several datasets are joined: each dataset, by the prefix that is added to its source names."""
     index: ShardIndex = field(init=False, repr=False, compare=False)
-    """The shards as arrays."""
 
     def __post_init__(self) -> None:
         is_index = isinstance(self.shards, ShardIndex)
@@ -95,16 +94,16 @@ class FlowDataset:
 
     @property
     def is_sampled(self) -> bool:
-        """Whether it has single frames with their context, instead of clips of consecutive frames."""
+        """Whether any dataset holds sampled single frames with context frames, instead of consecutive frames."""
         return any(map(_is_sampled, self.datasets))
 
     def is_sampled_at(self, shard: int) -> bool:
-        """The same of one shard."""
+        """Whether a shard holds sampled single frames, instead of a clip of consecutive frames."""
         return _is_sampled(self.origin(shard)[0] if self.by_prefix else self.dataset)
 
     @property
     def datasets(self) -> list[Dataset]:
-        """All that its shards come from."""
+        """The datasets that the shards come from."""
         return [*self.by_prefix.values()] or [self.dataset]
 
     def origin(self, shard: int) -> tuple[Dataset, str]:
@@ -114,11 +113,11 @@ class FlowDataset:
         return self.by_prefix.get(prefix, self.dataset), source.removeprefix(prefix)
 
     def of_shards(self, places: npt.NDArray[np.int64]) -> "FlowDataset":
-        """The shards at these ascending places."""
+        """Returns the subset with the shards at these ascending indices."""
         return replace(self, shards=ShardIndex.of(self.shards[place] for place in places.tolist()))
 
     def of_videos(self, is_taken: npt.NDArray[np.bool_]) -> "FlowDataset":
-        """The shards of some videos; `is_taken` is indexed by the numbers in `index.videos`, which stay."""
+        """Returns the subset with some videos. `is_taken` is indexed by the IDs in `index.videos`, which are kept."""
         return replace(self, shards=self.index.where(is_taken[self.index.videos]))
 
     def first_ids(self) -> npt.NDArray[np.int64]:
@@ -128,7 +127,7 @@ class FlowDataset:
         return first
 
     def content_digest(self) -> str:
-        """Equal for equal shards, wherever they lie."""
+        """Returns a digest of the shards that does not depend on where they are stored."""
         return content_digest(self.shards)
 
     def sources(self, frame_ids: Sequence[int]) -> list[str]:
@@ -151,9 +150,9 @@ class FlowDataset:
     def batches(
         self, seed: int, batch_size: int, first_step: int, *, by_video: bool = False
     ) -> Iterator[list[int]]:
-        """Endless batches of frame ids from `first_step` on; epochs follow each other without a gap.
+        """Yields batches of frame IDs endlessly from `first_step` on. A batch may span two epochs.
 
-        `by_video` knows no epochs: each frame is one of a video that is drawn whatever its length.
+        With `by_video` there are no epochs: each frame comes from a uniformly drawn video, whatever its length.
         """
         if by_video:
             yield from self._by_video(seed, batch_size, first_step)
@@ -164,7 +163,7 @@ class FlowDataset:
             yield list(islice(stream, batch_size))
 
     def _by_video(self, seed: int, batch_size: int, first_step: int) -> Iterator[list[int]]:
-        """Videos are numbered in the order of their first shards."""
+        """Yields batches whose frames come from uniformly drawn videos, numbered in the order of their first shards."""
         index, first_ids = self.index, self.first_ids()
         videos = index.videos[np.sort(np.unique(index.videos, return_index=True)[1])]
 
@@ -181,7 +180,7 @@ class FlowDataset:
 
 
 def open_flow_dataset(url: str, *, compact: bool = False) -> FlowDataset:
-    """The flow dataset at `url`; with `compact`, its shards are a `ShardIndex`. GwmError if it has none."""
+    """Opens a flow dataset, with its shards as a `ShardIndex` if `compact`. Raises GwmError if it has no shards."""
     dataset = Dataset.read(url, kind="flow")
     shards = dataset.index() if compact else tuple(dataset.entries())
     if not (gaps := dataset.record.flow_gaps):
@@ -196,7 +195,7 @@ def _is_sampled(dataset: Dataset) -> bool:
 
 
 def open_training_flow(spec: str) -> FlowDataset:
-    """One flow dataset, or several as one: a list as [a,b], a pattern, or a folder that holds them."""
+    """Opens one flow dataset, or joins several that are given as a list [a,b], a glob or a parent folder."""
     urls = [
         *dict.fromkeys(url for place in config_paths.listed_places(spec) for url in _flow_datasets_in(place))
     ]
@@ -219,7 +218,7 @@ def open_training_flow(spec: str) -> FlowDataset:
 
 
 def _flow_datasets_in(place: str) -> list[str]:
-    """The flow datasets that a place names; the place itself if it names none, so that opening it says why."""
+    """Returns the flow datasets that a path or glob names, or else the path, so that opening it reports why."""
     if read_record(place) is not None:
         return [storage.absolute(place)]
     found = []
@@ -234,7 +233,7 @@ def _flow_datasets_in(place: str) -> list[str]:
 
 
 def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
-    """The shards with which training into `output` began, or begins now; GwmError if one is gone or has changed."""
+    """Returns the shards that training into `output` started with. Raises GwmError if one is gone or has changed."""
     url = storage.join(output, UNITS_FILE)
     if not storage.exists(url):
         if storage.exists(storage.join(output, FLOW_FILE)):  # an earlier version kept only the digest
@@ -259,7 +258,7 @@ def _lines(units: Iterator[str]) -> bytes:
 
 
 def refuse_other_flow(output: str, flow: FlowDataset) -> None:
-    """Notes in `output` with which shards training began; GwmError where it began with others."""
+    """Records in `output` which shards training starts with. Raises GwmError if it was started with others."""
     url = storage.join(output, FLOW_FILE)
     now = {"digest": flow.content_digest(), "num_shards": len(flow.shards), "num_frames": flow.num_frames}
     if storage.create_bytes(url, (json.dumps(now) + "\n").encode()):
@@ -278,7 +277,7 @@ def refuse_other_flow(output: str, flow: FlowDataset) -> None:
 
 
 class FrameReader:
-    """Reads single frames by id, each by one request for its own bytes; thread-safe."""
+    """Reads single frames by ID, each with one byte-range request. Thread-safe."""
 
     def __init__(self, flow: FlowDataset):
         self.flow = flow
@@ -301,12 +300,12 @@ class FrameReader:
         )
 
     def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
-        """Only the frame's image, and its number in its video."""
+        """Returns only a frame's image, and its index in its video."""
         row = self._row(frame_id, ["image", "frame_index"])
         return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
 
     def read_context(self, frame_id: int, column: str) -> list[ContextFrame]:
-        """A frame's `NEARBY` frames, or the `BACKGROUND` frames of its video, in a dataset of single frames."""
+        """Returns a frame's `NEARBY` frames, or its video's `BACKGROUND` frames, from a dataset of sampled frames."""
         row = frame_id if column == NEARBY else int(self.first_ids[self.shard_of(frame_id)])
         return [ContextFrame(**each) for each in self._row(row, [column])[column][0].as_py()]
 
@@ -329,7 +328,7 @@ class FrameReader:
 
 
 def _footer(url: str) -> bytes:
-    """Where the rows of a shard lie, as a Parquet file without rows: parsed, it takes ten times the memory."""
+    """Returns a shard's Parquet footer as bytes, which take a tenth of the memory of the parsed footer."""
     footer = BytesIO()
     with storage.open_read(url) as source:
         pq.read_metadata(source).write_metadata_file(footer)
@@ -341,45 +340,43 @@ def _start(column: pq.ColumnChunkMetaData) -> int:
 
 
 class _Part(BytesIO):
-    """A file of which only the bytes from `start` on are there."""
+    """A byte range of a file, starting at `start`, that is addressed by the whole file's offsets."""
 
     def __init__(self, data: bytes, start: int):
         super().__init__(data)
         self.start = start
 
     def seek(self, offset: int, whence: int = 0) -> int:
-        """As that of the file."""
         return super().seek(offset if whence else offset - self.start, whence) + self.start
 
     def tell(self) -> int:
-        """As that of the file."""
         return super().tell() + self.start
 
 
 STILL_SIZE_PX = (16, 16)
-"""Of the zeros that stand for a motionless clip's flow."""
+"""The size of the all-zero flow that stands in for a motionless clip."""
 INDEXED_SHARDS = 4096
-"""Shards of which is kept which frames they hold."""
+"""The number of shards whose frame indices are cached."""
 
 
 class VideoFlow(NamedTuple):
-    """Flow of frames to others."""
+    """The optical flow of N frames of a video, for G frame gaps."""
 
     flow: npt.NDArray[np.float16]
-    """[N, G, 2, H, W], pixels of its own size; zeros where there is none."""
+    """Flow [N, G, 2, H, W] in pixels at its own resolution; zeros where there is none."""
     has_flow: npt.NDArray[np.bool_]
-    """[N, G]."""
+    """Whether flow exists for each frame and gap, [N, G]."""
 
     def pick(self, frames: slice) -> "VideoFlow":
-        """That of some of the frames."""
+        """Returns the flow of a slice of the frames."""
         return VideoFlow(self.flow[frames], self.has_flow[frames])
 
 
 def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow:
-    """The flow of a video's frames at these positions; a frame that the dataset left out has none.
+    """Reads the flow of a video's frames at these indices. Frames that the dataset lacks have no flow.
 
-    The video is known by its source, or else by its last name where one source alone has it. GwmError: the dataset does
-    not hold it. UnitError: none of the frames is there, and no clip of the video was skipped as motionless.
+    The video is looked up by its source name, or else by its base name if that is unique. Raises GwmError if the
+    dataset lacks the video, and UnitError if it lacks all the frames and skipped no clip of the video as motionless.
     """
     by_source, by_name, gaps, with_skipped = _index(url)
     shards = by_source.get(video) or by_name.get(sequence_name(video), ())
@@ -407,7 +404,7 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
 def _index(
     url: str,
 ) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...], set[str]]:
-    """Shards by source, and by each last name that one source alone has; the gaps; last names with skipped clips."""
+    """Returns shard URLs by source and by unique base name, the gaps, and the base names that have skipped clips."""
     dataset = open_flow_dataset(url)
     by_source: dict[str, list[str]] = {}
     for entry in dataset.shards:
@@ -426,7 +423,7 @@ def _index(
 def _frames(
     shard: str, gaps: Sequence[int], wanted: Mapping[int, int]
 ) -> Iterator[tuple[int, npt.NDArray[np.float32], list[bool]]]:
-    """Position, flow [G, 2, H, W] and whether it exists, of the wanted frames in a shard."""
+    """Yields the frame index, flow [G, 2, H, W] and has-flow flags of each wanted frame in a shard."""
     rows = [(row, position) for row, position in enumerate(_positions(shard)) if position in wanted]
     if not rows:
         return
@@ -442,6 +439,6 @@ def _frames(
 
 @lru_cache(maxsize=INDEXED_SHARDS)
 def _positions(shard: str) -> tuple[int, ...]:
-    """The positions of a shard's frames: read once, as every chunk of a video asks for those of all its shards."""
+    """Returns a shard's frame indices. Cached, because every chunk of a video looks at all the video's shards."""
     with storage.open_read(shard) as source:
         return tuple(pq.read_table(source, columns=["frame_index"])["frame_index"].to_pylist())

@@ -1,4 +1,4 @@
-"""The flow record: what one row of a flow shard holds, and how its pixels become bytes.
+"""The schema of flow shards, and how flow is encoded in them.
 
 One row per frame. Any Parquet reader sees these columns:
 
@@ -22,16 +22,16 @@ Datasets of single frames (`decode.spread_frames`) have two more columns, from w
 Both are lists of (frame_index, image) without flow: `nearby` has frames shortly before and after the row's, and
 `background`, in the first row of each shard, frames from all over the video.
 
-Plain lists, because a tensor's type would carry its shape: readers refuse shards of different types together.
+Flow is stored as lists, because a tensor type includes its shape and readers cannot combine shards of different types.
 A binary column would be read four times as fast, but only lists are numbers to every reader. Training reads each frame
 once and then keeps it.
 Every row is a row group, so that one frame can be read alone.
-Frames of a video with equal `shot` have no cut between them. Clips are computed apart, so a shot that goes on in the
+Frames of a video with equal `shot` have no cut between them. Clips are independent, so a shot that continues in the
 next clip has another number there. A clip with a negative gap also sees frames before its own: then `shot` equals
 `frame_index` exactly where a shot begins.
 Gaps count kept frames (decode.stride, decode.fps). Schema metadata: schema_version, kind, source, gaps,
-flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; of flow that was there already,
-estimator=files without the three that follow. Shards of version 1 hold Arrow's `fixed_shape_tensor` in the place of
+flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; precomputed flow has
+estimator=files and lacks the next three keys. Shards of version 1 hold Arrow's `fixed_shape_tensor` in the place of
 lists, and no flow_height_px, flow_width_px and shot.
 """
 
@@ -45,9 +45,9 @@ import pyarrow as pa
 
 FLOW_SCHEMA_VERSION = 2
 FLOW_SCALE = 64
-"""Stored int16 values are pixels times this."""
+"""Flow in pixels is multiplied by this factor and stored as int16."""
 MAX_FLOW_PX = 511.0
-"""Flow components saturate at plus or minus this."""
+"""Flow components are clipped to plus or minus this many pixels."""
 FLOW_TYPE = pa.list_(pa.field("element", pa.int16(), nullable=False))
 NEARBY, BACKGROUND = "nearby", "background"
 CONTEXT_TYPE = pa.list_(pa.struct({"frame_index": pa.int32(), "image": pa.binary()}))
@@ -81,7 +81,7 @@ def decode_flow(stored: npt.NDArray[np.int16]) -> npt.NDArray[np.float32]:
 
 
 def stored_integers(rows: pa.Table, gap: int) -> npt.NDArray[np.int16]:
-    """Return the stored flow [N, 2, H, W] to the frame `gap` later, of rows of one shard of any version."""
+    """Return the int16 flow [N, 2, H, W] to the frame `gap` later, from rows of one shard of any schema version."""
     column = rows[flow_column(gap)].combine_chunks()
     values = getattr(column, "storage", column).flatten()  # a tensor of version 1 is a list with a shape
     size = (int(rows.schema.metadata[side]) for side in (b"height_px", b"width_px"))

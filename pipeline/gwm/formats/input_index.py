@@ -1,4 +1,4 @@
-"""Which units of an output hold each input: the ledger's keys in one sorted array, 24 bytes for each input."""
+"""An in-memory index from inputs to the units that hold them: a sorted array with 24 bytes per input."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,7 +21,7 @@ RECORD = np.dtype(
     [("name", "<u8"), ("holder", ">u4"), ("size", "<u4"), ("checksum", "<u4"), ("stamp", "<u4")]
 )
 AS_BYTES = f"S{RECORD.itemsize}"
-"""Records are sorted as strings, which numpy does in place: by name, and then by their unit's number."""
+"""A record viewed as a byte string, which NumPy can sort in place: by name hash, then by unit number."""
 AT_ONCE = 2**22
 MANY_TO_READ = 1000
 
@@ -29,24 +29,24 @@ Places = npt.NDArray[np.int64]
 
 
 class Held(NamedTuple):
-    """One unit that holds an input."""
+    """A lookup result: one unit that holds an input."""
 
     entry: ShardEntry
     is_current: bool
-    """Whether it holds the file as it is now: by its size, and after `Ledger.verify` by its content."""
+    """Whether the unit holds the file's current version, judged by size, and after `Ledger.verify` by checksum."""
     has_error: bool
-    """Whether the input, a photograph, has no mask."""
+    """Whether the input is an image for which no mask could be made."""
     place: int
-    """In the ledger, for `not_found`."""
+    """The record's position in the index, for `Ledger.not_found`."""
 
 
 class Ledger:
-    """Finds inputs by name and size, among hundreds of millions."""
+    """An index of the manifest that looks up inputs by name and size. It scales to hundreds of millions."""
 
     def __init__(
         self, entries: Iterable[ShardEntry] = (), *, rows: Iterable[pa.RecordBatch] | None = None
     ) -> None:
-        """Takes `entries`, or the ledger's `rows`."""
+        """Builds the index from `entries`, or from the manifest's `rows`."""
         content = bytearray()  # it grows without a copy
 
         def noted(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -62,7 +62,7 @@ class Ledger:
         self._is_restamped = np.zeros(len(self.entries), np.bool_)
 
     def __len__(self) -> int:
-        """How many times units hold an input."""
+        """Returns the number of (input, unit) pairs."""
         return len(self._records)
 
     def find(self, name: str, size_bytes: int | None) -> list[Held]:
@@ -81,17 +81,17 @@ class Ledger:
         return len(self._places(name)) > 0
 
     def checksum_of(self, name: str) -> int:
-        """The checksum that an input had; UNKNOWN if an earlier version has read it."""
+        """Returns an input's recorded checksum, or UNKNOWN if there is none, as in outputs of earlier versions."""
         return next((int(self._records[place]["checksum"]) for place in self._places(name)), UNKNOWN)
 
     def first_places(self, names: Sequence[str]) -> Places:
-        """The first place of each of these inputs; -1 for new ones. It takes a tenth of the time of `find`."""
+        """Returns the position of each input's first record, or -1 for new inputs. Ten times faster than `find`."""
         if not len(self):
             return np.full(len(names), -1)
         return self._first_places(np.frombuffer(b"".join(map(name_digest, names)), "<u8"))
 
     def plain_places(self, names: Sequence[str], sizes: Sequence[int | None]) -> Places:
-        """Where one unit alone holds each of these photographs, as it is now and with a mask; -1 for all others."""
+        """Returns each image's record position if exactly one unit holds it, unchanged and with a mask; else -1."""
         first = self.first_places(names)
         if len(self):
             own, following = self._records[first], self._records[(first + 1).clip(max=len(self) - 1)]
@@ -100,7 +100,7 @@ class Ledger:
         return first
 
     def verify(self, sources: Sequence[Source]) -> None:
-        """Reads those inputs that were written anew at the same size. Afterwards, changed ones are not current."""
+        """Checksums the inputs that were rewritten at the same size, and marks the changed ones as not current."""
         if not len(self) or not (sources := [source for source in sources if source.version]):
             return
         own = self._records[first := self.first_places([source.name for source in sources])]
@@ -121,13 +121,13 @@ class Ledger:
                     record["size"] = ((source.size_bytes or 0) + 1) % ANY_SIZE
 
     def take_restamped(self) -> dict[str, int]:
-        """The units with their sizes whose inputs have got new stamps since the last call."""
+        """Returns the shard size, by unit, of the units whose inputs got new stamps since the last call."""
         entries = self.entries.take(np.flatnonzero(self._is_restamped).tolist())
         self._is_restamped[:] = False
         return {entry.unit: entry.num_bytes for entry in entries}
 
     def stamped(self, entry: ShardEntry) -> ShardEntry:
-        """The entry with the stamps that are known here of its inputs."""
+        """Returns a copy of the entry with this index's stamps for the inputs whose checksums match."""
         if not entry.versions or not len(self):
             return entry
         versions = np.frombuffer(entry.versions, VERSION).copy()
@@ -138,11 +138,11 @@ class Ledger:
         return replace(entry, versions=versions.tobytes())
 
     def units_at(self, places: Places) -> list[ShardEntry]:
-        """The units that hold what lies at these places, each once."""
+        """Returns the distinct units of the records at these positions."""
         return self.entries.take(np.unique(self._records["holder"][places]).tolist())
 
     def not_found(self, was_found: npt.NDArray[np.bool_]) -> Iterator[tuple[ShardEntry, set[int]]]:
-        """The units that hold inputs at other places than those marked, with the hashes of these inputs' names."""
+        """Yields each unit that has records not marked in `was_found`, with the name hashes of those inputs."""
         num_passes = -(-(len(self) - np.count_nonzero(was_found)) // AT_ONCE)
         for number in range(num_passes):
             parts = (np.s_[start : start + AT_ONCE] for start in range(0, len(self), AT_ONCE))
@@ -154,7 +154,7 @@ class Ledger:
                 yield self.entries[holder], set(names.tolist())
 
     def doubles(self) -> Iterator[tuple[ShardEntry, int]]:
-        """Units that hold what an earlier one in the list holds too, and how many inputs; a video at another size."""
+        """Yields units that repeat inputs of an earlier unit, with their count. Videos count only if sizes differ."""
         names, holders, sizes = (self._records[field] for field in ("name", "holder", "size"))
         found: Counter[int] = Counter()
         for place in 1 + np.flatnonzero(names[1:] == names[:-1]):
@@ -182,7 +182,7 @@ def _as_kept(sizes: Sequence[int | None]) -> npt.NDArray[np.uint32]:
 
 
 def _records(batch: pa.RecordBatch, first_holder: int) -> npt.NDArray[np.void]:
-    """A RECORD for each key of these rows."""
+    """Returns a RECORD for each input key in a batch of manifest rows."""
     counts = pc.binary_length(batch["keys"]).to_numpy() // KEY.itemsize
     keys = np.frombuffer(b"".join(batch["keys"].to_pylist()), KEY)
     padded = (

@@ -1,11 +1,10 @@
-"""The ledger: which shards a dataset has, and which inputs they were made of.
+"""The manifest (`ledger/`): an index of a dataset's shards and the inputs that they were made from.
 
-The shards are the truth. The ledger is a cache that saves reading them all: deleting it only costs time. It lies in
-parts, `ledger/<time>-<random>.parquet`, which are written while a job runs: jobs that write into one dataset at once
-are not in each other's way.
+The shards are the source of truth. The manifest only saves reading them all, so it is safe to delete. Jobs append
+separate parts, `ledger/<time>-<random>.parquet`, as they run, so concurrent jobs on one dataset do not conflict.
 
-Delta Lake and Iceberg were tried instead. They know files but not inputs, so this list would still be needed, and a job
-that removes a file makes the commits of all others fail.
+Delta Lake and Iceberg were tried instead. They track files but not inputs, so this index would still be needed, and a
+job that removes a file makes the commits of all others fail.
 """
 
 import base64
@@ -34,61 +33,61 @@ from gwm.io.listing import in_order
 FOLDER, CHECKED = "ledger", "checked"
 READERS = 16
 FOOTER_BYTES = 2**16
-"""Read from the end of a shard at first: enough for the footer of most."""
+"""The size of the first read from the end of a shard, which covers the footer of most shards."""
 MAX_PARTS = 100
-"""A job that finds more puts them together."""
+"""A job that finds more manifest parts than this merges them into one."""
 SECONDS_BETWEEN_PARTS = 60.0
 
 KEY = np.dtype([("name", "<u8"), ("size", "<u4")])
-"""What the ledger keeps of an input: a hash of its name, and its size."""
+"""How the manifest identifies an input: by a hash of its name, and its size."""
 ANY_SIZE = 2**31 - 1
-"""Stands for a size that is not known, as in a list."""
+"""The placeholder for an unknown file size, as for inputs from a list file."""
 HAS_ERROR = 2**31
-"""Added to the size of an image that has no mask."""
+"""A flag that is added to the recorded size of an image for which no mask could be made."""
 VERSION = np.dtype([("checksum", "<u4"), ("stamp", "<u4")])
-"""What tells two files of one name and size apart; see `inputs/checksums.py`. Shards hold only the checksums."""
+"""Distinguishes files of equal name and size; see `inputs/checksums.py`. Shards store only the checksum."""
 ROWS_AT_ONCE, BYTES_AT_ONCE = 2**12, 2**20
-"""Limits of a batch: the row of a chunk has 20 bytes for each image, and a batch is copied several times."""
+"""Limits of a batch of manifest rows. A chunk's row has 20 bytes per image, and batches are copied several times."""
 SMALL_PART_BYTES = 2**20
-"""Smaller parts are read whole and several at a time, and larger ones as a stream."""
+"""Manifest parts below this size are read whole and in parallel; larger ones are streamed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardEntry:
-    """One shard, or one unit in quarantine: a row of the ledger."""
+    """A row of the manifest, which describes one shard or one quarantined unit."""
 
     unit: str
     source: str
-    """The video or the images that it was made from."""
+    """The name of the video or the images that the shard was made from."""
     num_rows: int = 0
     num_bytes: int = 0
-    """0: the unit is in quarantine and has no shard."""
+    """The shard's file size; 0 for a quarantined unit, which has no shard."""
     num_errors: int = 0
-    """Images or frames without a mask."""
+    """The number of images or frames without a mask."""
     sha256: str = ""
-    """Empty where a killed run left the shard, until `gwm verify` has read it."""
+    """The shard's hash; empty for a shard left by a killed run, until `gwm verify` has read it."""
     keys: bytes = b""
-    """`input_key` of each of its photographs, or of its video, or of the archive that holds them."""
+    """The concatenated `input_key` of each of the unit's images, or the key of its video or archive."""
     video_units: int = 0
-    """How many units its video or its archive has in all; 0 for photographs that are files of their own."""
+    """The total number of units of this unit's video or archive; 0 for standalone image files."""
     versions: bytes = field(default=b"", compare=False, repr=False)
-    """A VERSION for each key; empty in what earlier versions wrote, whose inputs are known by their size alone."""
+    """A VERSION for each key; empty in outputs of earlier versions, which compare inputs by size only."""
 
     @property
     def is_video(self) -> bool:
-        """Whether its rows are frames. The `source` of an archive's photographs is the archive."""
+        """Whether the shard's rows are video frames. For images in an archive, `source` is the archive."""
         return self.video_units > 0 and suffix_of(self.source.partition("?")[0]) not in ARCHIVE_SUFFIXES
 
     @property
     def input_name(self) -> str:
-        """Where it has `video_units`: the name of its video, or of the archive that holds it."""
+        """The name of the unit's video, or of the archive that contains it. Only for entries with `video_units`."""
         parts = self.source.split("/")
         names = ("/".join(parts[:count]) for count in range(len(parts), 0, -1))
         return next((name for name in names if self.keys.startswith(name_digest(name))), self.source)
 
     @property
     def is_done(self) -> bool:
-        """Whether there is a shard."""
+        """Whether the unit has a shard, rather than being quarantined."""
         return self.num_bytes > 0
 
 
@@ -115,12 +114,12 @@ class DatasetTotals:
     num_rows: int
     num_bytes: int
     num_photographs: int
-    """Rows that are single images; the others are frames."""
+    """The number of rows that are still images; the other rows are video frames."""
     num_videos: int
 
 
 def totals(entries: Iterable[ShardEntry]) -> DatasetTotals:
-    """The sums over these shards."""
+    """Returns the total counts and size of the finished shards among `entries`."""
     num_shards = num_rows = num_bytes = num_photographs = 0
     videos = set[str]()
     for entry in (each for each in entries if each.is_done):
@@ -143,12 +142,12 @@ def totals(entries: Iterable[ShardEntry]) -> DatasetTotals:
 
 
 def content_digest(entries: Iterable[ShardEntry]) -> str:
-    """Equal for equal shards, wherever they lie: a unit's name stands for its input and all that decides the result."""
+    """Returns a location-independent digest of shards: their sizes and unit IDs, which hash input and options."""
     return getattr(entries, "digest", None) or digest({entry.unit: entry.num_bytes for entry in entries})
 
 
 def sorted_digest(sizes: Iterable[tuple[str, int]]) -> str:
-    """The `content_digest` of units with their sizes, sorted by unit, without a copy of them all as text."""
+    """Computes `content_digest` incrementally from (unit, size) pairs that are sorted by unit."""
     hashed = hashlib.sha256(b"{")
     for number, (unit, num_bytes) in enumerate(sizes):
         hashed.update(f"{', ' if number else ''}{json.dumps(unit)}: {num_bytes}".encode())
@@ -157,7 +156,7 @@ def sorted_digest(sizes: Iterable[tuple[str, int]]) -> str:
 
 
 def name_digest(name: str) -> bytes:
-    """Stands for the name of an input: 64 bits, the same for ever."""
+    """Returns a 64-bit hash of an input's name. It must never change between versions."""
     return hashlib.blake2b(name.encode(errors="replace"), digest_size=8).digest()
 
 
@@ -167,44 +166,44 @@ def name_hash(name: str) -> int:
 
 
 def input_key(name: str, size_bytes: int | None, *, has_error: bool = False) -> bytes:
-    """The KEY of an input; the size is that of its file, or None where nobody knows it."""
+    """Returns an input's KEY as bytes. `size_bytes` is its file size, or None if unknown."""
     size = ANY_SIZE if size_bytes is None else size_bytes % ANY_SIZE
     return np.array((name_hash(name), size + HAS_ERROR * has_error), KEY).tobytes()
 
 
 def with_errors(keys: bytes, has_error: Sequence[bool]) -> bytes:
-    """The keys of photographs with a mark at those that have no mask."""
+    """Returns the keys of images, with the HAS_ERROR flag set on those that have no mask."""
     marked = np.frombuffer(keys, KEY).copy()
     marked["size"] |= np.where(has_error, np.uint32(HAS_ERROR), np.uint32(0))
     return marked.tobytes()
 
 
 def input_versions(checksums: Iterable[int], sources: Iterable[Source]) -> bytes:
-    """The VERSION of each of these inputs."""
+    """Returns the VERSION (checksum and stamp) of each input, as concatenated bytes."""
     return np.array(
         [*zip(checksums, (stamp(each.version) for each in sources), strict=True)], VERSION
     ).tobytes()
 
 
 def shard_metadata(keys: bytes, video_units: int, versions: bytes = b"") -> dict[bytes, bytes]:
-    """What a shard's schema says of its inputs, so that the ledger can be made anew from the shards."""
+    """Returns the schema metadata that lists a shard's inputs, so that the manifest can be rebuilt from shards."""
     checksums = {b"checksums": encode_checksums(versions).encode()} if versions else {}
     return {b"inputs": base64.b64encode(keys), b"video_units": str(video_units).encode(), **checksums}
 
 
 def encode_checksums(versions: bytes) -> str:
-    """The checksums of these versions as text. Stamps would make the shards of equal inputs differ."""
+    """Encodes the checksums in `versions` as base64. Stamps are omitted, so that equal inputs give equal shards."""
     return base64.b64encode(np.frombuffer(versions, VERSION)["checksum"].tobytes()).decode()
 
 
 def decode_checksums(text: str | bytes) -> bytes:
-    """The versions with these checksums, and without stamps."""
+    """Decodes base64 checksums into VERSION records whose stamps are zero."""
     checksums = np.frombuffer(base64.b64decode(text), "<u4")
     return np.stack([checksums, np.zeros_like(checksums)], 1).tobytes()
 
 
 def with_rows(table: pa.Table, is_kept: Sequence[bool]) -> pa.Table:
-    """Some of the rows of a shard of photographs, whose metadata says no more than they hold."""
+    """Filters the rows of a shard of images, and updates its metadata to list only the remaining inputs."""
     keys = np.frombuffer(base64.b64decode(table.schema.metadata[b"inputs"]), KEY)[np.array(is_kept)]
     versions = np.frombuffer(decode_checksums(table.schema.metadata.get(b"checksums", b"")), VERSION)
     metadata = shard_metadata(
@@ -215,12 +214,12 @@ def with_rows(table: pa.Table, is_kept: Sequence[bool]) -> pa.Table:
 
 
 def unit_of(url: str) -> str:
-    """The unit for which the name of a shard or of a record in quarantine stands."""
+    """Returns the unit ID in the URL of a shard or quarantine record."""
     return url.rsplit("/", 1)[-1].rpartition(".")[0]
 
 
 def is_unit(name: str) -> bool:
-    """Whether a name is one that gwm gives to units."""
+    """Whether a name has the form of a unit ID, a version 5 UUID."""
     try:
         return uuid.UUID(name).version == 5
     except ValueError:
@@ -228,9 +227,9 @@ def is_unit(name: str) -> bool:
 
 
 def shard_entry(unit: str, data: bytes, num_bytes: int | None = None) -> ShardEntry:
-    """The entry of a shard with this content; ArrowException where it is no Parquet file.
+    """Returns the manifest entry for a shard's bytes. Raises ArrowException if they are not Parquet.
 
-    Where `num_bytes` is its size, `data` is but its end, and the SHA-256 stays open.
+    If the file size `num_bytes` is given, `data` is only the end of the file, and `sha256` is left empty.
     """
     footer = pq.read_metadata(pa.BufferReader(data))
     metadata: Mapping[bytes, bytes] = footer.schema.to_arrow_schema().metadata or {}
@@ -248,7 +247,7 @@ def shard_entry(unit: str, data: bytes, num_bytes: int | None = None) -> ShardEn
 
 
 def read_shard_entry(shard_url: str, num_bytes: int) -> ShardEntry | None:
-    """The entry of a shard by its footer alone; None for somebody else's file. GwmError if a shard is damaged."""
+    """Reads a shard's entry from its footer; None if the file is not gwm's. Raises GwmError if it is damaged."""
     for end in (FOOTER_BYTES, num_bytes):
         data = storage.read_bytes(shard_url, max(0, num_bytes - end), num_bytes)
         try:
@@ -263,17 +262,17 @@ def read_shard_entry(shard_url: str, num_bytes: int) -> ShardEntry | None:
 
 
 def list_parts(url: str) -> dict[str, int]:
-    """The parts of a dataset's ledger with their sizes, the oldest first."""
+    """Returns the size of each part of a dataset's manifest, by URL, oldest first."""
     return dict(sorted(storage.list_file_sizes(storage.join(url, FOLDER), is_deep=False)))
 
 
 def part_urls(url: str) -> list[str]:
-    """The parts of a dataset's ledger, the oldest first."""
+    """Returns the URLs of the parts of a dataset's manifest, oldest first."""
     return [*list_parts(url)]
 
 
 def newest_rows(url: str, parts: Mapping[str, int] | None = None) -> Iterator[pa.RecordBatch]:
-    """The rows of all parts, the newest part first and a few rows at a time; a damaged part counts as missing."""
+    """Yields the manifest's rows in batches, newest part first. Damaged parts are skipped."""
     sizes, seen = list_parts(url) if parts is None else parts, set[str]()
 
     def fetched(part: str) -> bytes | str | None:
@@ -293,7 +292,7 @@ def newest_rows(url: str, parts: Mapping[str, int] | None = None) -> Iterator[pa
 
 
 def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
-    """The rows of a part, which is given by its content or its URL."""
+    """Yields the rows of a manifest part, given as bytes or as a URL."""
     with pa.BufferReader(part) if isinstance(part, bytes) else storage.open_read(part) as source:
         file = pq.ParquetFile(source, buffer_size=2**20, pre_buffer=False)
         groups = map(file.metadata.row_group, range(file.num_row_groups))
@@ -307,7 +306,7 @@ def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
 
 
 def read_part(part_url: str) -> list[ShardEntry] | None:
-    """The rows of one part; None where it is damaged."""
+    """Returns the entries of one manifest part, or None if it is damaged."""
     try:
         return [entry for batch in _batches(storage.read_bytes(part_url)) for entry in entries_of(batch)]
     except (pa.ArrowException, OSError, KeyError):
@@ -315,12 +314,12 @@ def read_part(part_url: str) -> list[ShardEntry] | None:
 
 
 def entries_of(batch: pa.RecordBatch) -> list[ShardEntry]:
-    """Rows of the ledger as objects."""
+    """Converts a batch of manifest rows to entries."""
     return [ShardEntry(**row) for row in batch.to_pylist()]
 
 
 def batches_of(entries: Iterable[ShardEntry]) -> Iterator[pa.RecordBatch]:
-    """Entries as rows of the ledger, a few at a time."""
+    """Converts entries to batches of manifest rows."""
     entries = iter(entries)
     for first in entries:
         some = [first, *islice(entries, _rows_at_once(len(first.keys) + len(first.versions)) - 1)]
@@ -340,7 +339,7 @@ def parquet_bytes(table: pa.Table, **options: Any) -> bytes:
 
 
 def write_part(url: str, entries: Collection[ShardEntry]) -> None:
-    """Adds a part with these rows, if there are any."""
+    """Writes the entries as a new manifest part, unless there are none."""
     if entries:
         with new_part(url) as add:
             for batch in batches_of(sorted(entries, key=lambda entry: entry.unit)):
@@ -349,7 +348,7 @@ def write_part(url: str, entries: Collection[ShardEntry]) -> None:
 
 @contextmanager
 def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
-    """Yields a function that adds rows to a new part, which appears at the end."""
+    """Yields a function that adds rows to a new manifest part, which becomes visible when the context exits."""
     name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}.parquet"
     with (
         storage.open_write(storage.join(url, FOLDER, name)) as file,
@@ -359,23 +358,23 @@ def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
 
 
 def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry]) -> None:
-    """Writes one part in the place of those that were read."""
+    """Writes `entries` as one manifest part, and deletes the old `parts`."""
     write_part(url, entries)
     storage.delete_all(parts)
 
 
 def checked_url(url: str, name: str) -> str:
-    """Where a dataset that `has_old_frames` notes that it holds no outdated ones of this video or archive."""
+    """Returns the URL of the marker that a video or archive has no outdated frames, despite `has_old_frames`."""
     return storage.join(url, FOLDER, CHECKED, name_digest(name).hex())
 
 
 def checked_urls(url: str) -> set[str]:
-    """All these notes."""
+    """Returns the URLs of all markers of videos and archives that were checked for outdated frames."""
     return {*storage.list_folder(storage.join(url, FOLDER, CHECKED))}
 
 
 class PartWriter:
-    """Writes a part of the ledger every minute while units end, and keeps no more than that in memory."""
+    """Buffers the entries of finished units, and writes them as a new manifest part every minute."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -383,13 +382,13 @@ class PartWriter:
         self._written = time.monotonic()
 
     def add(self, entry: ShardEntry) -> None:
-        """Takes the line of a unit that has ended."""
+        """Buffers a finished unit's entry, and writes a part if one is due."""
         self._entries.append(entry)
         if time.monotonic() - self._written >= SECONDS_BETWEEN_PARTS:
             self.write()
 
     def write(self) -> None:
-        """Writes what has come since the last part."""
+        """Writes the buffered entries as a manifest part."""
         entries, self._entries = self._entries, []
         write_part(self._url, entries)
         self._written = time.monotonic()

@@ -1,10 +1,10 @@
-"""What a mask file means, whoever wrote it: ground truth, or masks to be scored.
+"""Interprets mask image files from any tool, as ground truth or as predictions to score.
 
-The stored values count, not their brightness: 0 is the background, and where nothing is 0, what most of the border has.
-All else is the object. So labels of any depth, the numbers of a palette and colours need no conversion. Beside other
-labels, 255 (in 16 bits also 65535) is void: pixels that count neither for nor against a mask.
+Stored values count, not brightness. The background is 0, or the commonest border value if no pixel is 0, and everything
+else is the object. So labels of any bit depth, palette indices and colours need no conversion. Alongside other labels,
+255 (in 16 bits also 65535) marks void pixels, which scores ignore.
 
-Tones are shares of the object instead: soft edges, what JPEG makes of a mask, and what many networks write.
+Continuous grey levels (soft edges, JPEG artefacts, many networks' outputs) are read as foreground probabilities.
 """
 
 import io
@@ -29,38 +29,38 @@ Values = npt.NDArray[np.number]
 
 VOID, VOID_16_BITS = 255, 65535
 AS_STORED = ("L", "LA", "RGB", "RGBA", "I", "F", "I;16", "I;16L", "I;16B", "I;16N")
-"""Pillow's names for pixels that need no conversion."""
+"""The Pillow image modes that need no conversion."""
 FEWEST_TONES = 16
-"""Where all values are lower, they are no brightnesses."""
+"""If all values of a mask are below this, they are labels rather than grey levels."""
 NEIGHBOURS = np.ones((3, 3), np.uint8)
 SMALL_STEP = 0.1
-"""Where neighbours differ, tones do so by less than this share of all values that occur, and labels by more."""
+"""In a soft mask, the mean step between differing neighbours is at most this share of the distinct values."""
 
 
 class MaskFile(NamedTuple):
-    """What a file says of each pixel [H, W]."""
+    """The foreground and the void pixels of a mask file, each [H, W]."""
 
     found: Map
-    """The object, or its shares."""
+    """The binary mask, or foreground probabilities."""
     void: Mask
 
     @property
     def mask(self) -> Mask:
-        """The object; of shares those that are nearer to the highest than to the lowest."""
+        """The binary mask. Probabilities are thresholded halfway between their minimum and maximum."""
         if self.found.dtype == np.bool_:
             return np.asarray(self.found, np.bool_)
         return np.asarray(self.found > np.mean([self.found.min(), self.found.max()]), np.bool_)
 
 
 def read_mask_file(url: str) -> MaskFile:
-    """The content of a mask file; UnitError if it cannot be read."""
+    """Reads and interprets a mask file. Raises UnitError if it cannot be read."""
     with present(url):
         encoded = storage.read_bytes(url)
     return decode_mask_file(url, encoded)
 
 
 def decode_mask_file(name: str, encoded: bytes) -> MaskFile:
-    """The content of an encoded mask; UnitError names one that cannot be read."""
+    """Decodes and interprets the bytes of a mask file. Raises UnitError with `name` if they are unreadable."""
     PIL.Image.MAX_IMAGE_PIXELS = None  # the sandbox has a limit, which is the user's
     try:
         with PIL.Image.open(io.BytesIO(encoded)) as file:
@@ -74,10 +74,7 @@ def decode_mask_file(name: str, encoded: bytes) -> MaskFile:
 
 
 def _with_its_numbers(picture: PIL.Image.Image) -> PIL.Image.Image:
-    """The picture as it is stored; but colours where a palette only saves space.
-
-    It does so where it has nothing but greys, or black at another place than the first.
-    """
+    """Returns the image with its stored values, but expands a palette that is all grey or has black above index 0."""
     if picture.mode != "P":
         return (
             picture if picture.mode in AS_STORED else picture.convert("L" if picture.mode == "1" else "RGB")
@@ -116,7 +113,7 @@ def _contrast(colours: Values) -> Values:
 
 
 def _background(colours: Values) -> Values:
-    """The colour of the background."""
+    """Returns the background colour: black if any pixel is black, else the commonest colour on the border."""
     if not colours.any(-1).all():
         return np.zeros(colours.shape[-1], colours.dtype)
     border = np.concatenate([colours[0], colours[-1], colours[:, 0], colours[:, -1]])
@@ -125,13 +122,13 @@ def _background(colours: Values) -> Values:
 
 
 def _kinds(values: Values) -> Values:
-    """The values that occur, ascending; sorting a mask of two takes ten times as long as reading it."""
+    """Returns the sorted distinct values. Binary masks skip the sort, which takes ten times as long as reading."""
     first, last = values.min(), values.max()
     return np.unique([first, last] if ((values == first) | (values == last)).all() else values)
 
 
 def _are_labels(values: Values) -> bool:
-    """Whether the values are those of labels: most of them fill areas, and none passes into another."""
+    """Whether the values are discrete labels rather than grey levels: most fill areas, and transitions are abrupt."""
     kinds = _kinds(values)
     if len(kinds) < 3 or kinds[-1] < FEWEST_TONES:
         return len(kinds) > 1
@@ -146,7 +143,7 @@ def _are_labels(values: Values) -> bool:
 
 
 def read_truth(url: str, limits: DecodeLimits) -> tuple[Mask, Mask]:
-    """The object, and the pixels that do not count; GwmError if the file cannot be read."""
+    """Returns a ground-truth file's object mask and void mask. Raises GwmError if it cannot be read."""
     with as_gwm_error(UnitError):
         truth = sandboxed(limits, read_mask_file, url)
     return truth.mask, truth.void

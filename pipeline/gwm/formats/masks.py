@@ -1,4 +1,4 @@
-"""The mask record: one row for each image or video frame, masks as COCO run lengths at the source's size."""
+"""The schema of mask shards: one row per image or video frame, with masks as COCO RLE at the source's size."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -36,19 +36,19 @@ if TYPE_CHECKING:  # it imports torch
 
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"
-"""Schema metadata: rows of the shard without a mask."""
+"""The schema metadata key for the number of a shard's rows that have no mask."""
 BOX = pa.list_(pa.int32())
 LONGEST_RUN_CHARACTERS = 7
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MaskRow:
-    """One image or frame; where `error` says why it has no mask, only `source` and `frame_index` are set."""
+    """The result for one image or frame. If it has an `error`, only `source` and `frame_index` are set besides."""
 
     source: str
     """Image or video, relative to the input root; stable across runs."""
     frame_index: int | None = None
-    """0-based in presentation order; none for a single image."""
+    """The frame's 0-based index in presentation order; None for a still image."""
     height_px: int | None = None
     """Displayed height, after the rotation that an image's EXIF data or a video asks for."""
     width_px: int | None = None
@@ -57,25 +57,25 @@ class MaskRow:
     area_fraction: float | None = None
     """Share of the pixels that belong to the object."""
     quality: float | None = None
-    """The mask's sharpness, 0 to 1, and 0 if it is empty; none in shards of schema version 1."""
+    """The mask's confidence (sharpness) from 0 to 1; 0 if it is empty, and None in shards of schema version 1."""
     object_score: float | None = None
-    """How much the image shows of the trained objects, 0 to 1; none for models without one, and in older outputs."""
+    """How strongly the image resembles the trained objects, 0 to 1; None if the model or output has no scores."""
     segments_rle: list[bytes] | None = None
-    """The K regions, each pixel in its most probable one; by option."""
+    """Optional RLE masks of the K regions, with each pixel assigned to its most probable region."""
     object_ids: list[int] | None = None
-    """Numbers of the separate objects from 1, the same for one object in all frames of a video; by option."""
+    """Optional IDs of the separate objects, from 1. An object keeps its ID in all frames of a video."""
     objects_rle: list[bytes] | None = None
-    """The masks of `object_ids`, which do not overlap; specks of the mask belong to none."""
+    """The disjoint RLE masks of `object_ids`. Small specks of the mask belong to no object."""
     alpha_png: bytes | None = None
-    """The object's opacity with soft edges, a grey PNG with no side above 854 px; by option."""
+    """An optional alpha matte with soft edges, as a greyscale PNG of at most 854 px per side."""
     error: str | None = None
     """Why this image has no mask."""
     key: str | None = None
-    """What its archive or its list calls it, or else `source`; none in outputs that were begun without this column."""
+    """The input's key in its archive or list, or else `source`; None in outputs created without this column."""
     archive: str | None = None
-    """The tar, zip or Parquet file that holds it, named as `source` is."""
+    """The tar, zip or Parquet file that contains the input, named in the same way as `source`."""
     position: int | None = None
-    """Where it lies in there, as in `Member`."""
+    """The input's position in its archive, as in `Member.position`."""
 
 
 def mask_schema(
@@ -118,7 +118,7 @@ def mask_table(rows: Sequence[MaskRow], *, source: str, segments: bool, **column
 def with_input_columns(
     table: pa.Table, inputs: Sequence[Source], archive: str | None, output: Dataset
 ) -> pa.Table:
-    """A shard's table with the columns by which people find their own rows; `inputs` has a source for each row."""
+    """Adds the columns that join a shard's rows to the user's data. `inputs` has a source for each row."""
     if not output.record.has_keys:
         return table
     members = (member_at(source.url) if archive else None for source in inputs)
@@ -141,12 +141,12 @@ def with_input_columns(
 
 
 def own_column(output: Dataset, name: str) -> str:
-    """What one of the columns `pts_s`, `box` and `object_boxes` is called: a kept column of its name keeps that."""
+    """Returns the name of gwm's column `pts_s`, `box` or `object_boxes`: prefixed `gwm_` if a kept column has it."""
     return f"gwm_{name}" if name in dict(output.record.kept_types) else name
 
 
 def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Dataset) -> pa.Table:
-    """A shard's table with the times of its frames, if they have any, and the boxes of its masks and objects."""
+    """Adds columns with the frames' timestamps, if any, and the bounding boxes of masks and objects."""
     if not output.record.has_times:
         return table
     rows = table.select(["mask_rle", "height_px", "width_px"]).to_pylist()
@@ -162,7 +162,7 @@ def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Datase
 
 
 def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None], output: Dataset) -> pa.Table:
-    """A shard's table with other objects: of each row their run lengths by number."""
+    """Replaces the objects in a shard's table. `objects` has, for each row, the RLE masks by object ID."""
 
     def replaced(table: pa.Table, name: str, column: pa.Array) -> pa.Table:
         return table.set_column(table.schema.get_field_index(name), name, column)
@@ -178,7 +178,7 @@ def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None],
 
 
 def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
-    """Left, top, right and bottom of a mask, all of them pixels of it; None if it is empty."""
+    """Returns a mask's bounding box as inclusive left, top, right and bottom, or None if the mask is empty."""
     left, top, width, height = map(int, coco.toBbox({"size": [height_px, width_px], "counts": rle}))
     return [left, top, left + width - 1, top + height - 1] if width else None
 
@@ -195,7 +195,7 @@ def mask_rows(table: pa.Table) -> list[MaskRow]:
 
 
 def mask_columns(prediction: "Prediction") -> dict[str, Any]:
-    """The columns that every row with a mask has."""
+    """Returns a prediction's values for the columns that every row with a mask has."""
     mask = prediction.mask
     return {
         "height_px": mask.shape[0],
@@ -214,9 +214,9 @@ def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
 
 
 def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:
-    """The mask [H, W] of COCO run lengths. ValueError if they cover more than H x W pixels.
+    """Decodes COCO RLE into a mask [H, W]. Raises ValueError if the runs cover more than H x W pixels.
 
-    pycocotools warns in every call with NumPy 2, and takes three times as long in HD.
+    pycocotools is not used, because it warns on every call with NumPy 2 and takes three times as long in HD.
     """
     runs, num_pixels = run_lengths(rle), height_px * width_px
     if (rest := num_pixels - runs.sum()) < 0 or ((runs < 0) | (runs > num_pixels)).any():
@@ -229,7 +229,7 @@ def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.boo
 
 
 def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
-    """COCO's signed numbers: a character has five bits of one, lowest first, and a sixth that says if more follow."""
+    """Decodes a COCO RLE string to run lengths. A character has five bits, lowest first, and a continuation bit."""
     codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
     ends = np.flatnonzero(codes & 32 == 0)
     lengths = np.diff(ends, prepend=-1)
@@ -244,17 +244,17 @@ def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
 
 
 def readable_mask(owner: str) -> AbstractContextManager[None]:
-    """Makes one sentence of whatever reading a damaged mask raises; `owner` says whose mask it is."""
+    """Returns a context that turns errors from reading a damaged mask into a GwmError that names `owner`."""
     kinds = UnitError, ArithmeticError, TypeError, ValueError
     return as_gwm_error(kinds, f"{owner} has a mask that cannot be read")
 
 
 FRAMES_AT_ONCE = 16
-"""Decoded frames of a video that are held at a time."""
+"""The number of decoded video frames that are held in memory at a time."""
 
 
 class Inputs:
-    """The images and videos that masks were made of, found by the sources that the masks' rows name."""
+    """Locates and reads the original images and videos of mask rows."""
 
     def __init__(
         self,
@@ -263,13 +263,13 @@ class Inputs:
         root: str | None = None,
         sources: Iterable[Source] | None = None,
     ) -> None:
-        """`sources` are those of `spec`, or the needed ones, where somebody has listed them."""
+        """`sources` are the inputs of `spec`, or only the needed ones, if the caller has already listed them."""
         self._spec, self._limits = spec, limits
         self._root = input_root(spec) if root is None else root
         self._prefix, self._listed = _listed(spec, root, sources, limits)
 
     def file_names(self, rows: Sequence[MaskRow]) -> list[str]:
-        """Paths of the rows' images below the input; all rows are of one source. Frames of a video get a number."""
+        """Returns the relative image paths of rows of one source. Frames of a video file are named by their index."""
         source = rows[0].source
         if rows[0].frame_index is None:
             return [source]
@@ -279,7 +279,7 @@ class Inputs:
         return [f"{source}/{name}" for name in names]
 
     def jpegs(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
-        """The rows' images, upright; all rows are of one source. GwmError names what is missing or unlike its mask."""
+        """Yields upright JPEGs for rows of one source. Raises GwmError if an image is missing or has another size."""
         read = self._video_frames if self._is_video_file(rows[0]) else self._images
         with as_gwm_error(UnitError, f"images={self._spec}"):
             yield from read(rows)
@@ -290,7 +290,7 @@ class Inputs:
         return Source(url=self._url(row), name=row.source, kind="video" if is_file else "frames")
 
     def frame_list(self, rows: Sequence[MaskRow]) -> FrameList:
-        """The rows' images; all rows are of one source."""
+        """Returns a `FrameList` that reads the images of rows of one source."""
         if self._is_video_file(rows[0]):
             numbers = tuple(row.frame_index or 0 for row in rows)
             return FrameList(kind="video", urls=(self._url(rows[0]),), numbers=numbers)
@@ -321,7 +321,7 @@ class Inputs:
         return [urls[position] for position in positions]
 
     def _is_video_file(self, row: MaskRow) -> bool:
-        """Whether a row's source is a video file, and no folder of frames or image."""
+        """Whether a row's source is a video file, rather than a folder of frames or an image."""
         if row.frame_index is None:
             return False
         suffix = PurePosixPath(row.source).suffix.lower()
@@ -337,7 +337,7 @@ class Inputs:
         return Member(self._place(row.archive), row.position or 0, row.source[len(row.archive) + 1 :]).url
 
     def _place(self, name: str) -> str:
-        """An input's URL; a folder of frames that is itself the input is named like it."""
+        """Returns the URL of a named input. A folder of frames that is itself the input root has the root's name."""
         if self._prefix is not None:
             listed = self._listed.get(name) or self._listed.get(name_today(name))
             # A name that has left its list is no path of this machine.
@@ -351,7 +351,7 @@ class Inputs:
 def _listed(
     spec: str, root: str | None, sources: Iterable[Source] | None, limits: DecodeLimits
 ) -> tuple[str | None, dict[str, str]]:
-    """What makes URLs of the names in lists, and the URLs that begin otherwise; None where inputs are not listed."""
+    """Returns the prefix that turns names in list files into URLs (None without lists), and exceptions by name."""
     is_named = suffix_of(spec) in LIST_SUFFIXES
     if sources is None:
         may_be = is_named or storage.is_folder(spec)
@@ -371,5 +371,5 @@ def _listed(
 
 
 def frame_path(row: MaskRow) -> str:
-    """An image's own path; a frame's number, as a JPEG in a folder called like its video."""
+    """Returns an image's own path, or `VIDEO/00042.jpg` for a video frame."""
     return row.source if row.frame_index is None else f"{row.source}/{row.frame_index:05d}.jpg"

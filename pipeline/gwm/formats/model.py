@@ -1,4 +1,4 @@
-"""Trained segmenters in their folders: what a command must know of them, and how workers load them."""
+"""Model folders: saving and loading trained segmenters, and the metadata that is stored beside them."""
 
 import hashlib
 import json
@@ -36,18 +36,18 @@ if TYPE_CHECKING:
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
 QUICK_MARK = "quick"
-"""A file in the folder of a model that was only fitted to a few masks of fixed cameras."""
+"""The marker file in the folder of a fallback model, which was only fitted to a few masks from static cameras."""
 CACHED_LOGITS = "work/known.safetensors"
-"""In a model's folder, while `gwm segment` goes on with the photographs that taught it."""
+"""The file in a model's folder that caches its logits for the training images until `gwm segment` has used them."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Model:
-    """A trained segmenter in its folder. The process that opens it keeps it; a worker that gets it opens it again."""
+    """A handle to a trained segmenter's folder. It caches the network, and a worker that receives it reloads it."""
 
     url: str
     sha256: str
-    """The hash of its files: another model under the same name makes other masks."""
+    """The hash of the model's files, which detects a different model under the same path."""
     scale: float = 1.0
     """The largest input scale."""
     _inputs: InputSize | None = field(default=None, compare=False, repr=False)
@@ -56,9 +56,9 @@ class Model:
 
     @staticmethod
     def open(url: str, scales: Sequence[float] = (1.0,), *, has_served: bool = False) -> "Model":
-        """The model in a folder, seen at its input size times `scales`; GwmError if there is none that fits.
+        """Opens a model folder, to run at its input size times `scales`. Raises GwmError if it has no usable model.
 
-        One that `has_served` is only read when it is needed: a rerun may have nothing to do.
+        With `has_served` (the model was used before), it is loaded lazily, because a rerun may have nothing to do.
         """
         path, scale = storage.absolute(url), max(scales)  # workers have other folders
         if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
@@ -68,7 +68,7 @@ class Model:
 
     @staticmethod
     def of(segmenter: "Segmenter", url: str, sha256: str) -> "Model":
-        """A model that was just written; one without SHA-256 was not, and cannot travel to workers."""
+        """Wraps a segmenter that was just saved. With an empty `sha256` it is unsaved, and cannot go to workers."""
         return Model(url=url, sha256=sha256, _opened=segmenter)
 
     @property
@@ -80,17 +80,17 @@ class Model:
 
     @property
     def needs_anchors(self) -> bool:
-        """Whether some frames of each shot must decide which regions are the object."""
+        """Whether sample frames of each shot are needed to decide which regions are the object."""
         if self._needs_anchors is None:
             self._needs_anchors = not self._loaded().finds_objects(still=False)
         return self._needs_anchors
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
-        """The segmenter itself, on a device. Whoever trains it on takes a copy."""
+        """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
         return self._loaded().to(device)
 
     def _loaded(self) -> "Segmenter":
-        """The segmenter, on whichever device it is: a stage may be using it there."""
+        """Returns the segmenter without moving it, because a stage may be using it on its current device."""
         if self._opened is None:
             segmenter, sha256 = _load(self.url)
             if self.sha256 and sha256 != self.sha256:
@@ -110,7 +110,7 @@ def _unopened(url: str, sha256: str, scale: float, inputs: InputSize, needs_anch
 
 
 def _load(url: str) -> "tuple[Segmenter, str]":
-    """The segmenter of a model folder and the SHA-256 of its files; GwmError if there is none that fits."""
+    """Returns a model folder's segmenter and the SHA-256 of its files. Raises GwmError if it cannot be used."""
     # Torch takes seconds to import, and stages without a network need none.
     from gwm_model import load_segmenter
 
@@ -121,7 +121,7 @@ def _load(url: str) -> "tuple[Segmenter, str]":
 
 
 def _fetched(url: str, to: Path) -> Path:
-    """A folder on this disk with a segmenter's two files: a local one as it is, or `to` with copies of just these."""
+    """Returns a local folder with a model's two files: the model's own if it is local, else `to` with downloads."""
     if storage.is_local(url):
         if not storage.is_folder(url):
             raise GwmError(f"There is no folder {url}.")
@@ -142,7 +142,7 @@ def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
 
 
 def builtin_segmenter() -> "Segmenter":
-    """The built-in general model; GwmError if its backbone cannot be had."""
+    """Returns the built-in model. Raises GwmError if its backbone's weights are unavailable."""
     from gwm_model.networks.segmenter import general_segmenter
 
     with as_gwm_error(ValueError):
@@ -150,7 +150,7 @@ def builtin_segmenter() -> "Segmenter":
 
 
 def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
-    """Which weights give a segmenter its features, for the summary; what is known of them is said, too."""
+    """Returns the backbone's name and weights digest for the summary, and logs what is known about these weights."""
     if segmenter.backbone is None:
         return {}
     from gwm_model.networks.backbone import KNOWN_WEIGHTS, weights_digest
@@ -163,18 +163,18 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
 
 
 def is_quick(model: str) -> bool:
-    """Whether the model in a folder has the QUICK_MARK."""
+    """Whether a model folder holds a fallback model."""
     return storage.exists(storage.join(model, QUICK_MARK))
 
 
 def read_supervision(url: str) -> Supervision | None:
-    """What a model in a folder records of examples; None if it has seen none."""
+    """Returns a model's record of the labelled examples that it was given, or None if there were none."""
     with _description(url) as description:
         return Supervision.of(description)
 
 
 def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
-    """The postprocessing that `ObjectFinder` gives the model in a folder, without reading its weights."""
+    """Returns the postprocessing that `ObjectFinder` would apply for a model, without loading its weights."""
     with _description(url) as description:
         if (supervision := Supervision.of(description)) is None:
             return refine.resolved()
@@ -184,7 +184,7 @@ def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
 
 @contextmanager
 def _description(url: str) -> Iterator[Any]:
-    """The content of a model's segmenter.json; GwmError where it is not what its reader expects."""
+    """Yields a model's parsed segmenter.json. Raises GwmError if parsing or using its content fails."""
     try:
         yield json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE)))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -192,7 +192,7 @@ def _description(url: str) -> Iterator[Any]:
 
 
 def expectation(examples: Mapping[str, Any]) -> str:
-    """What to expect of a model that has seen examples, in words; `examples` are the fields of its `Supervision`."""
+    """Returns a message about the J to expect of a model with labelled examples, from its `Supervision` fields."""
     count, before = examples["num_examples"], round(100 * examples["j_before"])
     if examples["j_expected"] is None:
         return (
@@ -207,7 +207,7 @@ def expectation(examples: Mapping[str, Any]) -> str:
 
 
 def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
-    """Stores beside a model which of the photographs that it has learned from are best labelled first."""
+    """Saves, beside a model, which of its training images are the best ones to label first."""
     members = [(source.name, member_at(source.url)) for source in sources]
     rows = [
         {"source": name}
@@ -218,7 +218,7 @@ def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
 
 
 def read_typical(url: str, images: str) -> list[MaskRow]:
-    """Those photographs, as rows without masks; none if the model has learned from other `images`."""
+    """Returns the images to label first, as rows without masks; empty if the model was trained on other `images`."""
     with suppress(GwmError, ValueError, TypeError, KeyError, RecursionError):
         found = json.loads(storage.read_bytes(storage.join(url, TYPICAL)))
         if found["images"] == without_secrets(images):
@@ -227,14 +227,14 @@ def read_typical(url: str, images: str) -> list[MaskRow]:
 
 
 def read_labelled(url: str) -> list[tuple[str, int | None]]:
-    """Source and frame of each example that a model has seen."""
+    """Returns the source and frame index of each labelled example that a model was given."""
     with suppress(GwmError, ValueError, TypeError, RecursionError):
         return [(name, frame) for name, frame in json.loads(storage.read_bytes(storage.join(url, LABELLED)))]
     return []
 
 
 def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
-    """Stores beside a model its logits of the photographs that it has learned from (`ObjectFinder.cached_logits`)."""
+    """Saves, beside a model, its logits for the images that it was trained on (`ObjectFinder.cached_logits`)."""
     from safetensors.torch import save
 
     storage.write_bytes(
@@ -251,10 +251,7 @@ def read_cached_logits(url: str) -> "dict[str, Tensor]":
 
 
 def write_segmenter(segmenter: "Segmenter", url: str) -> str:
-    """Writes a segmenter's two files into a folder or a bucket; segmenter.json comes last and marks it as whole.
-
-    Returns their SHA-256, as in `Model`.
-    """
+    """Saves a segmenter's two files and returns their SHA-256. segmenter.json is written last, to mark completion."""
     from gwm_model import save_segmenter
 
     with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
@@ -284,7 +281,7 @@ def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, dev
 
 
 def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:
-    """GwmError if the model cannot compute with this precision on the device."""
+    """Raises GwmError if the model cannot run at this precision on the device."""
     if precision == "int8":
         from gwm_model.networks.precision import int8_obstacle
 
@@ -293,7 +290,7 @@ def check_precision(precision: InferencePrecision, model: Model, device: str) ->
 
 
 def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
-    """Copies a merging DINOv2's weights into the output, so that a cluster's machines need not download them."""
+    """Copies the DINOv2 weights for region merging into the output, so that cluster nodes need not download them."""
     if merge.features != "backbone" or merge.backbone.weights != "pretrained":
         return merge
     from gwm_model.networks.backbone import weights_from_environment
@@ -312,7 +309,7 @@ def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
 def check_finder(
     config: SegmentConfig | EvaluateConfig, *, merges: Callable[[], bool] = lambda: True
 ) -> None:
-    """Fetches what finding objects needs beside the model; GwmError if a package or weights cannot be had.
+    """Fetches what inference needs besides the model. Raises GwmError if a package or weights are unavailable.
 
     `merges` tells whether the model's regions have to be merged.
     """
@@ -327,7 +324,7 @@ def check_finder(
 
 
 def check_refinement(refine: RefineConfig) -> None:
-    """GwmError if masks are to be refined with a package that is not installed."""
+    """Raises GwmError if the refinement method needs a package that is not installed."""
     if refine.method == "crf" and find_spec("pydensecrf") is None:
         raise GwmError("refine.method=crf needs pydensecrf2: pip install pydensecrf2")
     if refine.method == "sam2" and (obstacle := sam_obstacle()):
@@ -335,7 +332,7 @@ def check_refinement(refine: RefineConfig) -> None:
 
 
 def sam_obstacle() -> str | None:
-    """The sentence that says how to install SAM 2; None if it is there."""
+    """Returns an error message that says how to install SAM 2, or None if it is installed."""
     if find_spec("transformers") is None:
         return (
             'SAM 2, which redraws masks and draws from boxes and clicks, needs: pip install "transformers>=5"'
@@ -344,7 +341,7 @@ def sam_obstacle() -> str | None:
 
 
 def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
-    """Whether a second network is needed to merge regions; warns if one is asked for in vain."""
+    """Whether a second network is needed to merge regions. Warns if one is configured but not needed."""
     if merge.features == "segmenter":
         return False
     if not (is_needed := merges()):

@@ -1,4 +1,4 @@
-"""Names of files that are made of the names of inputs, and the masks of photographs under these names."""
+"""Derives the names of output files from the names of inputs, and writes mask PNGs under them."""
 
 import hashlib
 import posixpath
@@ -21,28 +21,28 @@ from gwm.media.pictures import encode_mask_png, text_chunk, with_chunks
 T = TypeVar("T")
 
 MAX_NAME_BYTES, MAX_RELEASED_BYTES = 245, 200
-"""Of one part of a path; file systems take 255, with our suffixes."""
+"""The maximum length of a path component. File systems allow 255 bytes, including the suffixes that gwm adds."""
 DIGEST_MARK = "~"
 HIDDEN = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\\]")
-"""Control characters, those that break lines or turn the direction of text, bytes that are no text, and backslashes."""
+"""Matches control characters, line separators, bidirectional overrides, undecodable bytes and backslashes."""
 WRITTEN = (".png", ".jpg", ".mp4")
-"""Suffixes of what is written: a folder that has one could be in the way of a file."""
+"""The suffixes of output files. A folder whose name ends in one could collide with a file."""
 SUFFIXES = IMAGE_SUFFIXES | VIDEO_SUFFIXES | {".image", ".video"}
-"""A name that has one before its last suffix keeps both: `a.png.jpg`."""
+"""A name with one of these suffixes before its last suffix, such as `a.png.jpg`, keeps both."""
 VIDEO_OUTPUTS = (".mp4", ".mov", ".webm")
-"""Suffixes of what is made of videos; all others are those of photographs."""
+"""The suffixes of outputs for videos. All other suffixes belong to outputs for images."""
 CUTOUTS = "cutouts"
-"""The folder of a mask dataset with the objects that were cut out."""
+"""The folder of a mask dataset that holds the cut-out objects."""
 OWN_FOLDERS = frozenset(("shards", "quarantine", "model", "models"))
-"""In a mask dataset: inputs in folders of these names have their files elsewhere."""
+"""Reserved folder names in a mask dataset. Files for inputs in folders with these names go below `~files/`."""
 SOURCE = "Source"
-"""The text in a PNG that names its photograph, where the file's own name does not tell."""
+"""The PNG text keyword that names a mask's source image, for file names that are ambiguous."""
 
 
 def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -> str:
-    """A source's name as a path below a folder: never out of it, never another's, never too long to write.
+    """Turns a source name into a relative path that cannot escape its folder, collide with another or be too long.
 
-    A plain name stays as it is. Any other lies in a folder of its own that is called after its digest.
+    A plain name is unchanged. Any other is sanitised and put in a folder that is named after its hash.
     """
     *folders, last = parts = name.split("/")
     files = [] if is_folder else [last]
@@ -56,7 +56,7 @@ def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -
 
 
 def _is_plain(part: str, *, as_released: bool) -> bool:
-    """Whether a part of a name may be written, and hides nothing."""
+    """Whether a path component can be written as it is, and has no hidden characters."""
     num_bytes = len(part.encode(errors="surrogateescape"))
     if part.startswith(storage.TEMPORARY_PREFIX) or part.strip(".") == "" or HIDDEN.search(part):
         return False
@@ -72,7 +72,7 @@ def video_folder(source: str) -> str:
 
 
 def sequence_name(source: str) -> str:
-    """The sequence that a video's source means: its last name, without a video's suffix."""
+    """Returns a video's sequence name: the last component of its path, without a video suffix."""
     path = PurePosixPath(source)
     return path.stem if path.suffix.lower() in VIDEO_SUFFIXES else path.name
 
@@ -85,11 +85,11 @@ def file_url(
     *,
     is_alone: bool = True,
 ) -> str:
-    """Where people find what was made of an input: the mask of a photograph, or a video with its object marked.
+    """Returns the URL of an input's user-facing output, such as an image's mask or a video's overlay.
 
-    It is called like the input: `holiday.mp4`, and `photo.png` for `photo.jpg`. Other suffixes stay in the name, and a
-    photograph without one gets `.image`, so that two inputs never share a file. With `naming="stem"`, they go where the
-    photograph `is_alone` with its stem. Inputs that joined from another folder have theirs in a folder of its name.
+    It is named after the input: `holiday.mp4`, or `photo.png` for `photo.jpg`. Other suffixes stay in the name, and an
+    image without one gets `.image`, so that two inputs never share a file. `naming="stem"` drops the suffix if no other
+    image has that stem (`is_alone`). Inputs from outside the root get a subfolder with the name of their folder.
     """
     key = safe_key(re.sub(r"^(\.\./)+", "", source), as_released=naming == "released")
     stem, ending = posixpath.splitext(key)
@@ -107,7 +107,7 @@ def file_url(
 
 
 def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4") -> str:
-    """`file_url` of what is made of a video; that of `walk/` is `walk.video.mp4` if there is a `walk.mp4`."""
+    """Returns the URL of a video's output. The frame folder `walk/` gets `walk.video.mp4` if `walk.mp4` exists."""
     is_bare = posixpath.splitext(video.name)[1].lower() not in VIDEO_SUFFIXES
     is_second = (
         is_bare and naming != "released" and not is_web(video.url) and storage.exists(f"{video.url}.mp4")
@@ -116,33 +116,33 @@ def video_url(video: Source, output: str, naming: Naming, suffix: str = ".mp4") 
 
 
 def overlay_url(video: Source, masks: Dataset) -> str:
-    """Where a video lies with its object marked."""
+    """Returns the URL of a video's overlay video."""
     return video_url(video, masks.url, masks.naming)
 
 
 def cutout_url(video: Source, masks: Dataset) -> str:
-    """Where a video lies with its object cut out."""
+    """Returns the URL of a video's cut-out video."""
     return video_url(video, storage.join(masks.url, CUTOUTS), masks.naming, ".mov")
 
 
 def namesakes(photographs: Iterable[T], source_of: Callable[[T], str]) -> Iterator[list[T]]:
-    """Photographs that lie beside each other and share their stem.
+    """Groups consecutive images whose paths differ only in their suffix.
 
-    They are written one after the other, so that it is always the same one that is called by the stem.
+    Each group is written sequentially, so that the same image always gets the file name without its suffix.
     """
     for _, group in groupby(photographs, lambda each: posixpath.splitext(source_of(each))[0]):
         yield list(group)
 
 
 def write_mask(source: str, mask: Mask, output: str, naming: Naming) -> None:
-    """Writes the mask of a photograph under its name: a PNG, 0 and 255."""
+    """Writes an image's mask as a PNG with the values 0 and 255, named after the image."""
     write_png(source, encode_mask_png(mask), output, naming)
 
 
 def write_png(source: str, png: bytes, output: str, naming: Naming) -> None:
-    """Writes what was made of a photograph under its name.
+    """Writes a PNG that is named after its source image.
 
-    A PNG that is called by the stem says whose it is. The next photograph with this stem then finds the name taken.
+    With `naming="stem"`, the PNG records its source, so that another image with that stem finds the name taken.
     """
     url = file_url(source, output, ".png", naming)
     if naming != "stem":
@@ -155,18 +155,18 @@ def write_png(source: str, png: bytes, output: str, naming: Naming) -> None:
 
 
 def with_text(png: bytes, keyword: str, text: str) -> bytes:
-    """The PNG with a text in it, behind its header."""
+    """Returns the PNG with a text chunk inserted after its header."""
     return with_chunks(png, [text_chunk(keyword, text)])
 
 
 def owner(url: str) -> str:
-    """The photograph that a PNG names as its own."""
+    """Returns the name of the source image that is recorded in a PNG."""
     with Image.open(BytesIO(storage.read_bytes(url))) as png:
         return str(png.info.get(SOURCE, ""))
 
 
 def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
-    """Removes what was made of an input for people. The overlay of another video may go too: it is drawn again."""
+    """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
     for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
         if is_video:
             urls = [file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")]

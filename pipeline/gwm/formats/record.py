@@ -1,4 +1,4 @@
-"""dataset.json: what an output is and how it was made. Only this module knows what earlier versions left out of it."""
+"""Reads and writes dataset.json, which says how an output was made. Only this module handles its older versions."""
 
 import json
 from collections.abc import Collection, Mapping, Sequence
@@ -15,15 +15,15 @@ FILE = "dataset.json"
 Limits = TypeVar("Limits", bound=DecodeLimits)
 Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem", "released"]
-"""Of files that people open: `full` as `names.file_url` says, `stem` without a photograph's suffix, and `released` in
-datasets that do not say it: there, `a.png` and `a.png.jpg` share a file."""
+"""The naming scheme of user-facing files: `full` as in `names.file_url`, `stem` without the image's suffix, and
+`released` for older datasets that record none, in which `a.png` and `a.png.jpg` share a file."""
 
 MASK_METHOD = 8
-"""How masks are made, in the metadata of their shards and in dataset.json. Method 1, where none is stated, knew edges
-but no colours, and squeezed every image into one shape; with method 2, crop refinement could take away half an object,
-and with method 3 it was less exact in photographs. Up to method 4, colours cut off thin parts, and faint pieces
-stayed; up to method 5, a linear probe's output was enlarged bilinearly, and the cut smoothed more; up to method 6, bars
-counted as part of the picture; up to method 7, transparency and colour profiles were ignored."""
+"""The version of the masking method, stored in shard metadata and dataset.json. Method 1 (if none is stored) used edges
+but not colours, and resized every image to one shape. In 2, crop refinement could remove half an object, and in 3 it
+was less accurate on still images. Up to 4, colour refinement cut off thin parts and faint fragments remained. Up to 5,
+a linear probe's output was upsampled bilinearly and the cut smoothed more. Up to 6, letterboxing counted as part of the
+image. Up to 7, transparency and colour profiles were ignored."""
 IN_WORDS = {
     **dict.fromkeys(("images", "videos", "flow"), "from {0}, not from {1}"),
     "model_sha256": "with another model",
@@ -32,13 +32,13 @@ IN_WORDS = {
     "regions": "with another decode.roi or decode.ignore",
     "examples_sha256": "with other examples, or without any",
 }
-"""How values differ that are no numbers to look up."""
+"""How error messages describe a difference in options whose raw values, such as hashes, would not help."""
 COUNTS_BY = {"model": "model_sha256", "flow": "flow_content", "examples": "examples_sha256"}
-"""Places that may change, where their content is known."""
+"""Maps path options to the keys of their content hashes. A path may change if its content hash is known."""
 INPUTS = frozenset({"images", "videos"})
-"""Those of shards may change too: the names of all inputs count from one root."""
+"""Input options that may change when a sharded output is resumed, as all input names are relative to one root."""
 MAX_DIFFERENCES = 3
-"""More say only that everything is different."""
+"""The maximum number of differing options that an error message lists."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,56 +49,56 @@ class DatasetRecord:
     schema_version: int | None = None
     fingerprint: str = ""
     values: Mapping[str, Scalar] = field(default_factory=dict, hash=False)
-    """All that decides the result, by dotted keys: `Job.values` of the first run."""
+    """All options that affect the result, by dotted key: the first run's `Job.values`."""
     root: str = ""
     naming: Naming = "full"
     method: int = MASK_METHOD
     kept_types: tuple[tuple[str, str], ...] = ()
     """The masks' `keep_columns`, each with its Arrow type."""
     auto_int8: bool = True
-    """Whether precision=auto may mean int8: not in masks that a version without it began, so that they stay alike."""
+    """Whether precision=auto may choose int8. False for masks started without int8, for consistency."""
     has_keys: bool = True
-    """Whether masks have the columns `key`, `archive` and `position`. Those that were begun without go on so, as all
-    shards must have the same columns, and take no archives."""
+    """Whether masks have the columns `key`, `archive` and `position`. Outputs started without them stay without, as all
+    shards must have the same columns, and accept no archives."""
     has_times: bool = True
-    """Whether masks have the columns `pts_s` and `box`. Those that were begun without go on so."""
+    """Whether masks have the columns `pts_s` and `box`. Outputs started without them stay without."""
     has_object_scores: bool = True
-    """Whether masks have the column `object_score`. Those that were begun without go on so."""
+    """Whether masks have the column `object_score`. Outputs started without it stay without."""
     has_probe: bool = True
-    """False for a training that was begun before the default head had a probe and whole videos were held out."""
+    """False if training was started by a version whose default head had no probe, and that held out no videos."""
     has_samples: bool = True
-    """False if it was begun by a version that read every field of a tar's samples, and ignored X-Robots-Tag."""
+    """False if the output was started by a version that read every field of tar samples and ignored X-Robots-Tag."""
     knows_layouts: bool = True
-    """False if it was begun by a version that ignored the clips of a list, and read annotations as inputs."""
+    """False if the output was started by a version that ignored clips in lists and read annotations as inputs."""
     listing: str = ""
-    """Of a model that was trained from images or videos: a digest of the first ones' names and sizes."""
+    """For a model trained from images or videos: a digest of the names and sizes of the first run's inputs."""
     has_old_frames: bool = False
-    """Whether it was begun by a version that numbered the frames of some videos otherwise."""
+    """Whether the output was started by a version that numbered the frames of some videos differently."""
     has_old_times: bool = False
-    """Whether it was begun by a version that gave the frames of some videos other times, and took any region."""
+    """Whether the output was started by a version that timed some videos' frames differently and accepted any ROI."""
     has_roi: bool = False
-    """Whether it was made with `decode.roi` or `decode.ignore`."""
+    """Whether the output was made with `decode.roi` or `decode.ignore`."""
     inputs: str = ""
     """The first run's `images` or `videos`."""
     value_range: tuple[float, ...] = ()
     flow_gaps: tuple[int, ...] = ()
 
     def text(self, option: str) -> str | None:
-        """An option's value, if it has one that is a text."""
+        """Returns an option's recorded value if it is a string, else None."""
         return value if isinstance(value := self.values.get(option), str) else None
 
     def number(self, option: str) -> int:
-        """An option's whole number or truth value; 0 if it has none, as in versions before the option."""
+        """Returns an option's recorded integer or boolean value, or 0 if there is none, as in older outputs."""
         return value if isinstance(value := self.values.get(option), int) else 0
 
     def section(self, name: str) -> dict[str, Any]:
-        """The arguments of one section of the config."""
+        """Returns the recorded options of one config section, without the section's prefix."""
         return {
             key.partition(".")[2]: each for key, each in self.values.items() if key.startswith(f"{name}.")
         }
 
     def list_options(self, limits: Limits) -> Limits:
-        """The limits with the options by which this output's inputs were listed, where they state none."""
+        """Returns `limits` with its unset list options filled in from those that this output was started with."""
         columns = {
             name: getattr(limits, name) or self.text(f"decode.{name}")
             for name in ("url_column", "clip_column")
@@ -108,7 +108,7 @@ class DatasetRecord:
         return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
 
     def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
-        """GwmError unless a job that would write the `new` record can go on with this output."""
+        """Raises GwmError unless a job with the `new` record can resume this output."""
         if self.kind != new.kind:
             raise GwmError(f"{url} holds a {self.kind} dataset already: choose another output.")
         if self.schema_version != new.schema_version:
@@ -131,7 +131,7 @@ def encode_record(
     root: str,
     kept_types: Sequence[tuple[str, str]] = (),
 ) -> bytes:
-    """The file of a new output."""
+    """Returns the content of dataset.json for a new output."""
     content: dict[str, object] = {
         "kind": kind,
         "schema_version": schema_version,
@@ -156,7 +156,7 @@ def encode_record(
 
 
 def parse_record(encoded: bytes) -> DatasetRecord:
-    """The record of a file of any version."""
+    """Parses a dataset.json that any version of gwm wrote."""
     found = json.loads(encoded)
     values, is_other = {**found["config"]}, found["kind"] != "masks"
     return DatasetRecord(
@@ -186,7 +186,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
 
 
 def read_record(output: str) -> DatasetRecord | None:
-    """That of an output; None if it has none, and GwmError if it is damaged."""
+    """Reads an output's dataset.json. Returns None if there is none, and raises GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
     try:
         return None if (content := storage.read_if_present(url)) is None else parse_record(content)
@@ -207,7 +207,7 @@ def _without(values: Mapping[str, Scalar], ignored: Collection[str]) -> dict[str
 
 
 def _differences(found: dict[str, Scalar], expected: dict[str, Scalar]) -> list[str]:
-    """What was different when the dataset was made, in words; what people know by its name comes first."""
+    """Describes how the recorded options differ from the expected ones, with inputs and models first."""
     differences = []
     for key in sorted(found.keys() | expected.keys(), key=lambda key: (key not in IN_WORDS, key)):
         before, now = (

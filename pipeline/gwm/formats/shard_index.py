@@ -1,4 +1,4 @@
-"""Millions of shards in arrays, without a Python object for each: as storage lists them, and as the ledger has them."""
+"""Array-backed collections of shards, from storage listings or the manifest, that scale to millions of entries."""
 
 from array import array
 from bisect import bisect_right
@@ -20,7 +20,7 @@ UUID_LENGTH = 36
 
 
 class ListedUnits:
-    """The files of one folder of a dataset, by unit, which the ledger's rows claim one by one."""
+    """The files in one folder of a dataset, sorted by unit, to be matched against the manifest's rows."""
 
     def __init__(self, files: Iterable[tuple[str, int]]) -> None:
         """`files` are URLs with their sizes."""
@@ -37,32 +37,31 @@ class ListedUnits:
         self._is_claimed = np.zeros(len(units), np.bool_)
 
     def claim(self, rows: pa.RecordBatch) -> npt.NDArray[np.int64]:
-        """For each row, the place of the file of its unit and size, unless an earlier row has claimed that; else -1."""
+        """Returns for each row the index of the file with its unit and size, or -1 if there is no unclaimed one."""
         claimed = np.full(len(rows), -1)
         if len(self.units):
             named = as_names(unit.encode() for unit in rows["unit"].to_pylist())
             places = np.searchsorted(self.units, named.astype(self.units.dtype)).clip(max=len(self.units) - 1)
             fits = (self.units[places] == named) & (self.sizes[places] == rows["num_bytes"].to_numpy())
-            fitting = np.flatnonzero(fits & ~self._is_claimed[places])[
-                ::-1
-            ]  # within a part, the last row counts
+            # Within a part, the last row counts.
+            fitting = np.flatnonzero(fits & ~self._is_claimed[places])[::-1]
             places, first = np.unique(places[fitting], return_index=True)
             claimed[fitting[first]], self._is_claimed[places] = places, True
         return claimed
 
     @property
     def num_unclaimed(self) -> int:
-        """How many files the ledger does not know."""
+        """The number of files that no manifest row has matched."""
         return len(self.units) - int(self._is_claimed.sum())
 
     def unclaimed(self) -> Iterator[tuple[str, int]]:
-        """Their units and sizes."""
+        """Yields the unit and size of each file that no manifest row has matched."""
         for place in np.flatnonzero(~self._is_claimed):
             yield self.units[place].decode(errors="surrogateescape"), int(self.sizes[place])
 
 
 class ShardTable(Sequence[ShardEntry]):
-    """Entries in Arrow's columns, some 120 bytes each: they lack `sha256`, and the keys of loose images."""
+    """Manifest entries in Arrow columns, about 120 bytes each. They omit `sha256` and standalone images' keys."""
 
     def __init__(self, batches: Iterable[pa.RecordBatch], *, by_unit: bool = False) -> None:
         self._batches, self._by_unit = [_light(batch) for batch in batches if len(batch)], by_unit
@@ -98,7 +97,7 @@ class ShardTable(Sequence[ShardEntry]):
         return entries_of(self._batches[place].slice(number - self._starts[place], 1))[0]
 
     def take(self, numbers: Iterable[int]) -> list[ShardEntry]:
-        """The entries with these numbers. Neighbours that lie in one batch are read together, which is much quicker."""
+        """Returns the entries at these indices. Consecutive ones in one batch are read together, which is faster."""
         by_batch = groupby(numbers, lambda number: bisect_right(self._starts, number) - 1)
         batches = (
             self._batches[place].take([each - self._starts[place] for each in own]) for place, own in by_batch
@@ -130,7 +129,7 @@ def _light(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 class ShardIndex(Sequence[ShardEntry]):
-    """Shards as training needs them, in 32 bytes each: entries have only their unit, source, rows and bytes."""
+    """A shard index for training, with 32 bytes per shard: only its unit, source, row count and file size."""
 
     def __init__(
         self, units: npt.NDArray[np.bytes_], values: npt.NDArray[np.void], sources: Sequence[str]
@@ -144,12 +143,12 @@ class ShardIndex(Sequence[ShardEntry]):
 
     @property
     def num_rows(self) -> npt.NDArray[np.int32]:
-        """The frames of each shard."""
+        """The number of frames in each shard."""
         return self._values["num_rows"]
 
     @property
     def videos(self) -> npt.NDArray[np.int32]:
-        """The number of each shard's source."""
+        """The ID of each shard's source video."""
         return self._values["video"]
 
     @staticmethod
@@ -188,7 +187,7 @@ class ShardIndex(Sequence[ShardEntry]):
         return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
     def where(self, is_taken: npt.NDArray[np.bool_]) -> "ShardIndex":
-        """The index of the shards at these places."""
+        """Returns the index of the shards that a boolean mask selects."""
         other = copy(self)
         vars(other).pop("digest", None)
         other._units, other._values = self._units[is_taken], self._values[is_taken]
@@ -196,7 +195,7 @@ class ShardIndex(Sequence[ShardEntry]):
 
     @staticmethod
     def joined(by_prefix: Mapping[str, "ShardIndex"]) -> "ShardIndex":
-        """One index of several, sorted by unit, in which each source has its prefix. A unit that recurs counts once."""
+        """Merges indexes into one that is sorted by unit, prefixing their source names. Duplicate units count once."""
         units, values, sources = [], [], list[str]()
         for prefix, index in by_prefix.items():
             units.append(as_names(unit.encode() for unit in index.units()))
@@ -207,17 +206,17 @@ class ShardIndex(Sequence[ShardEntry]):
         return ShardIndex(unique, np.concatenate(values)[first], sources)
 
     def only(self, units: npt.NDArray[np.bytes_]) -> "ShardIndex":
-        """The index of those shards that are named."""
+        """Returns the index of the shards of these units."""
         return self.where(np.isin(as_names(unit.encode() for unit in self.units()), units))
 
     @cached_property
     def digest(self) -> str:
-        """The `content_digest` of an index that is sorted by unit, without a copy of it as text."""
+        """The `content_digest` of the shards, computed incrementally. The index must be sorted by unit."""
         return sorted_digest(zip(self.units(), self._values["num_bytes"], strict=True))
 
 
 def as_names(names: Iterable[bytes]) -> npt.NDArray[np.bytes_]:
-    """Millions of names as one array, without a list of them all."""
+    """Collects byte strings into one array in batches, without building a list of all of them."""
     names = iter(names)
     batches = iter(lambda: [*islice(names, ROWS_AT_ONCE)], [])
     return np.concatenate([np.empty(0, "S1"), *(np.array(batch, np.bytes_) for batch in batches)])

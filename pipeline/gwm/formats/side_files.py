@@ -1,13 +1,13 @@
-"""What a mask dataset holds of a video besides its shards. Only this module says where that lies, and removes it.
+"""Locates and removes the files that a mask dataset holds for each video besides its shards.
 
-students/UNIT.json                  the frames of a segment that a student does
-students/NAME.safetensors           a student, which the clips of one view share
-overlays/HASH...                    parts of its overlay until they are joined, and a mark if that is small
-tracks/HASH...                      the state of tracking; HASH stands for the video's whole name
-events/HASH...                      the report's summary of it, pictures and clips
-report.html, report/*.html          the pages that name it
-validation.json                     an entry with the result of its check
-NAME.mp4, cutouts/NAME.mov          its overlay and its cut-out
+students/UNIT.json                  which frames of a video segment a per-camera network handles
+students/NAME.safetensors           a per-camera network, shared by the clips of one camera view
+overlays/HASH...                    parts of the overlay video until they are joined, and a marker if it is small
+tracks/HASH...                      the tracking state; HASH is the hash of the video's full name
+events/HASH...                      the report's summary, images and clips of the video
+report.html, report/*.html          the report pages that mention the video
+validation.json                     an entry with the result of the video's check
+NAME.mp4, cutouts/NAME.mov          the overlay video and the cut-out video
 """
 
 import json
@@ -31,7 +31,7 @@ from gwm.io import storage
 STUDENTS, TRACKS, CLIPS = "students", "tracks", "events"
 OVERLAYS = "overlays"
 NOTES = f"{STUDENTS}/progress"
-"""A killed run of an earlier version may have left these."""
+"""The folder of progress files that a killed run of an earlier version may have left."""
 PAGES = "report"
 PAGE = re.compile(rf"{PAGES}/(\d+|days|doubts|samples)\.html")
 HASHED_FOLDERS = (OVERLAYS, TRACKS, CLIPS)
@@ -43,12 +43,12 @@ PATHS = re.compile(
 
 
 def side_url(output: Dataset, folder: str, video: str, ending: str) -> str:
-    """A file of the video with this name, in one of the HASHED_FOLDERS."""
+    """Returns the URL of a video's file in one of the HASHED_FOLDERS, where files are named by the video's hash."""
     return storage.join(output.url, folder, f"{name_digest(video).hex()}{ending}")
 
 
 def remove_pages(output_url: str, but: Collection[str] = ()) -> None:
-    """Removes the report's further pages; their folder may also hold the files of inputs."""
+    """Deletes the report's subpages, except `but`. Other files in their folder may belong to inputs, and stay."""
     for url in storage.list_folder(storage.join(output_url, PAGES)):
         if url not in but and PAGE.fullmatch(storage.relative(url, output_url)):
             storage.delete(url)
@@ -56,23 +56,23 @@ def remove_pages(output_url: str, but: Collection[str] = ()) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudentRecord:
-    """Which student does which frames of a segment of a video: the content of its JSON file."""
+    """The JSON record of which per-camera network handles which frames of a video segment."""
 
     source: str
     keys: str
-    """Those of the video's shards, in hex: a file that is replaced gets others."""
+    """The input keys of the video's shards, in hex. They change if the video file is replaced."""
     usable: Sequence[Sequence[int]] = ()
-    """Start and stop of the frames for which the student stands in, counted among those that are segmented."""
+    """The (start, stop) ranges that the per-camera network handles, counted among the segmented frames."""
     num_taught: int = 0
     agreements: Sequence[float] = ()
-    """With its teacher, on the untaught frames that were checked there."""
+    """The per-camera network's agreement with its teacher on the held-out frames that were checked."""
     student: str = ""
-    """The name of a student of the direct way; a distilled one is called like its record, and has none of the rest."""
+    """The name of a network from per-camera training. Distilled ones take the record's name, and omit later fields."""
     setup: str = ""
     view: str = ""
-    """Its thumbnail in hex. With `setup`, later clips find their student by it."""
+    """A thumbnail of the camera view, in hex. Later clips find their per-camera network by this and `setup`."""
     reason: str = ""
-    """Why some of its frames need the full method."""
+    """Why some frames of the segment need the full model instead of the per-camera network."""
     is_last: bool = False
 
     def __post_init__(self) -> None:
@@ -81,7 +81,7 @@ class StudentRecord:
 
     @staticmethod
     def read(url: str) -> "StudentRecord":
-        """That of a file; GwmError if it is damaged."""
+        """Reads a record from its JSON file. Raises GwmError if it is damaged."""
         try:
             return StudentRecord(**json.loads(storage.read_bytes(url)))
         except (ValueError, TypeError, RecursionError) as error:
@@ -89,14 +89,14 @@ class StudentRecord:
 
 
 class SideFiles:
-    """Those of one output, listed when they are first needed."""
+    """The per-video files of one mask dataset besides its shards, listed on first use."""
 
     def __init__(self, output: Dataset) -> None:
         self._output = output
 
     @cached_property
     def students(self) -> dict[str, StudentRecord | None]:
-        """The records by their URLs; None for a damaged one."""
+        """The records of per-camera networks, by URL; None for a damaged record."""
 
         def read(url: str) -> StudentRecord | None:
             with suppress(GwmError):
@@ -123,15 +123,15 @@ class SideFiles:
         return self._by_hash.get(name_digest(video), [])
 
     def parts_of(self, video: str) -> list[str]:
-        """Those that are parts of its overlay."""
+        """Returns the URLs of the parts of a video's overlay that are not yet joined."""
         return [url for url in self.of(video) if url.endswith(".part")]
 
     def remove_parts(self, videos: Iterable[str]) -> None:
-        """Once the overlays of these videos are joined."""
+        """Deletes the overlay parts of these videos, once they have been joined."""
         storage.delete_all(url for name in videos for url in self.parts_of(name))
 
     def remove(self, entries: Collection[ShardEntry]) -> None:
-        """Removes all of the videos with these shards. Do so before these go: after a kill, they tell what is left."""
+        """Deletes all side files of these shards' videos. Delete the shards last, so that a killed run can redo it."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
             delete_files(name, self._output.url, self._output.naming, is_video=True)
@@ -143,13 +143,13 @@ class SideFiles:
         remove_pages(self._output.url)
 
     def remove_drawings(self, video: Source) -> None:
-        """Removes what shows the numbers of a video's objects, before these change."""
+        """Deletes the overlay, event files and report that show a video's track IDs, before the IDs change."""
         drawn = (url for url in self.of(video.name) if url.split("/")[-2] != TRACKS)
         for url in (*drawn, overlay_url(video, self._output), storage.join(self._output.url, "report.html")):
             storage.delete(url)
 
     def sweep(self, entries: Collection[ShardEntry], is_mine: Callable[[str], bool]) -> None:
-        """Removes what belongs to none of the output's shards; the students of other jobs may still wait for theirs."""
+        """Deletes side files of videos without shards. Other jobs' per-camera networks stay, as shards may follow."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for url in self._orphans(names):
             storage.delete(url)
@@ -159,7 +159,7 @@ class SideFiles:
         keep_videos(self._output.url, names.__contains__)
 
     def problems(self, names: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Each file that should go from an output with these videos, and why."""
+        """Yields the URL of each orphaned or damaged side file, and the reason. `names` are the output's videos."""
         yield from ((url, "its video has no masks") for url in self._orphans(names))
         has_weights = cache(_has_weights)
         for url, record in self.students.items():
@@ -170,7 +170,7 @@ class SideFiles:
         return [url for key in self._by_hash.keys() - map(name_digest, names) for url in self._by_hash[key]]
 
     def remove_students(self, goes: Callable[[str, StudentRecord], bool]) -> None:
-        """Removes records by their URL and content, and each student with its last record."""
+        """Deletes the records that `goes` selects, and each per-camera network that no remaining record uses."""
         records = {url: record for url, record in self.students.items() if record}
         gone = {url: records.pop(url) for url in [*records] if goes(url, records[url])}
         for url in {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())}:

@@ -1,4 +1,4 @@
-"""validation.json: how well the masks of each checked video agree with its motion, beside a model or its masks."""
+"""Reads and writes validation.json, beside a model or masks: how well each video's masks agree with its motion."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -11,9 +11,9 @@ from gwm.io import storage
 
 VALIDATION = "validation.json"
 LEAST_AGREEMENT = 0.4
-"""Below this, a video's masks disagree with its motion."""
+"""A video whose agreement score is below this has masks that disagree with its motion."""
 MOST_FAILED = 0.25
-"""From this fraction of such videos on, there is a warning. Among many, some disagree by parallax or water alone."""
+"""The share of disagreeing videos that triggers a warning. A few may disagree merely because of parallax or water."""
 VIDEOS_NAMED = 3
 
 
@@ -24,7 +24,7 @@ def write_validation(url: str, result: Mapping[str, Any]) -> None:
 
 
 def read_validation(url: str) -> dict[str, Any]:
-    """What the summary of each command says about a model's validation; empty if it had none."""
+    """Returns the fields of a model's validation that job summaries include; empty if it was not validated."""
     keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
     found = _content(url)
     return {key: found[key] for key in keys if key in found}
@@ -48,13 +48,13 @@ class Checks:
 
     agreements: dict[str, float] = field(default_factory=dict)
     unscored: dict[str, bool] = field(default_factory=dict)
-    """Those in which nothing moves, or whose model need not follow motion: whether something unmarked moves."""
+    """Videos without motion, or whose model need not follow motion: whether something outside the masks moves."""
     doubts: dict[str, str] = field(default_factory=dict)
-    """Those whose scenery has not stayed as their masks assume, and what was seen."""
+    """Videos whose background changed in a way that their masks do not allow for, with what was observed."""
 
     @staticmethod
     def read(url: str) -> "Checks":
-        """Those of an output."""
+        """Reads the checks from an output's validation.json."""
         found = _content(url)
         return Checks(
             found.get("video_agreements", {}),
@@ -66,7 +66,7 @@ class Checks:
         return name in self.agreements or name in self.unscored
 
     def write(self, url: str, advice: str) -> None:
-        """Replaces those of an output; `advice` is as in `judged`."""
+        """Replaces an output's validation.json with these checks. `advice` ends the warning, if there is one."""
         content = judged(self.agreements, advice) if self.agreements else {}
         content |= {"unscored_videos": dict(sorted(self.unscored.items()))} if self.unscored else {}
         if self.doubts:
@@ -81,7 +81,7 @@ class Checks:
 
 
 def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
-    """The agreements of at least one video, with a warning that ends in this advice if too many are low."""
+    """Summarises the agreement scores of one or more videos, with a warning ending in `advice` if many are low."""
     failed = sorted(
         (video for video in sorted(scores) if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__
     )
@@ -97,7 +97,7 @@ def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
 
 
 def keep_videos(url: str, stays: Callable[[str], bool]) -> None:
-    """Takes all other videos out of a validation."""
+    """Removes from an output's validation.json the videos for which `stays` is false."""
     checks = Checks.read(url)
     kept = Checks(
         {name: each for name, each in checks.agreements.items() if stays(name)},

@@ -1,4 +1,1 @@
-"""Results to look at: report.html and the videos with their masks drawn over them.
-
-Nothing here computes a mask or a score.
-"""
+"""Builds report.html for masks and trained models. Nothing here computes a mask or a score."""

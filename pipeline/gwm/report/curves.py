@@ -1,4 +1,4 @@
-"""Curves: values as the points of an inline SVG."""
+"""Turns series of values into the points of inline SVG line charts."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -14,42 +14,42 @@ History = Sequence[Mapping[str, float]]
 """The values that a training has logged, each with its `step`."""
 
 WIDTH, HEIGHT = 600, 120
-"""The box in which points are given; the page stretches it."""
+"""The size of the SVG coordinate system. The page scales it to fit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Curve:
-    """Lines over one axis."""
+    """A line chart with one or more lines over a shared horizontal axis."""
 
     description: str
-    """For readers who do not see it."""
+    """The chart's alternative text, for screen readers."""
     lines: Mapping[str, str]
     """Points of each line by its name: x,y pairs as SVG has them, y down."""
     x_ends: tuple[str, str]
     """Labels at the ends of the horizontal axis."""
     y_ends: tuple[str, str]
-    """Labels at the bottom and at the top."""
+    """Labels at the bottom and top of the vertical axis."""
 
 
 def j_curve(description: str, values: Mapping[str, Floats]) -> Curve:
-    """J of a sequence's frames, a line for each protocol, on an axis from 0 to 1; frames left out have no point."""
+    """Returns a chart of a sequence's per-frame J (0 to 1), a line per protocol. Unscored frames are omitted."""
     lines = {name: _points(np.arange(len(j)), j, 0.0, 1.0) for name, j in values.items()}
     return Curve(description=description, lines=lines, x_ends=("first", "last"), y_ends=("0", "100"))
 
 
 def read_losses(model: str) -> Curve | None:
-    """The loss that was logged while a model was trained."""
+    """Returns a chart of the training loss in a model's metrics.json, or None if there are too few values."""
     entries = json.loads(storage.read_bytes(storage.join(model, "metrics.json")))
     return loss_curve([(int(entry["step"]), float(entry["loss"])) for entry in entries if "loss" in entry])
 
 
 def loss_curve(losses: Sequence[tuple[int, float]]) -> Curve | None:
-    """The loss by step; none where fewer than two values are numbers."""
+    """Returns a chart of the loss by step, or None if fewer than two values are finite."""
     return history_curve([{"step": step, "loss": loss} for step, loss in losses], {"loss": "loss"})
 
 
 def history_curve(history: History, metrics: Mapping[str, str], factor: float = 1.0) -> Curve | None:
-    """Metrics of a training by step, each under its line's name; none with fewer than two steps that have all."""
+    """Charts logged values by step; `metrics` maps line names to keys. None if fewer than two steps have them all."""
     rows = np.array(
         [[entry["step"], *(entry.get(key, np.nan) for key in metrics.values())] for entry in history]
     )
@@ -68,7 +68,7 @@ def history_curve(history: History, metrics: Mapping[str, str], factor: float = 
 
 
 def _points(x: npt.NDArray[np.generic], y: Floats, low: float, high: float) -> str:
-    """The points over the whole width, `low` at the bottom and `high` at the top; none for what is not a number."""
+    """Returns SVG points across the full width, with `low` at the bottom and `high` at the top. NaNs are omitted."""
     across = WIDTH * (x - x[0]) / ((x[-1] - x[0]) or 1)
     down = HEIGHT * (1 - (y - low) / ((high - low) or 1.0))
     return " ".join(f"{px:.1f},{py:.1f}" for px, py in zip(across, down, strict=True) if np.isfinite(py))

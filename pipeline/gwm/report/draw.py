@@ -1,4 +1,4 @@
-"""The pictures of samples: workers read their images again and draw what was made of them."""
+"""Draws the report's samples: workers read the input images again, and draw masks, regions and flow."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -31,13 +31,13 @@ from gwm.report.page import Sample
 from gwm_model.images import Image
 
 SIDE_PX = 480
-"""The longest side of a picture: a page of 100 samples stays one file that opens."""
+"""The longest side of a report image, small enough that a single HTML file with 100 samples still opens."""
 
 
 def draw_samples(
     samples: Sequence[Sample], limits: DecodeLimits, flow: str | None, *, executor: Executor | None = None
 ) -> list[Sample]:
-    """The samples with their pictures, by their names; `flow` is a flow dataset of their videos."""
+    """Returns the samples with their images drawn, sorted by name. `flow` is a flow dataset of their videos."""
     drawn, executor = list[Sample](), executor or Executor()
     if not samples:
         return drawn
@@ -62,16 +62,14 @@ def _place(sample: Sample) -> tuple[str, int]:
 
 
 class DrawSample(Stage[Sample, Sample]):
-    """Gives a sample its pictures, or a note where its image cannot be read again."""
+    """The stage that draws a sample's images, or adds a note if its input cannot be read again."""
 
     def __init__(self, limits: DecodeLimits, flow: str | None, *, keep_open: bool = False) -> None:
         self._limits, self._flow, self._keep_open = limits, flow, keep_open
 
     def work(self, unit: Sample) -> Iterator[Sample]:
-        """The sample with `pictures`."""
-        if (
-            unit.image is None or 0 in unit.size
-        ):  # it could not be read when masks were made, and its note says so
+        """Yields the sample with `pictures` filled in, or with a `note` that says why not."""
+        if unit.image is None or 0 in unit.size:  # it was unreadable when segmented, as its note says
             yield unit
             return
         try:
@@ -85,7 +83,7 @@ class DrawSample(Stage[Sample, Sample]):
         yield replace(unit, pictures=pictures)
 
     def _pictures(self, sample: Sample, images: FrameList) -> Iterator[tuple[str, Image | None]]:
-        """The pictures by title, all of one size; None where there is nothing to show."""
+        """Yields a sample's titled images, all of one size. An image is None if there is nothing to show."""
         size = picture_size(*sample.size, SIDE_PX)
         (planes,) = images.read(*size, self._limits, keep_open=self._keep_open)
         image = np.ascontiguousarray(planes.transpose(1, 2, 0))
@@ -106,7 +104,7 @@ class DrawSample(Stage[Sample, Sample]):
 
 
 def _flow_picture(flow: str, sample: Sample, size: tuple[int, int]) -> Image | None:
-    """The frame's flow to the next one in colours; None where the dataset has none."""
+    """Returns the colour-coded flow from a frame to the next, or None if the dataset has none."""
     if sample.frame_index is None:
         return None
     try:

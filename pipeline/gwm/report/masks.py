@@ -31,22 +31,22 @@ from gwm.report.samples import (
 MAX_LINKS = 200
 NUM_TO_LABEL = 15
 RANKED_BY = "sharpness"
-"""What the column `quality` is."""
+"""The report's name for the column `quality`."""
 
 
 class Section(Protocol):
-    """A part of the report that a package above this one contributes."""
+    """A section that a higher-level package adds to the report."""
 
     def state(self) -> str:
-        """A text that changes whenever the section would look different."""
+        """Returns a string that changes whenever the section would look different."""
         ...
 
     def rows_to_show(self, rows: Sequence[MaskRow], inputs: Inputs) -> Sequence[MaskRow]:
-        """The report's sample rows, of which the section may replace some."""
+        """Returns the mask rows that the report shows as samples. The section may replace some of `rows`."""
         ...
 
     def added_to(self, report: Report) -> Report:
-        """The report with this section."""
+        """Returns the report with this section added."""
         ...
 
 
@@ -59,9 +59,9 @@ def write_segment_report(
     sections: Sequence[Section] = (),
     executor: Executor | None = None,
 ) -> None:
-    """Writes report.html beside finished masks; one that shows the same masks is left as it is.
+    """Writes report.html beside finished masks, unless the existing report is up to date.
 
-    `entries` and `sources` are the output's shards and the job's inputs, where somebody has listed them.
+    `entries` and `sources` are the output's shards and the job's inputs, if the caller has already listed them.
     """
     config, output = job.config, job.output
     if config.report.num_samples == 0:
@@ -138,7 +138,7 @@ def _segment_report(
 def inputs_of(
     config: SegmentConfig, dataset: Dataset, rows: Sequence[MaskRow], sources: Iterable[Source] | None
 ) -> Inputs:
-    """Where the images of these rows are; `sources` are the job's inputs, where somebody has listed them."""
+    """Returns a reader for the input images of these rows. `sources` are the job's inputs, if already listed."""
     names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
     return Inputs(
         config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
@@ -146,12 +146,12 @@ def inputs_of(
 
 
 def _needed(sources: Iterable[Source], names: set[str]) -> Iterator[Source]:
-    """The first source, which tells whether they come from lists, and those with these names."""
+    """Yields the sources with these names, and the first source, which shows whether they come from list files."""
     return (source for number, source in enumerate(sources) if not number or source.name in names)
 
 
 def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[str]:
-    """The first videos that are there with their objects marked, as paths in the dataset."""
+    """Returns the relative paths of the existing overlays of a mask dataset's first MAX_LINKS videos."""
     sources = nsmallest(MAX_LINKS, {entry.source for entry in entries or masks.entries() if entry.is_video})
     names = (name for source in sources for name in (source, f"{source}.video"))
     overlays = dict.fromkeys(file_url(name, masks.url, ".mp4", masks.naming) for name in names)

@@ -1,7 +1,7 @@
-"""report.html: its content as dataclasses, and how they become one HTML file.
+"""The content of report.html as dataclasses, and its rendering into one HTML file.
 
-The page has no script and loads nothing: pictures are inside it, and a policy in its head forbids everything else.
-Only the further pages of many recordings load their pictures from the output.
+The page has no scripts and loads nothing: images are embedded, and a content security policy forbids everything else.
+Only the subpages for large sets of recordings load their images from the output.
 """
 
 import base64
@@ -22,56 +22,56 @@ from gwm.report.curves import HEIGHT, WIDTH, Curve
 
 NAME = "report.html"
 HEAD_BYTES = 4096
-"""Within them the page says what state it shows."""
+"""The digest of a page's content appears within this many bytes of the start of the file."""
 SHOWN_FIRST = ("mask", "after")
-"""Titles of the pictures that the page begins with."""
+"""The titles of the images that the page shows by default, in order of preference."""
 FILES = Path(__file__).parent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """One image or frame, what was made of it, and once it is drawn its pictures."""
+    """An image or frame in the report, with its masks and, once drawn, its rendered images."""
 
     name: str
     frame_index: int | None = None
     score: float | None = None
-    """By which samples are ranked, 0 to 1; none comes first."""
+    """The value by which samples are ranked, 0 to 1. Unscored samples come first if they have a note, else last."""
     note: str = ""
     image: "FrameList | None" = None
-    """Where the one image lies; none where nothing is left to draw."""
+    """The location of the input image; None if there is nothing left to draw."""
     size: tuple[int, int] = (0, 0)
     """Height and width of the masks."""
     masks: Mapping[str, bytes | None] = field(default_factory=dict)
-    """Run lengths by the titles of their pictures, the image with the mask over it; none where there is no mask."""
+    """RLE masks to overlay on the image, by the title of the overlay; None for a missing mask."""
     regions: Sequence[bytes] = ()
     objects: Sequence[bytes] = ()
     truth_url: str | None = None
-    """An image of the true mask."""
+    """The URL of the ground-truth mask file."""
     pictures: Mapping[str, bytes | None] = field(default_factory=dict)
-    """WebP by title, in the order of the slider; the same titles in every sample, none where there is no picture."""
+    """JPEGs by title, in the slider's order. All samples have the same titles, with None for a missing image."""
 
     @property
     def title(self) -> str:
-        """The sample in words."""
+        """The sample's caption: its name and, for a video, its frame index."""
         return self.name if self.frame_index is None else f"{self.name}, frame {self.frame_index}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SequenceScores:
-    """J of one sequence."""
+    """The J scores of one video sequence."""
 
     name: str
     num_frames: int
     means: Mapping[str, float]
-    """By protocol, 0 to 1."""
+    """The mean J by evaluation protocol, 0 to 1."""
     lowest: str
-    """The worst frame, in words."""
+    """A description of the frame with the lowest J."""
     curve: Curve
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreTables:
-    """What an evaluation found."""
+    """The overall and per-sequence scores of an evaluation."""
 
     figures: Mapping[str, Mapping[str, float]]
     """Statistics by protocol, 0 to 1; the first protocol is the one that was asked for."""
@@ -89,7 +89,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Block:
-    """A section with a text, and any of a table, curves and rows of pictures side by side."""
+    """A report section with text and, optionally, a table, charts and rows of images."""
 
     title: str
     text: str = ""
@@ -109,30 +109,30 @@ class Report:
     blocks: Sequence[Block] = ()
     facts: Mapping[str, str] = field(default_factory=dict)
     headline: tuple[str, str] | None = None
-    """One figure, and what it is."""
+    """The report's headline figure and its caption."""
     samples: Sequence[Sample] = ()
     ranked_by: str = ""
-    """What the samples' scores are, in a word; empty where they have none."""
+    """The one-word name of the samples' score; empty if they have none."""
     about_samples: str = ""
     recordings: Any = None
-    """The timelines of videos, if any, which name their own `template`."""
+    """The section with video timelines, if any. Its `template` attribute names the template that renders it."""
     scores: ScoreTables | None = None
     losses: Curve | None = None
     failures: Sequence[Failure] = ()
     num_failures: int = 0
-    """At least as many as `failures` lists."""
+    """The total number of failures, which may be more than `failures` lists."""
     commands: Sequence[Mapping[str, Any]] = ()
-    """The summaries of the commands that were run, for the time that they took."""
+    """The summaries of the commands that were run, from which the report shows timings."""
     links: Sequence[str] = ()
     """Files beside the report, by their paths relative to it."""
     to_label: Sequence[str] = ()
-    """Images that are worth an example mask, the best first."""
+    """The names of the images that are most worth labelling, best first."""
     review: str = ""
-    """The command that opens them."""
+    """The `gwm review` command that opens the images to label."""
 
 
 def update_report(url: str, state: str, content: Callable[[], Report]) -> None:
-    """Writes the report unless it shows this state already: a rerun that changed nothing leaves it as it is."""
+    """Writes the report unless the existing file has the same `state` digest, as after a rerun without changes."""
     if not _shows(url, state):
         write_report(url, content(), state)
 
@@ -145,15 +145,12 @@ def _shows(url: str, state: str) -> bool:
 
 
 def write_report(url: str, report: Report, state: str = "") -> None:
-    """Writes the page; `state` is a digest of what it shows, times left out."""
+    """Writes the report as HTML. `state` is a digest of its content, excluding timings."""
     storage.write_bytes(url, render(report, state).encode())
 
 
 def render(report: Report, state: str = "") -> str:
-    """The page as HTML. All text is escaped, on one line, and without secrets in URLs.
-
-    The samples with the lowest scores come first.
-    """
+    """Returns the report as HTML, lowest scores first. Text is escaped, on one line and without URL secrets."""
     samples = sorted(report.samples, key=_rank)
     if report.recordings:
         samples.sort(key=lambda sample: sample.frame_index is not None and sample.score == 0)
@@ -167,7 +164,7 @@ def render(report: Report, state: str = "") -> str:
 
 
 def _rank(sample: Sample) -> tuple[float, str, int]:
-    """Errors come first, and what has no score for another reason comes last."""
+    """Returns a sample's sort key: errors first, then by ascending score, and other unscored samples last."""
     score = (-1.0 if sample.note else 2.0) if sample.score is None else sample.score
     return score, sample.name, sample.frame_index or 0
 
@@ -187,7 +184,7 @@ def _template() -> jinja2.Template:
 
 
 def _shown(value: object) -> object:
-    """What is written of a value: a text on one line and without secrets; what is HTML already stays."""
+    """Puts a template's string value on one line and removes secrets from it. HTML markup is left unchanged."""
     if isinstance(value, str) and not isinstance(value, Markup):
         return printable(without_secrets(value))
     return value

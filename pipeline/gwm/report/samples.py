@@ -1,4 +1,4 @@
-"""What a report shows of a dataset: some of its masks, and what failed."""
+"""Chooses the sample masks and the failures that a dataset's report shows."""
 
 import json
 from collections.abc import Sequence
@@ -18,16 +18,16 @@ from gwm_model.images import anchor_positions
 
 MOST_RANKED = 400
 MAX_LISTED = 200
-"""Failures of each kind; also the shards that are looked at for images without a mask."""
+"""The maximum number of listed failures of each kind, and of shards that are searched for failed images."""
 
 
 def chosen_masks(
     dataset: Dataset, num_samples: int, entries: Sequence[ShardEntry] | None = None
 ) -> list[MaskRow]:
-    """Rows of a mask dataset: all of a small one, and always the same ones.
+    """Returns a deterministic sample of a mask dataset's rows, or all rows if there are few.
 
-    Of a larger one a half is spread evenly over its inputs, in the order of their names. Each brings along the row of
-    the lowest quality around it, as far as its shard goes: no other shards are read.
+    Half of the sample is spread evenly over the inputs, in name order. The other half is the lowest-quality row near
+    each of those, within the same shard, so that no other shards are read.
     """
     entries = sorted(entries or dataset.entries(), key=lambda entry: (entry.source, entry.unit))
     if not entries:
@@ -50,9 +50,9 @@ def chosen_masks(
 def rows_to_label(
     dataset: Dataset, model: str, count: int, rows: Sequence[MaskRow] | None = None
 ) -> list[MaskRow]:
-    """Images that are worth an example mask: first typical and different ones, then those with the least sharp masks.
+    """Returns the images most worth labelling: typical and diverse ones first, then the least confident masks.
 
-    Without typical ones from learning, some that are spread over the inputs come first. `rows` are `chosen_masks`.
+    If training saved no typical images, evenly spaced ones come first. `rows` is the result of `chosen_masks`.
     """
     rows = [row for row in (chosen_masks(dataset, MOST_RANKED) if rows is None else rows) if not row.error]
     first = read_typical(model, dataset.record.inputs)
@@ -62,7 +62,7 @@ def rows_to_label(
 
 
 def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, slice]]) -> list[MaskRow]:
-    """The row that each part names, and then the most doubtful one of the others in it."""
+    """Returns, for each (row index, slice) of a shard, that row and the lowest-quality other row in the slice."""
     rows = mask_rows(dataset.read_shard(entry.unit))
     found = []
     for middle, part in parts:
@@ -72,7 +72,7 @@ def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, s
 
 
 def _quality(row: MaskRow) -> float:
-    """What has no mask comes last, as the report lists it with its reason; so does a frame that shows nothing."""
+    """Returns a row's sort key. Empty video frames come last, as do failed rows, which are listed elsewhere."""
     return (
         1.0
         if row.quality is None or (row.frame_index is not None and row.area_fraction == 0)
@@ -81,7 +81,7 @@ def _quality(row: MaskRow) -> float:
 
 
 def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
-    """A mask as a sample, ranked by its quality; its image is looked up in `inputs`."""
+    """Converts a mask row to a report sample that is ranked by its quality. Its image is looked up in `inputs`."""
     return Sample(
         name=row.source,
         frame_index=row.frame_index,
@@ -96,7 +96,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
 
 
 def quarantined_units(dataset: Dataset) -> list[Failure]:
-    """The first records of quarantine."""
+    """Returns the first MAX_LISTED quarantine records as failures for the report."""
     urls = islice(storage.list_files(storage.join(dataset.url, "quarantine")), MAX_LISTED)
     with ThreadPoolExecutor(READERS) as threads:
         return list(threads.map(_read_record, urls))
@@ -111,7 +111,7 @@ def _read_record(url: str) -> Failure:
 
 
 def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:
-    """The images and frames of the first shards whose rows say why they have no mask."""
+    """Returns the first MAX_LISTED images and frames that have an error instead of a mask."""
     units = (entry.unit for entry in entries or dataset.entries() if entry.num_errors)
     with ThreadPoolExecutor(READERS) as threads:
         found = threads.map(partial(_errors_of, dataset), islice(units, MAX_LISTED))

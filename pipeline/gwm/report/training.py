@@ -13,14 +13,14 @@ from gwm.report.curves import History, history_curve
 from gwm.report.page import NAME, Block, Report, Sample, update_report
 
 LEAST_GAIN = 0.01
-"""A smaller difference in overlap is taken for none."""
+"""A gain in overlap below this counts as no gain."""
 VIDEOS_LISTED = 10
 FEW_VIDEOS = 10
-"""With fewer videos than this, which ones a probe gets matters more than how many."""
+"""With fewer videos than this, which videos a probe is trained on matters more than how many."""
 
 
 def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> str:
-    """The warning that training did not help; empty if it did, or nothing tells. True masks decide if there are any."""
+    """Returns a warning if training did not measurably help, else "". Ground truth decides if there is any."""
     if validation is not None:
         trained, builtin, where = validation["trained"], validation["builtin"], "J on the validation images"
     elif comparison is not None:
@@ -39,7 +39,7 @@ def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any]
 def write_training_report(
     config: TrainConfig, summary: Mapping[str, Any], comparison: Comparison | None, history: History
 ) -> None:
-    """Writes report.html beside the model; one that shows the same is left as it is."""
+    """Writes report.html beside the model, unless the existing report is up to date."""
     if config.report.num_samples == 0:
         return
     validation = summary.get("validation")
