@@ -1,1 +1,1 @@
-"""Runs jobs: stages and their executor, Ray and its workers, devices, failures and progress. Begin with `run.py`."""
+"""Runs jobs: stages and their executor, Ray and its workers, devices, failures and progress. Start with `run.py`."""

@@ -1,4 +1,4 @@
-"""How busy each stage of a job was, which one limited it, and what to change if its GPUs mostly waited."""
+"""Measures how busy each stage of a job was, finds the bottleneck, and gives advice if the GPUs mostly waited."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,9 +9,9 @@ from gwm.resume.units import WAITING
 
 MOSTLY = 0.5
 SATURATED = 0.75
-"""A driver or a listing that is at work for this share of the time limits the job."""
+"""The driver or the input listing is the bottleneck if it is busy for this fraction of the time."""
 MIN_WAIT_S = 30.0
-"""A shorter wait is not worth any advice."""
+"""No advice is given if the GPUs waited for fewer seconds than this in total."""
 _MORE_CPUS = "add CPU machines, or lower placement.{stage}.num_cpus if the CPUs are reserved but idle"
 _MORE_REQUESTS = "lower placement.{stage}.num_cpus, so that more requests to the storage run at once"
 ADVICE = {
@@ -22,12 +22,12 @@ ADVICE = {
     "refine_masks": f"{_MORE_CPUS}; refine.method=none skips this stage's work",
     "data": "raise placement.train_worker.num_cpus, and cache.max_bytes if frames are read more than once",
 }
-"""By bottleneck; all other stages wait for storage."""
+"""The advice for each bottleneck. Any stage that is not listed is assumed to wait for storage."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Clocks:
-    """The driver's seconds while its stages ran."""
+    """The driver's wall-clock, CPU and input listing time while a job's stages ran, in seconds."""
 
     wall_s: float = 0.0
     cpu_s: float = 0.0
@@ -35,10 +35,10 @@ class Clocks:
 
 
 def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_gpu: bool) -> dict[str, Any]:
-    """The summary's `busy_workers`, `network_busy`, `bottleneck` and `advice`, from the stages' summed seconds.
+    """Returns the summary's `busy_workers`, `network_busy`, `bottleneck` and `advice`, from each stage's seconds.
 
-    `busy_workers` is the mean number of workers that were at work in each stage. `network_busy` is the share of their
-    time in which the workers of the `network` stage did not wait for the others.
+    `busy_workers` is the mean number of busy workers in each stage. `network_busy` is the fraction of their time in
+    which the workers of the `network` stage did not wait for other stages.
     """
     stages = {name: each for name, each in seconds.items() if name != WAITING}
     if not stages.get(network) or not clocks.wall_s:
@@ -58,7 +58,7 @@ def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_
 
 
 def of_training(history: Sequence[Mapping[str, float]], *, on_gpu: bool) -> dict[str, Any]:
-    """The same for a training, whose workers either compute a step or wait for its batch."""
+    """Returns the summary's bottleneck fields for a training, whose workers compute a step or wait for a batch."""
     if not (logged := [each for each in history if "data_wait_s" in each]):
         return {}
     step_s, wait_s = (mean(each[name] for each in logged) for name in ("step_s", "data_wait_s"))

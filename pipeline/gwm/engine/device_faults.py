@@ -1,4 +1,4 @@
-"""Recognises errors of a device, such as a failed GPU or a lack of memory, and decides what becomes of the unit."""
+"""Recognises device errors, such as a failed GPU or a lack of memory, and postpones or quarantines the unit."""
 
 import re
 from typing import Any
@@ -15,7 +15,7 @@ DEVICE_WORDS = re.compile(
     r"CUDA|cuda[A-Z]|CUDNN|cuDNN|CUBLAS|cuBLAS|cusolver|NVIDIA|can't allocate memory|unable to find an engine"
 )
 DEVICE_ERRORS = ("RuntimeError", "AcceleratorError", "OutOfMemoryError")
-"""Types of torch's errors; others that it derives from RuntimeError are mistakes of the code."""
+"""The names of torch's device errors. Its other subclasses of RuntimeError indicate bugs in the code."""
 
 
 def is_fault_of_device(error: Exception) -> bool:
@@ -27,7 +27,7 @@ def is_fault_of_device(error: Exception) -> bool:
 
 
 def is_too_large(error: Exception) -> bool:
-    """Whether a GPU has no memory left though this process has almost all of it: no other worker would do better."""
+    """Whether the GPU ran out of memory although this process has almost all of it, so no worker would do better."""
     if type(error).__name__ != "OutOfMemoryError":
         return False
     import torch

@@ -24,7 +24,7 @@ from gwm.engine.stage import Stage
 from gwm.resume.units import Ended, Outcome, Postponed
 
 Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
-"""A job's stages, or a function that builds them once there is work: some import torch, which takes seconds."""
+"""The units to process, or a function that lists the remaining ones. Only a function allows retries."""
 Pending = Iterable[Any] | Callable[[], Iterable[Any]]
 """The units to do, or a function that lists those that are still to do. Only a function allows retries."""
 
@@ -56,15 +56,13 @@ class Executor:
     on_ray: bool = False
 
     def local_if(self, is_little_work: bool) -> "Executor":
-        """This executor, or one without Ray for work that is done before Ray's workers would start."""
+        """Returns this executor, or one without Ray if the work would be done before Ray's workers have started."""
         return replace(self, on_ray=False) if is_little_work else self
 
     def run(self, stages: Stages, pending: Pending) -> Iterator[Any]:
-        """Yields the results of the last stage. Units that are not in a list are listed while the stages work.
+        """Yields the results of the last stage. Unless the units are a list, they are enumerated as the stages run.
 
-        Raises:
-            DeviceError: retries did not get some units done.
-            GwmError: most of the last `placement.watched_units` units failed.
+        Raises DeviceError if retries left units undone, and GwmError if most of the last `watched_units` units failed.
         """
         faulty_devices = Counter[str]()
         limits = self.placement if isinstance(self.placement, ClusterPlacement) else ClusterPlacement()
@@ -79,7 +77,7 @@ class Executor:
     def run_once(
         self, stages: Stages, units: Iterable[Any], faulty_devices: Mapping[str, int]
     ) -> Iterator[Any]:
-        """One round of `run`, which yields `Postponed` for each unit whose device failed."""
+        """Runs the stages once, without retries. Yields results, and `Postponed` for units whose device failed."""
         if isinstance(units, Sequence) and not units:
             return
         if not (self.on_ray and isinstance(units, Sequence)):
@@ -103,7 +101,7 @@ class Executor:
         yield from units
 
     def _resources_of(self, stage: Stage[Any, Any]) -> TaskPlacement | StagePlacement:
-        """A stage's entry in the placement; one CPU by default. ValueError if a network has no entry there."""
+        """Returns a stage's placement, by default one CPU. Raises ValueError if a stage with a network has none."""
         name = stage.placed_as or stage.name()
         if stage.has_network and self.placement is None:
             return StagePlacement()
@@ -161,7 +159,7 @@ class _LocalWorker:
         yield result
 
     def _prefetched(self, group: Sequence[Any]) -> Iterator[Any]:
-        """Does each unit in a thread, while later stages work on the one before it."""
+        """Processes each unit in a background thread, while later stages work on the previous one."""
         self._load()
         with ThreadPoolExecutor(1, thread_name_prefix="gwm-ahead") as thread:
             upcoming = thread.submit(list, self._do(group[0]))
@@ -181,7 +179,7 @@ def with_retries(
     """Repeats a round until no unit is postponed, and yields all other results.
 
     `faulty_devices` counts the rounds in which each device failed: in the next round its workers start last.
-    DeviceError if a retry gets nothing done although every worker had its chance.
+    Raises DeviceError if a retry completes nothing although every worker had its chance.
     """
     rounds_without_progress = 0
     for number in count():
@@ -205,7 +203,7 @@ def with_retries(
 
 @dataclass(slots=True)
 class _Round:
-    """What has succeeded and failed in one round."""
+    """Tracks the successes and device failures in one pass over the pending units."""
 
     has_progress: bool = False
     postponed: Postponed | None = None

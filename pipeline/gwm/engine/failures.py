@@ -1,9 +1,8 @@
-"""What happens when something fails inside Ray: every retry and error setting that matters, with its reason.
+"""All of Ray's retry and error settings that matter, with their reasons, and error messages for Ray's failures.
 
-Two kinds of failure are kept apart. What a stage raises is an answer: units that cannot be done are caught by
-the stages and go to quarantine, so any exception that leaves a stage stops the job, and is not tried again. A
-worker or a machine that fails is an accident: its work is done again elsewhere, a bounded number of times. A device
-that fails postpones its unit, and the executor retries that.
+Stages catch the errors of single units and quarantine those units, so any exception that leaves a stage stops the job
+without a retry. If a worker or a machine dies, its work is repeated elsewhere, a bounded number of times. If a device
+fails, its unit is postponed, and the executor retries it.
 """
 
 import re
@@ -17,20 +16,20 @@ if TYPE_CHECKING:
     from ray.data import DataContext
 
 MAX_TASK_RETRIES = 3
-"""Times that one unit's task is tried again after its worker died. Ray Data's default is without end."""
+"""How often a unit's task is retried after its worker died. Ray Data's default is unlimited."""
 
 MAX_WORKER_RESTARTS = 100
-"""Times that a worker of a pool is started again; one that dies while it starts would otherwise do so for ever.
+"""How often a pool's worker is restarted. Without a limit, one that dies during startup would restart for ever.
 
-It bounds the repetitions of a unit that kills its worker too. Counting those by themselves does not do: Ray takes
-every failed call for one, and while nobody knows yet that a worker's machine is gone, calls fail within a second.
+This also bounds the retries of a unit that kills its worker. A separate retry limit does not work: Ray counts every
+failed call as a retry, and until it notices that a worker's machine is gone, calls fail within a second.
 """
 
 MAX_TRAIN_FAILURES = 3
-"""Times that training starts again from its last checkpoint after a worker died. Ray Train's default is never."""
+"""How often training restarts from its last checkpoint after a worker died. Ray Train's default is never."""
 
 ROWS_AHEAD = 64
-"""Rows that a running task may finish before they are taken up; stages after planning have one row a task."""
+"""How many rows a running task may produce before they are consumed. Stages after planning have one row a task."""
 
 LOCAL_ENVIRONMENT = {
     # Ray kills the newest task when memory runs out and, by default, repeats it without end.
@@ -40,21 +39,21 @@ LOCAL_ENVIRONMENT = {
     # By default, Ray ends a surplus worker after one idle second, and the next one takes seconds to import gwm again.
     "RAY_idle_worker_killing_time_threshold_ms": "30000",
 }
-"""For the Ray that a command starts itself; a cluster's own settings are its operator's."""
+"""Environment variables for a local Ray that gwm starts. A cluster's settings are left to its operator."""
 
 
 def task_options() -> dict[str, Any]:
-    """Arguments of Dataset.map for a stage of tasks."""
+    """Returns the retry arguments of Dataset.map for a stage that runs as tasks."""
     return {"max_retries": MAX_TASK_RETRIES}
 
 
 def actor_options() -> dict[str, Any]:
-    """Arguments of Dataset.map for a stage of actors."""
+    """Returns the restart and retry arguments of Dataset.map for a stage that runs on actors."""
     return {"max_restarts": MAX_WORKER_RESTARTS, "max_task_retries": -1}
 
 
 def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> None:
-    """States the settings of Ray Data that decide whether rows can be lost, and what is printed."""
+    """Sets the options of Ray Data that decide whether rows can be lost, and what is printed."""
     # A failed block would vanish silently.
     context.max_errored_blocks = 0
     # Exceptions of a stage are answers, not accidents: trying again gives the same.
@@ -85,7 +84,7 @@ def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> No
 
 
 def failure_sentence(error: BaseException) -> GwmError | None:
-    """The sentence for a failure of Ray's, or None where the error is not one."""
+    """Returns a GwmError that explains a failure of Ray, or None if the error is not such a failure."""
     from ray.data.exceptions import ExecutionTimeoutError
     from ray.exceptions import OutOfMemoryError, RayActorError, RayError, WorkerCrashedError
 
@@ -117,7 +116,7 @@ def failure_sentence(error: BaseException) -> GwmError | None:
 
 
 def _no_progress(message: str) -> str:
-    """The sentence for Ray Data's report that lists the operators which still run."""
+    """Returns the error message for Ray Data's no-progress timeout, whose text lists the running operators."""
     running = re.findall(r"- (.+): (\d+) active", message)
     busy = [stage_name(operator) for operator, active in running if int(active)]
     waiting = [stage_name(operator) for operator, _ in running]
@@ -135,16 +134,13 @@ def _workers(message: str) -> str:
 
 
 def stage_name(operator: str) -> str:
-    """The stage's name in an operator's, which wraps and chains them: `Map(EstimateFlow)` -> estimate_flow."""
+    """Extracts a stage's name from that of a Ray operator, maybe a fused one: `Map(EstimateFlow)` -> estimate_flow."""
     inner = re.findall(r"\((\w+)\)", operator)
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", inner[-1] if inner else operator).lower()
 
 
 def unwrap(error: BaseException) -> BaseException:
-    """The GwmError inside the exceptions of Ray, Ray Data and Ray Train, or one for a failure of theirs.
-
-    So too for a package that is missing. Otherwise the error itself.
-    """
+    """Returns the GwmError that Ray has wrapped, or one that explains a Ray failure or missing package; or `error`."""
     sentence = _sentence(error)
     if sentence is not None:
         sentence.__cause__ = error

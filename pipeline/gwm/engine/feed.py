@@ -1,9 +1,9 @@
 """Feeds a stream of units to Ray Data, no faster than its results come back.
 
 Ray's own backpressure counts bytes in the object store. Planned units are small and live in the driver, so Ray would
-plan all of a job at once. It also keeps statistics of every block until a dataset ends. So the listing runs ahead only
-into a file, a read task takes pages from there up to a limit that follows the results, and a long job is several
-datasets.
+plan a whole job at once. It also keeps statistics of every block until a dataset ends. So the listing is written to a
+file in pages (batches of units), a read task emits pages up to a limit that advances with the results, and a long job
+is split into several datasets.
 """
 
 import pickle
@@ -30,25 +30,23 @@ from gwm.resume.units import Input
 
 MAX_PAGE_INPUTS = 64
 PAGE_BYTES = 2**28
-"""Size of the videos that one task plans one after another: some seconds of work."""
+"""The total size of the videos in one page, which one task plans in sequence: some seconds of work."""
 PAGE_S = 2.0
-"""Units of a slow listing wait no longer for others: the watchdog sees only what has reached Ray."""
+"""A partial page is written after this many seconds, because the no-progress timeout sees only what has reached Ray."""
 SECONDS_BETWEEN_LOOKS = 0.1
 LONGEST_REST_S = 60.0
 UNITS_AHEAD_OF_A_CPU, MIN_UNITS_AHEAD, MIN_INPUTS_AHEAD = 8, 256, 16
-"""How far planning may be ahead of the results. A waiting chunk of 256 images takes 60 kB of the driver."""
+"""How far planning may run ahead of the results. A queued chunk of 256 images takes 60 kB in the driver."""
 FAR_AHEAD, REST_FACTOR = 512, 4.0
-"""A listing that is so many units beyond the limit rests so many times as long as it works.
-
-It shares the interpreter with Ray's scheduler, which hardly gets to hand out work while a listing runs at full speed.
-"""
+"""Once the listing is FAR_AHEAD units beyond the limit, it sleeps REST_FACTOR times as long as it works. At full
+speed it would starve Ray's scheduler, which shares the interpreter."""
 RESULTS_OF_A_DATASET = 100_000
-"""Ray keeps 1 kB for each of these in each stage. A new dataset starts the pool's workers again."""
+"""A new dataset starts after this many results, restarting the pool's workers. Ray keeps 1 kB a result and stage."""
 SECONDS_BETWEEN_COUNTS = 5.0
 
 
 class Feed:
-    """The units of one pass, as datasets whose rows have pickled `units` and the `position` after their page."""
+    """Serves one round's units as Ray datasets. A row has a page of pickled `units`, and the `position` after it."""
 
     def __init__(self, folder: Path) -> None:
         self._pages, self._limit_file = folder / "units", folder / "limit"
@@ -62,7 +60,7 @@ class Feed:
     @staticmethod
     @contextmanager
     def of(units: Iterable[Any]) -> Iterator["Feed"]:
-        """A feed, while a thread lists the units."""
+        """Yields a feed, while a background thread lists the units into it."""
         with TemporaryDirectory(prefix="gwm-") as folder:
             feed = Feed(Path(folder))
             writer = Thread(target=feed.write_pages, args=[units], name="gwm-inputs", daemon=True)
@@ -96,7 +94,7 @@ class Feed:
             start = self._starts[following]
 
     def note_result(self, position: int) -> None:
-        """Lets more inputs in, after a result of the page that ends at this position."""
+        """Records a result of the page that ends at `position`, and raises the limit to admit more inputs."""
         self._has_result.set()
         self._num_results += 1
         if self._num_results == self._ends_at:
@@ -121,10 +119,10 @@ class Feed:
         temporary.replace(self._limit_file)
 
     def write_pages(self, units: Iterable[Any]) -> None:
-        """Writes pages of 1, 1, 2, 4, ... units, which end early by their videos' PAGE_BYTES, or after PAGE_S.
+        """Writes pages of 1, 1, 2, 4, ... units. A page ends early at PAGE_BYTES of video, or after PAGE_S.
 
-        None comes last, or what went wrong. A long listing rests until the first result, or it would slow down the
-        start of the workers.
+        The last entry is None, or the exception that ended the listing. A long listing pauses until the first result,
+        or it would slow down the start of the workers.
         """
         page: list[Any] = []
         number, num_bytes, written_s = 0, 0, time.monotonic()
@@ -133,7 +131,9 @@ class Feed:
             def write(content: object) -> None:
                 if isinstance(content, list):
                     self._starts.append((number - len(content), pages.tell()))
-                pages.write(pickle.dumps(_packed(content)))
+                    # Compressed, because the file holds all inputs.
+                    content = len(content), zlib.compress(pickle.dumps(content, protocol=5), 1)
+                pages.write(pickle.dumps(content))
                 pages.flush()
 
             try:
@@ -157,15 +157,8 @@ class Feed:
                 write(error if isinstance(error, GwmError) else RuntimeError(said))
 
 
-def _packed(content: object) -> object:
-    """A page as its length and its compressed pickle: the disk holds all inputs."""
-    if not isinstance(content, list):
-        return content
-    return len(content), zlib.compress(pickle.dumps(content, protocol=5), 1)
-
-
 def _video_bytes(unit: object) -> int:
-    """The size of the video in an input; one of unknown size fills a page."""
+    """Returns the size of an input's video, or 0 if it has none. A video of unknown size fills a page."""
     if not isinstance(unit, Input) or not unit.is_video:
         return 0
     size = unit.sources[0].size_bytes
@@ -173,7 +166,7 @@ def _video_bytes(unit: object) -> int:
 
 
 class _Pages(Datasource):
-    """One read task that gives the pages of a file while this process still writes it."""
+    """A Ray datasource with one read task, which emits the pages of a file while the driver still writes it."""
 
     def __init__(self, file: Path, limit_file: Path, start: tuple[int, int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -184,7 +177,7 @@ class _Pages(Datasource):
 
     @property
     def supports_distributed_reads(self) -> bool:
-        """The file lies on the machine on which the command was given."""
+        """Returns False, because the file is on the driver's machine."""
         return False
 
     def estimate_inmemory_data_size(self) -> int | None:
@@ -196,7 +189,7 @@ class _Pages(Datasource):
 
 
 def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iterator[Block]:
-    """Yields the pages from an offset on, each once the limit is beyond the `position` at which it begins."""
+    """Yields the pages from a file offset on, each once the limit exceeds the input `position` at which it begins."""
     with file.open("rb") as pages:
         pages.seek(offset)
         while True:
@@ -216,7 +209,7 @@ def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iter
 
 
 def _is_let_in(position: int, limit_file: Path) -> bool:
-    """Waits until a page may go; False if it belongs to the next dataset."""
+    """Waits until the limit admits the page at `position`. Returns False if the page belongs to the next dataset."""
     while True:
         limit, is_last = map(int, limit_file.read_text().split())
         if position < limit or is_last:

@@ -25,12 +25,12 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 T = TypeVar("T")
 
 SECONDS_BETWEEN_SUMS = 5.0
-"""MLflow takes no value for each of a million units."""
+"""The interval at which totals are sent to MLflow, which could not take a value for each of a million units."""
 
 
 @dataclass(slots=True, kw_only=True)
 class JobRun:
-    """A job at work, as `gwm.engine.run.Run.start` gives it."""
+    """A running job with its executor, logger, progress and totals, as `gwm.engine.run.Run.start` yields it."""
 
     job: Job[Any]
     logger: MlflowLogger
@@ -43,12 +43,12 @@ class JobRun:
     clocks: Clocks = field(default_factory=Clocks)
     has_planned: bool = False
     is_main: bool = True
-    """Whether it makes the command's output. MLflow gets the sums and datasets of no other job."""
+    """Whether this job makes the command's output. Only this job's totals and datasets are logged to MLflow."""
     _stage_seconds: Counter[str] = field(default_factory=Counter)
-    """Those of `units` alone: later steps add theirs to the totals."""
+    """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
 
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
-        """Runs the stages on the inputs that are still to do, and records each outcome in the ledger and the totals."""
+        """Runs the stages on the remaining inputs, and yields each outcome after adding it to manifest and totals."""
         config: PrepareConfig | SegmentConfig = self.job.config
         ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
@@ -102,7 +102,7 @@ class JobRun:
             self.logger.log_metrics(self.totals.metrics(), step=self.totals.units.total())
 
     def sum_up(self) -> dict[str, Any]:
-        """What the summary says of the output, with what this run and others have added."""
+        """Returns the summary's fields on the output, which include the shards of this run and of all others."""
         self.entries = entries = self.job.output.table()
         if self.is_main:
             self.logger.log_dataset(self.job.output.url, entries, context="output")
@@ -111,14 +111,11 @@ class JobRun:
         return {"bytes": self.totals.num_bytes, **counts, "dataset": asdict(sums_of(entries))}
 
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
-        """Writes and returns summary.json: units by outcome, seconds in all and by stage, and the values."""
+        """Writes and returns summary.json: units by outcome, total and per-stage seconds, and the given values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
         seconds.pop(WAITING, None)
-        busy = self._bottleneck()
+        network, place = network_stage(self.job.config)
+        busy = of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))
         if self.is_main:
             self.logger.log_bottleneck(busy)
         return write_summary(self.job, counts=counts or self.totals.units, seconds=seconds, **values, **busy)
-
-    def _bottleneck(self) -> dict[str, Any]:
-        network, place = network_stage(self.job.config)
-        return of_stages(self._stage_seconds, network, self.clocks, on_gpu=bool(place.num_gpus))

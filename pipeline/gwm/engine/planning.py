@@ -1,4 +1,4 @@
-"""What the flow job and the masks job share when they cut videos and archives into units of work."""
+"""Helpers that the flow job and the masks job share for splitting videos and archives into units of work."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -27,8 +27,8 @@ U = TypeVar("U", bound=Unit)
 UnitGroup = Sequence[U | Failure | Outcome]
 """Units that one worker decodes, one after another."""
 Plan = tuple[list[U], list[Failure], Numbers | None]
-"""A video's units, those that have failed already, and where the decoding of each frame begins; without the latter,
-the units are one run."""
+"""A video's plan: its units, those that failed in planning, and the keyframe from which each frame is decoded.
+Without keyframes, all the units go to one worker."""
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 
@@ -36,7 +36,10 @@ STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 def index_as_begun(
     source: Source, decode: FrameSelection, output: Dataset, units: Callable[[VideoIndex], Iterable[str]]
 ) -> VideoIndex:
-    """A video's index at its true rate. If an earlier version has begun its `units`, it selects the frames of then."""
+    """Returns a video's index at its true frame rate.
+
+    If an earlier version of gwm has already processed some of its `units`, the index keeps that version's frames.
+    """
     index = sandboxed(decode, probe, source).at_rate(decode.frame_rate)
     former = replace(index, selects_as_before=True)
     if not output.record.has_old_times or np.array_equal(index.selected(decode), former.selected(decode)):
@@ -46,12 +49,12 @@ def index_as_begun(
 
 
 def revision(index: VideoIndex) -> tuple[str, ...]:
-    """A part of the names of a video's units, where those of earlier versions stand for other frames."""
+    """Returns the tags added to a video's unit names where earlier versions used those names for other frames."""
     return ("as shown",) * index.is_revised + ("retimed",) * index.is_retimed
 
 
 def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> int:
-    """Removes the units in which an earlier version numbered frames otherwise; returns how many there were."""
+    """Removes the units in which an earlier version numbered frames differently; returns how many there were."""
     if not video.is_unchecked:
         return 0
     is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
@@ -72,17 +75,18 @@ def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> 
 
 
 def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:
-    """The frames that a video has lost as a unit that has failed: where it is cut off, or FFmpeg shows none."""
+    """Returns a failure of the unit `end` if the video is truncated or has undecodable frames, or else no failure."""
     listed, readable, lost = index.declared_frames, len(index.pts), index.num_undecodable
     losses = [f"is cut off: it lists {listed} frames and only {readable} can be read"] * (listed > readable)
-    losses += [f"has {lost} frame{'s' * (lost > 1)} that cannot be decoded, beside {readable} that can"] * (
-        lost > 0
-    )
+    if lost > 0:
+        losses.append(
+            f"has {lost} frame{'s' * (lost > 1)} that cannot be decoded, beside {readable} that can"
+        )
     return [failed(end, stage, UnitError(f"{end.source} {', and '.join(losses)}"))] if losses else []
 
 
 def clip_spans(num_frames: int, clip_frames: int) -> list[tuple[int, int]]:
-    """[start, stop) of the clips; a remainder under a quarter of a clip is joined to the last one."""
+    """Returns [start, stop) of a video's clips. A remainder under a quarter of a clip is joined to the last one."""
     starts = list(range(0, num_frames, clip_frames))
     if len(starts) > 1 and num_frames - starts[-1] < clip_frames / 4:
         starts.pop()
@@ -90,7 +94,7 @@ def clip_spans(num_frames: int, clip_frames: int) -> list[tuple[int, int]]:
 
 
 def check_size(source: Source, height_px: int, width_px: int, limits: DecodeLimits) -> None:
-    """UnitError if frames of that size are not to be decoded."""
+    """Raises UnitError if frames of this size exceed what `decode.max_bytes` allows."""
     if height_px * width_px > limits.max_pixels:
         size = f"{height_px} x {width_px} pixels"
         raise UnitError(f"{source.name} has frames of {size}, more than decode.max_bytes allows")
@@ -104,7 +108,7 @@ def opened(
     keep_columns: Sequence[str] = (),
     frames: bool | None = False,
 ) -> tuple[Contents, list[Plan[Any]]]:
-    """What an archive holds, and the failure of `whole` if it cannot be read to its end."""
+    """Returns an archive's contents, and a plan in which the unit `whole` fails if the archive cannot be fully read."""
     contents, failures = Contents([], "", 1), []
     try:
         slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
@@ -126,13 +130,13 @@ def opened(
 
 
 def frames_as_begun(begun: Sequence[ShardEntry], frames: bool | None) -> bool | None:
-    """Whether an archive's numbered images are videos: as its shards have them, or else as `frames` says."""
+    """Whether an archive's numbered images are videos: as in its existing shards, or without any, as `frames` says."""
     done = [entry for entry in begun if entry.num_rows]
     return any(entry.source.endswith(FRAMES_SUFFIX) for entry in done) if done else frames
 
 
 def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
-    """A video's plan; `video` is the unit that fails where planning raises a UnitError."""
+    """Returns `plan()`, or if that raises UnitError, a plan in which the unit `video` has failed."""
     try:
         return plan()
     except UnitError as error:
@@ -148,10 +152,10 @@ def in_runs(
     *,
     is_ordered: bool = False,
 ) -> Iterator[UnitGroup[U]]:
-    """The units of a video or an archive in runs, and counts of those that earlier runs have `settled`.
+    """Yields a video's or archive's remaining units in groups for one worker, then failures and `settled` counts.
 
-    Of the others it takes `max_units`, spread evenly; or the first ones of each plan if that `is_ordered`, which then
-    are decoded one by one. What comes first also counts the input, `whole`.
+    At most `max_units` are taken, spread evenly. With `is_ordered`, the first ones of each plan are taken instead, and
+    decoded one by one. The first unit or count also counts the input, `whole`, for progress.
     """
     plans = plans or [
         ([], [failed(whole, stage, NothingToDoError("it contains no file that this command reads"))], None)
@@ -190,7 +194,7 @@ def in_runs(
 
 
 def spread(items: Sequence[T]) -> list[T]:
-    """The items in an order of which every beginning is spread over all; the last, of another length, stays last."""
+    """Reorders items so that every prefix is spread evenly over them. The last, whose length may differ, stays last."""
     places: dict[int, None] = {}
     for step in count():
         if len(places) >= len(items) - 1:
@@ -217,7 +221,7 @@ def _runs(units: list[Any], keyframes: Numbers | None) -> Iterator[list[Any]]:
 
 
 def _counts(source: str, settled: Sequence[tuple[Status, int]]) -> Iterator[Outcome]:
-    """One outcome for each status, which counts the units that have it."""
+    """Yields one outcome for each status, which counts the units that have it."""
     for status in STATUSES:
         if errors := [num_errors for other, num_errors in settled if other == status]:
             yield Outcome(status=status, source=source, num_units=len(errors), num_errors=sum(errors))

@@ -1,4 +1,4 @@
-"""A command's progress where others can see it: progress.json beside its results, and Ray's metrics."""
+"""Publishes a job's progress and summary: progress.json and summary.json in its output, and Ray's metrics."""
 
 import re
 import time
@@ -12,7 +12,6 @@ from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.local_ray import is_running
 from gwm.engine.job import Job
 from gwm.io import storage
-from gwm.io.storage import write_json
 from gwm.resume.units import Input, Outcome
 
 RATED = ("rows", "bytes", "steps", "images")
@@ -21,10 +20,10 @@ RATED = ("rows", "bytes", "steps", "images")
 def write_summary(
     job: Job[Any], *, counts: Mapping[str, int], seconds: Mapping[str, float], **extra: Any
 ) -> dict[str, Any]:
-    """Writes and returns summary.json; a job that does a part keeps a copy under that part's name.
+    """Writes and returns summary.json. A job with `part=` also writes a copy under that part's name.
 
-    `counts` are units done, skipped and quarantined; `seconds` has one entry for each stage, and `total` for
-    the wall clock, by which the rates are taken.
+    `counts` are units done, skipped and quarantined. `seconds` has one entry for each stage, and `total` for the
+    wall-clock time, from which the rates are computed.
     """
     units = {"done": 0, "skipped": 0, "quarantined": 0} | dict(counts)
     summary = {
@@ -39,12 +38,12 @@ def write_summary(
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
     for name in {"summary.json", _of_part("summary.json", job.part)}:
-        write_json(storage.join(job.output.url, name), summary)
+        storage.write_json(storage.join(job.output.url, name), summary)
     return summary
 
 
 def _of_part(name: str, part: str | None) -> str:
-    """The name of a job's own file: `summary-3-of-8.json`."""
+    """Adds a job's part, if it has one, to a file name: `summary-3-of-8.json`."""
     return name if part is None else name.replace(".", f"-{part.replace('/', '-of-')}.")
 
 
@@ -58,11 +57,11 @@ class UnitTotals:
     """Counts of units by status, rows and bytes written, and seconds by stage (summed over workers)."""
 
     units: Counter[str] = field(default_factory=Counter)
-    """Under done, skipped and quarantined."""
+    """The number of units by status: done, skipped and quarantined."""
     num_inputs: int = 0
-    """Inputs that were planned: an input's first row counts it."""
+    """The number of inputs planned so far. Each is counted with its first unit."""
     input_units: int = 0
-    """Units that these inputs have."""
+    """The total number of units of the inputs planned so far."""
     num_rows: int = 0
     num_pairs: int = 0
     """Pairs of frames with flow."""
@@ -70,13 +69,13 @@ class UnitTotals:
     num_errors: int = 0
     """Images without a mask."""
     num_gone: int = 0
-    """Inputs of earlier runs that are there no more."""
+    """The number of inputs of earlier runs that no longer exist."""
     seconds: Counter[str] = field(default_factory=Counter)
     num_noai: int = 0
-    """Images of this run whose servers have opted out."""
+    """The number of images in this run that were skipped because their servers opt out (`decode.skip_noai`)."""
 
     def add(self, outcome: Outcome) -> None:
-        """Adds what became of a unit."""
+        """Adds a unit's outcome to the totals."""
         self.units[outcome.status] += outcome.num_units
         self.num_inputs += outcome.num_inputs
         self.input_units += outcome.input_units
@@ -90,19 +89,19 @@ class UnitTotals:
             self.num_bytes += outcome.entry.num_bytes
 
     def plan_anew(self) -> None:
-        """Forgets what planning counts, before all inputs are planned again: what was done counts as skipped there."""
+        """Resets the planning counts before a retry, in which this run's completed units will reappear as skipped."""
         done = self.units["done"]
         self.units = Counter({"done": done, "skipped": -done} if done else {})
         self.num_inputs = self.input_units = self.num_errors = self.num_gone = 0
 
     def metrics(self) -> dict[str, float]:
-        """The sums so far, as tracked over time."""
+        """Returns the totals so far, as metrics for MLflow and the progress lines."""
         units = {f"units_{status}": float(max(0, count)) for status, count in self.units.items()}
         errors = {"errors": float(self.num_errors)} if self.num_errors else {}
         return {"rows": float(self.num_rows), "bytes": float(self.num_bytes)} | errors | units
 
     def progress(self) -> dict[str, int]:
-        """What is needed to say how far a job is: units by outcome, and how many its inputs have so far."""
+        """Returns the counts for progress.json: units by outcome, and the inputs planned so far with their units."""
         units = {status: max(0, self.units[status]) for status in ("done", "skipped", "quarantined")}
         counts = {f"units_{status}": number for status, number in units.items()}
         return counts | {"inputs": self.num_inputs, "input_units": self.input_units}
@@ -127,7 +126,7 @@ LABELS = {"gwm_units": ("command", "status"), "gwm_stage_seconds": ("command", "
 
 
 class JobMetrics:
-    """Counters and gauges of one command on its driver; without a running Ray they are not kept."""
+    """A command's Ray counters and gauges, kept on its driver. They do nothing unless Ray is running."""
 
     def __init__(self, command: str) -> None:
         self._command = command
@@ -143,7 +142,7 @@ class JobMetrics:
             self._gauges = {name: Gauge(name, text, ("command",)) for name, text in GAUGES.items()}
 
     def count(self, totals: UnitTotals) -> None:
-        """Adds what the sums have grown by since the last call."""
+        """Increments the counters by how much the totals have grown since the last call."""
         if not self._counters:
             return
         rows = f"gwm_{ROWS_OF[self._command]}"
@@ -156,7 +155,7 @@ class JobMetrics:
             self._add("gwm_stage_seconds", seconds, stage=stage)
 
     def show(self, **values: float | None) -> None:
-        """Sets gauges by their names without the prefix; those of no value stay as they are."""
+        """Sets gauges, which are named without the prefix `gwm_`. A value of None leaves its gauge unchanged."""
         for name, value in values.items():
             if self._gauges and value is not None:
                 self._gauges[f"gwm_{name}"].set(value, {"command": self._command})
@@ -179,24 +178,23 @@ STAGES = {
 """What a command's progress is called on the screen."""
 PROGRESS_FILE = "progress.json"
 PROGRESS_FILES = re.compile(r"progress(-\d+-of-\d+)?\.json")
-"""Jobs that share the inputs (`part=`) each have one of their own."""
+"""Matches the names of progress files. Each job with `part=` has its own."""
 SECONDS_BETWEEN_FILES = 10.0
 
 
 State = Literal["running", "finished"]
-"""A run that failed or was killed stays `running` and falls silent: what ended it may be the storage itself."""
+"""A job's state in progress.json. A failed or killed run stays `running`, as the storage itself may have failed."""
 
 
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
-    """About how many units all inputs have: as many each as those have that were planned so far."""
+    """Estimates the total number of units, from the mean number of units of the inputs planned so far."""
     return round(input_units * inputs_in_all / max(1, num_inputs))
 
 
 class JobProgress(Progress):
     """Progress that is also written into the command's output every few seconds, for `gwm status`.
 
-    Where the command has units, `counted` says about how many there are. A job that does a `part` of the inputs, as
-    3/8, has a file of its own.
+    `counted` estimates the total while the inputs are listed. A job with a `part`, such as 3/8, has its own file.
     """
 
     def __init__(
@@ -214,12 +212,12 @@ class JobProgress(Progress):
         self._totals: UnitTotals | None = None
         self._num_inputs: int | None = None
         self._photographs_each = 0.0
-        """In a unit, where all that is to do are photographs."""
+        """The mean number of images in a unit if all remaining inputs are still images, or else 0."""
         self._metrics = JobMetrics(command)
         self.is_last = True
         """Whether the output is finished when this progress ends."""
         self.frames_were_asked = False
-        """Whether the user has said that folders of pictures are videos, and so need not be told."""
+        """Whether the user has set `frames=true`, and so needs no warning that folders of images count as videos."""
 
     def __enter__(self) -> "JobProgress":
         super().__enter__()
@@ -240,7 +238,7 @@ class JobProgress(Progress):
         self._write("finished")
 
     def reach(self, done: int, **fields: Field) -> None:
-        """Sets the number of units done, as a resumed training does."""
+        """Sets the number of units done, and updates the estimated total, Ray's metrics and the progress file."""
         if self._totals is not None and self._num_inputs is not None:
             self._total = max(
                 done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
@@ -258,9 +256,9 @@ class JobProgress(Progress):
             self._write("running")
 
     def counted(self, totals: UnitTotals, inputs: Iterable[Input | Outcome]) -> Iterator[Input | Outcome]:
-        """The inputs of a job as they are listed; once all are, it is known how many there are.
+        """Yields a job's inputs as they are listed, and records their number at the end to estimate the total.
 
-        `totals` count what is done of them. Where the stages run again, the first listing counts.
+        `totals` counts their finished units. If the stages run again, the number from the first listing is kept.
         """
         self._totals = totals
         num_inputs, kinds, num_photographs, folder = 0, Counter[str](), 0, ""
@@ -282,7 +280,7 @@ class JobProgress(Progress):
                 )
 
     def _counted_as(self) -> tuple[float, str] | None:
-        """A clip or a chunk as its frames or photographs: by their number, or as many as those had that are done."""
+        """Returns the images in a unit, or else the mean number of frames in the finished units, with their name."""
         if self._totals is None:
             return super()._counted_as()
         if self._photographs_each:
@@ -303,4 +301,4 @@ class JobProgress(Progress):
             **self._pace(),
         }
         totals = {} if self._totals is None else self._totals.progress()
-        write_json(self._url, values | totals | {"shown": self._fields})
+        storage.write_json(self._url, values | totals | {"shown": self._fields})

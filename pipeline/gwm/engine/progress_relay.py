@@ -1,7 +1,4 @@
-"""Carries `Progress.within_unit` from Ray's workers to the driver, which otherwise sees only units that have ended.
-
-The reports pass through the job's `SharedState` actor. They are best effort.
-"""
+"""Relays `Progress.within_unit` from Ray's workers to the driver through the `SharedState` actor, at best effort."""
 
 import math
 import time
@@ -17,9 +14,9 @@ from gwm.common.console import Progress
 from gwm.engine.shared_state import shared_state
 
 SECONDS_BETWEEN_REPORTS = 2.0
-"""A unit that is done sooner, as on a GPU, reports nothing once the stages are under way."""
+"""The interval between a worker's reports. After STARTING_S, a unit that ends sooner, as on a GPU, reports nothing."""
 STARTING_S = 60.0
-"""For so long quick units report too: they may wait for workers that are yet to start."""
+"""For this long after the start, quick units report too, because they may wait for workers that are still starting."""
 TIMEOUT_S = 10.0
 
 _sent_s = -math.inf
@@ -28,16 +25,16 @@ _sent_s = -math.inf
 
 @dataclass(frozen=True, slots=True)
 class ProgressRelay:
-    """The reports of one pass through the stages; it travels to their workers."""
+    """Relays one round's progress to the driver, which otherwise sees only finished units. Workers get a copy."""
 
     name: str = field(default_factory=lambda: uuid4().hex)
     began_s: float = field(default_factory=time.time)
 
     @contextmanager
     def sending(self) -> Iterator[Callable[[], bool]]:
-        """In a worker, around its work on a unit; yields a function that tells whether anything was reported.
+        """Sends a worker's reports while it processes a unit. Yields a function that tells whether any was sent.
 
-        A unit without a name is reported under the worker's, until it ends.
+        A unit without a name is reported under the worker's ID, until it ends.
         """
         context = ray.get_runtime_context()
         worker, has_sent = context.get_actor_id() or context.get_task_id(), False
@@ -63,17 +60,17 @@ class ProgressRelay:
                 put(0.0, "")
 
     def announce_worker(self) -> None:
-        """In a worker with a network: notes that Ray has placed it."""
+        """Records that Ray has started this worker, which runs a network."""
         with suppress(Exception):
             shared_state().add_worker.remote(self.name)
 
     def has_worker(self) -> bool:
-        """Whether any worker was announced."""
+        """Whether any worker with a network has announced its start."""
         return bool(ray.get(shared_state().has_worker.remote(self.name), timeout=TIMEOUT_S))
 
     @contextmanager
     def receiving(self) -> Iterator[Callable[[], None]]:
-        """On the driver. Yields what to call before a result is counted: no report of its unit may come after that."""
+        """Polls for reports on the driver. Yields a function to call before counting a result, to drain its reports."""
         is_over, lock, state = Event(), Lock(), shared_state()
 
         def receive() -> None:

@@ -1,4 +1,4 @@
-"""Ray's start, in a cluster or on this machine, and its settings."""
+"""Joins a Ray cluster or starts a local Ray, and applies gwm's settings."""
 
 import contextlib
 import logging
@@ -29,25 +29,25 @@ from gwm_model.errors import first_line
 CONNECT_TIMEOUT_S = 10.0
 LOGGERS = ("ray.data", "ray.train")
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
-"""Ray sets it in a job that runs on the cluster; its workers have the job's environment."""
+"""A variable that Ray sets in a job submitted to a cluster. Such a job's workers inherit its environment."""
 
 NO_DASHBOARD: dict[str, Any] = {"include_dashboard": False, "dashboard_port": -1}
-"""Arguments of ray.init for a local Ray that asks nobody outside this machine.
+"""Arguments of ray.init that keep a local Ray from contacting anything outside this machine.
 
-Without a dashboard, Ray still starts the dashboard's process, for nothing but statistics of usage. Even where these are
-off, it asks the metadata addresses of clouds in which of them it runs. Ray goes on without the process where it cannot
-have its port, and there is no port -1.
+Even without a dashboard, Ray starts the dashboard's process for usage statistics. Even if these are off, the process
+queries the metadata addresses of clouds to find out where it runs. Ray continues without the process if it cannot bind
+its port, and there is no port -1.
 """
 
 LONGEST_TMPDIR = 36
-"""Characters: Ray makes sockets some folders below it, and Linux allows 107 for a socket's path."""
+"""The longest usable TMPDIR, in characters. Ray puts sockets below it, and Linux limits a socket's path to 107."""
 
 
 class _Job(JobConfig):
-    """A job whose workers look for modules where this process does.
+    """A Ray job config whose workers search for modules only where this process does.
 
-    Ray adds the current folder, and before all others: a user's `gwm.py` there would be executed instead of ours. The
-    only public way to keep it out is a `working_dir`, which moves the workers to another folder.
+    Ray puts the current folder first on their path, so a user's `gwm.py` there would be imported instead of gwm. The
+    only public way to prevent that is a `working_dir`, which moves the workers to another folder.
     """
 
     def _serialize(self) -> str:
@@ -58,7 +58,7 @@ class _Job(JobConfig):
 
 @contextlib.contextmanager
 def using_ray(at: ClusterPlacement) -> Iterator[None]:
-    """Ray with gwm's settings. A program that uses Ray itself gets its own back afterwards; Ray goes on running."""
+    """Connects to Ray with gwm's settings, and restores the caller's settings on exit. Ray keeps running."""
     loggers = {logger: ([*logger.handlers], logger.propagate) for logger in map(logging.getLogger, LOGGERS)}
     connect(at)
     with DataContext.current(DataContext.get_current().copy()), warnings.catch_warnings():
@@ -73,7 +73,7 @@ def using_ray(at: ClusterPlacement) -> Iterator[None]:
 
 
 def start_ray(at: ClusterPlacement) -> None:
-    """`connect`, and gwm's settings of Ray Data and of Ray's loggers, which stay."""
+    """Connects to Ray, and applies gwm's settings of Ray Data and of Ray's loggers without restoring them later."""
     connect(at)
     set_data_context(DataContext.get_current(), at.no_progress_timeout_s)
     for name in LOGGERS:
@@ -101,13 +101,13 @@ def connect(at: ClusterPlacement) -> None:
 
 
 def machines() -> list[dict[str, float]]:
-    """What each machine of the running cluster has, as Ray names and counts it."""
+    """Returns the resources of each live machine of the cluster, as Ray names and counts them."""
     nodes = ray.nodes()  # type: ignore[no-untyped-call]
     return [node["Resources"] for node in nodes if node["Alive"]]
 
 
 def silence(name: str) -> None:
-    """Takes a logger off the terminal; its log file stays."""
+    """Stops a logger from writing to the terminal; it still writes to its log file."""
     logger = logging.getLogger(name)
     for handler in list(logger.handlers):
         if isinstance(handler, logging.StreamHandler) and not isinstance(handler, logging.FileHandler):
@@ -131,7 +131,7 @@ def _join(cluster: str) -> None:
 
 
 def _spin_waits() -> dict[str, str]:
-    """How the workers' idle threads wait: as this process says, or else briefly; nothing where the job has said it."""
+    """Returns the workers' OpenMP wait variables: this process's, or a short spin; none if the Ray job sets them."""
     names = ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")
     if any(f'"{name}"' in os.environ.get(JOB_VARIABLE, "") for name in names):
         return {}
@@ -139,7 +139,7 @@ def _spin_waits() -> dict[str, str]:
 
 
 def _weights_for_workers() -> dict[str, str]:
-    """The variables that name weights, with absolute paths: workers have folders of their own."""
+    """Makes the paths in the weights' environment variables absolute, as workers run elsewhere, and returns them."""
     named = {name: os.environ.get(name) for name in (BACKBONE_VARIABLE, RAFT_VARIABLE)}
     found = {name: config_paths.absolute_weights(weights) for name, weights in named.items() if weights}
     os.environ.update(found)
@@ -147,7 +147,7 @@ def _weights_for_workers() -> dict[str, str]:
 
 
 def _check_answers(cluster: str) -> None:
-    """Raises GwmError where nothing listens; Ray itself would try for minutes and then end the process."""
+    """Raises GwmError if nothing listens at the cluster's address. Ray would retry for minutes, and then exit."""
     host, _, port = cluster.rsplit("/", 1)[-1].rpartition(":")
     if not port.isdigit():
         return
@@ -191,7 +191,7 @@ def _start_local() -> None:
 
 
 def _short_folder() -> dict[str, Any]:
-    """Arguments of ray.init where TMPDIR is too long for its sockets, as in jobs of Slurm; large data stays there."""
+    """Returns ray.init arguments that move the sockets, but not spilled data, out of a too long TMPDIR, as on Slurm."""
     folder = tempfile.gettempdir()
     if len(os.fsencode(folder)) <= LONGEST_TMPDIR or "RAY_TMPDIR" in os.environ:
         return {}
@@ -200,7 +200,7 @@ def _short_folder() -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _stderr_kept_back() -> Iterator[None]:
-    """Keeps what Ray's C++ core prints while it starts, and shows it only if the start fails."""
+    """Captures what Ray's C++ core prints while it starts, and shows it only if the start fails."""
     shown = os.dup(2)
     with tempfile.TemporaryFile() as kept:
         os.dup2(kept.fileno(), 2)

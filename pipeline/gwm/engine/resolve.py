@@ -33,10 +33,10 @@ def resolve(
     model: Model | None = None,
     sources: Iterable[Source] = (),
 ) -> Job[Config]:
-    """Makes the job of a config, and writes nothing; GwmError if the devices that it asks for are missing.
+    """Builds the job for a config, and writes nothing. Raises GwmError if the requested devices are missing.
 
     `existing` is the dataset.json of its output, if there is one. `contents` are digests of the files that the config
-    names, such as a model: they decide the result too.
+    names, such as a model, which also determine the result.
     """
     config = with_original_decoding(config, sources, existing)
     values = {**result_values(config), **(contents or {})}
@@ -87,7 +87,7 @@ def check_job_precision(job: Job[Any]) -> None:
 
 
 def for_workers(job: Job[Inference]) -> Job[Inference]:
-    """The job as workers get it: on a cluster, with the driver's copy of weights that the model does not contain."""
+    """Returns the job for workers: on a cluster, it names the driver's shared copy of weights that the model lacks."""
     if is_one_machine(job.config.placement) or (job.model is not None and not job.model.needs_anchors):
         return job
     return replace(

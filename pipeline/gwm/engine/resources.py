@@ -1,4 +1,4 @@
-"""Which CPUs and GPUs the workers of each stage get. It is found out when a command begins."""
+"""Decides, when a command starts, which CPUs and GPUs the workers of each stage get."""
 
 import logging
 import os
@@ -23,26 +23,26 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Machines = Sequence[Mapping[str, float]]
-"""CPU and GPU of each, as Ray names and counts them."""
+"""The `CPU` and `GPU` counts of each machine, as Ray reports them."""
 Config = TypeVar("Config")
-"""Of a command; one stage in its `placement` has a network."""
+"""A command's config, whose `placement` has one stage with a network."""
 
 MAX_TRAINING_CPUS = 8
-"""For each training worker."""
+"""The most CPUs that each training worker gets by default."""
 MAX_CPUS_BESIDE_A_GPU = 4
-"""For the threads that decode and encode beside a network; never more than half of the machine's. A worker of
-`segment_images` has one, because other stages do that for it."""
+"""The most CPUs for a GPU worker's decoding and encoding threads; it never gets more than half of the machine's.
+A `segment_images` worker gets one, because other stages decode and encode for it."""
 WORKERS_OF_A_GPU = {"estimate_flow": 2, "see_photographs": 4, "segment_images": 4, "score_sequence": 4}
-"""At most, by stage: while one works on its CPUs, another one computes. Flow takes a third as long to encode as to
-compute. Counted on a CPU, the tensors of a worker take 1 GB for masks and 2 GB for flow."""
+"""The most workers that share a GPU, by stage: while one uses its CPUs, another uses the GPU. Flow takes a third as
+long to encode as to compute. Measured on a CPU, a worker's tensors take 1 GB for masks and 2 GB for flow."""
 CPUS_OF_A_WORKER = 2
-"""At least, where several workers share a GPU."""
+"""The fewest CPUs that must be available for each worker if several workers share a GPU."""
 
 
 def with_devices(config: Config) -> Config:
-    """The configuration with CPUs and GPUs for the workers that have the network, where `placement` names none.
+    """Returns the config with the CPUs and GPUs of the network's workers filled in, where `placement` names none.
 
-    On a cluster that lacks the machines by which to decide, it waits for the first one. GwmError if this machine is the
+    On a cluster that has no suitable machine yet, it waits for the first one. Raises GwmError if this machine is the
     only one, and can never hold the workers.
     """
     command: Any = config
@@ -71,7 +71,7 @@ def with_devices(config: Config) -> Config:
 
 
 def say_device(config: Any) -> None:
-    """Says where a placed configuration computes; once, for the demo runs several commands."""
+    """Logs which devices a resolved config computes on; only once, because the demo runs several commands."""
     _, place = network_stage(config)
     if place.num_gpus is None:
         return  # it was not placed, for it needs no network
@@ -88,14 +88,14 @@ def say_device(config: Any) -> None:
 
 
 def num_cpus_at(at: ClusterPlacement) -> float:
-    """CPUs of all machines that a command computes on."""
+    """Returns the total number of CPUs on the machines that a command computes on."""
     return _sum(machines_at(at), "CPU")
 
 
 def flow_network(on_gpu: bool) -> "RaftName":
-    """The network for flow that somebody waits for: the better one on a GPU, and on CPUs the one three times as fast.
+    """Chooses the RAFT variant for flow that a user waits for: large on a GPU, small (3 times as fast) on CPUs.
 
-    Where GWM_RAFT_WEIGHTS names weights, it is theirs; GwmError if they are of neither.
+    If GWM_RAFT_WEIGHTS is set, returns the variant of those weights, or raises GwmError if they fit neither.
     """
     weights = os.environ.get(RAFT_VARIABLE)
     if not weights:
@@ -114,7 +114,7 @@ def network_stage(config: Any) -> tuple[str, WorkerPlacement]:
 
 
 def machines_at(at: ClusterPlacement) -> Machines:
-    """This machine, where there is no other; else those that the Ray cluster has now, which is joined for it."""
+    """Returns the resources of this machine if it is the only one; otherwise joins the cluster and lists its nodes."""
     if is_one_machine(at):
         return [{"CPU": joblib.cpu_count(), "GPU": usable_gpus()}]
     from gwm.engine import ray_start
@@ -124,7 +124,7 @@ def machines_at(at: ClusterPlacement) -> Machines:
 
 
 def _with_first_machine(machines: Machines, device: Device, placement: object) -> Machines:
-    """A cluster's machines, once there is one of the kind that `device` asks for."""
+    """Returns a cluster's machines, after waiting for one of the kind that `device` asks for."""
     if _sum(machines, "GPU") or (device != "cuda" and _sum(machines, "CPU")) or device == "cpu":
         return machines
     from gwm.engine import ray_start, waiting
@@ -135,9 +135,9 @@ def _with_first_machine(machines: Machines, device: Device, placement: object) -
 
 
 def _gpus_for_each(stated: float | None, device: Device, machines: Machines, *, is_alone: bool) -> float:
-    """GPUs of each worker that shares none: as stated, else one where there are any and `device` allows it.
+    """Returns the GPUs of each worker before any sharing: as stated, or else one if `device` and the machines allow.
 
-    GwmError where this machine is the only one, and has none.
+    Raises GwmError if a GPU is requested, but this machine is the only one and has none.
     """
     are_there = _sum(machines, "GPU") > 0
     wanted = float(device == "cuda" or (device == "auto" and are_there)) if stated is None else stated
@@ -154,26 +154,26 @@ def _sum(machines: Machines, resource: str) -> float:
 
 
 def _workers_of_a_gpu(at_most: int, stated_cpus: float | None, machines: Machines) -> int:
-    """Workers that share a GPU, 1, 2 or 4, so that Ray counts their shares exactly; they take half of its CPUs."""
+    """Returns how many workers share a GPU, within half of its CPUs: 1, 2 or 4, whose shares Ray counts exactly."""
     room = _cpus_of_each_gpu(machines) / 2 / (stated_cpus or CPUS_OF_A_WORKER)
     return next(count for count in (4, 2, 1) if count <= min(at_most, max(1, room)))
 
 
 def _cpus_beside_gpus(num_gpus: float, machines: Machines) -> float:
-    """CPUs of a worker with so many GPUs, or with a part of one."""
+    """Returns the number of CPUs for a worker that has `num_gpus` GPUs, which may be a fraction."""
     half = int(num_gpus * _cpus_of_each_gpu(machines) / 2)
     return float(max(1, min(MAX_CPUS_BESIDE_A_GPU, half)))
 
 
 def _cpus_of_each_gpu(machines: Machines) -> float:
-    """CPUs for each GPU, on the machine that has the fewest."""
+    """Returns the number of CPUs per GPU on the machine where that ratio is lowest."""
     return min(
         (machine.get("CPU", 0) / machine["GPU"] for machine in machines if machine.get("GPU")), default=0
     )
 
 
 def _cpus_for_training(num_workers: int, num_gpus: float, machines: Machines) -> float:
-    """CPUs of a training worker: as many as the machines have for all workers, up to a few."""
+    """Returns the most CPUs per training worker, up to MAX_TRAINING_CPUS, with which all workers fit the machines."""
 
     def room(num_cpus: int) -> float:
         by_cpus = [machine.get("CPU", 0) // num_cpus for machine in machines]
@@ -184,7 +184,7 @@ def _cpus_for_training(num_workers: int, num_gpus: float, machines: Machines) ->
 
 
 def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
-    """GwmError where the stated workers hold all CPUs: they would wait for the stages around them for ever."""
+    """Raises GwmError if a stage's workers reserve all CPUs, so that they would wait for other stages for ever."""
     total, taken = _sum(machines, "CPU"), (place.num_actors or 0) * (place.num_cpus or 0)
     if taken and total - taken < 1:
         raise GwmError(
@@ -194,7 +194,7 @@ def _refuse_to_fill(place: StagePlacement, machines: Machines) -> None:
 
 
 def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machines) -> None:
-    """GwmError for training workers that Ray could never start together. A single one needs no Ray."""
+    """Raises GwmError if Ray could never start all training workers together. A single worker needs no Ray."""
     for name, each in (("GPU", place.num_gpus or 0), ("CPU", cpus_of(place))) if num_workers > 1 else ():
         if num_workers * each > (total := _sum(machines, name)):
             raise GwmError(
@@ -204,7 +204,7 @@ def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machine
 
 
 def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]]:
-    """Stages with their placements, lowered to what a Ray of this machine alone can run at once."""
+    """Returns the stages with their placements reduced to what this machine can run at once, if gwm started Ray."""
     if not local_ray.is_own:
         return stages
     (machine,), fitted = machines_at(ClusterPlacement()), [place for _, place in stages]
@@ -232,12 +232,12 @@ def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]
 
 
 def torch_device(place: WorkerPlacement) -> Literal["cuda", "cpu"]:
-    """The device of a stage: CUDA exactly where a GPU is reserved for it."""
+    """Returns a stage's device: `cuda` if a GPU is reserved for it, or else `cpu`."""
     return "cuda" if place.num_gpus else "cpu"
 
 
 def torch_threads(place: WorkerPlacement) -> int:
-    """Threads that a stage's worker gives to torch: its CPUs, so that workers do not fight for cores."""
+    """Returns a worker's number of torch threads: its reserved CPUs, so that workers do not compete for cores."""
     return max(1, int(cpus_of(place)))
 
 

@@ -1,7 +1,7 @@
-"""A command from its start to its end: the options, the MLflow run and the Ray that all its jobs share.
+"""Manages what all jobs of one command share: the options, the MLflow run and the connection to Ray.
 
 with open_run(job, options, workload) as run:        after everything has been checked
-    with run.start(job, workload, unit="clips"):     once for each job: flow, training, photographs, masks
+    with run.start(job, workload, unit="clips"):     once for each job: flow, training, images, masks
         ...
 """
 
@@ -28,7 +28,7 @@ from gwm.tracking.mlflow_logger import MlflowLogger, Status, store_model
 from gwm.tracking.registered_model import tracking_uri
 
 ALWAYS_TRACKED = ("prepare", "train")
-"""Other commands may be done sooner than a new MLflow store is made, which takes seconds."""
+"""Commands that always get an MLflow run. Others may finish in less than the seconds that a new store takes."""
 
 
 def uses_ray(workload: Workload, cluster: ClusterPlacement) -> bool:
@@ -54,7 +54,7 @@ class SharedOptions:
 
     @staticmethod
     def of(config: Config, learning: Job[AdaptConfig] | None = None) -> "SharedOptions":
-        """Those of a command's config, with the `decode.value_range` that the job of its `learning` has found."""
+        """Returns a config's shared options. `decode` comes from the `learning` job, if any, with its value range."""
         decode = learning.config.decode if learning else getattr(config, "decode", DecodeLimits())
         return SharedOptions(
             device=config.device,
@@ -66,7 +66,7 @@ class SharedOptions:
         )
 
     def applied_to(self, config: Config) -> Config:
-        """The config of a job inside the command, with each of these options that it has."""
+        """Returns the config of one of the command's jobs, with each of the shared options that it has overridden."""
         stage, workers = network_stage(config)
         if isinstance(workers, StagePlacement):
             workers = self.workers
@@ -86,12 +86,12 @@ class SharedOptions:
 
 
 def _overridden(section: Any, by: Any) -> Any:
-    """A config section with the values of all fields that another one has too."""
+    """Returns the config section, with every field that `by` also has set to the value in `by`."""
     return replace(section, **{f.name: getattr(by, f.name) for f in fields(section) if hasattr(by, f.name)})
 
 
 class Run:
-    """One command at work. `job` makes its output, and `workload` is that job's; other jobs may come before it."""
+    """A running command. `job` makes its output, and `workload` is that job's; other jobs may run before it."""
 
     def __init__(self, job: Job[Any], options: SharedOptions, workload: Workload) -> None:
         self.job, self.options, self._workload = job, options, workload
@@ -100,7 +100,7 @@ class Run:
 
     @property
     def logger(self) -> MlflowLogger:
-        """The command's MLflow run, opened at its first use; a small job on one machine has one only if asked."""
+        """The command's MLflow logger, opened on first use. A small job on one machine is tracked only on request."""
         if self._logger is None:
             tracking, workload = self.options.tracking, self._workload
             is_tracked = (
@@ -117,9 +117,9 @@ class Run:
     def start(
         self, job: Job[Any], workload: Workload, *, unit: str, total: int | None = None, is_last: bool = True
     ) -> Iterator[JobRun]:
-        """One job, on Ray if `uses_ray` says so. Its progress counts in `unit`, of which there may be a known `total`.
+        """Starts one job, on Ray if `uses_ray` says so. Its progress counts in `unit`, up to `total` if known.
 
-        Unless it `is_last`, more is written into its output afterwards, which so does not count as finished yet.
+        Unless `is_last`, more is written into its output afterwards, so the output is not yet marked as finished.
         """
         executor, logger = self.executor(workload, job), self.logger
         progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
@@ -134,7 +134,7 @@ class Run:
             )
 
     def executor(self, workload: Workload, job: Job[Any] | None = None) -> Executor:
-        """The executor for some work of a job, by default the command's own; starts Ray if the work needs it."""
+        """Returns the executor for a job's workload, by default the main job's. Starts Ray if the work needs it."""
         cluster = self.options.cluster
         on_ray = uses_ray(workload, cluster)
         if on_ray and self._ray is None:
@@ -152,17 +152,17 @@ class Run:
         return Executor((job or self.job).config.placement, on_ray)
 
     def continue_with(self, job: Job[Any]) -> None:
-        """Takes the command's job with the model that was learned for it: a rerun finds the MLflow run by that."""
+        """Replaces the main job once its model is trained, and retags the MLflow run so that a rerun finds it."""
         self.job = job
         if self._logger is not None:
             self._logger.set_tags({"gwm.fingerprint": job.fingerprint})
 
     def store_model(self, model: Model, step: int, *, is_new: bool = True) -> dict[str, str]:
-        """Logs a model in MLflow; returns `registration_error` for the summary if an asked registration fails."""
+        """Logs a model in MLflow. Returns `registration_error` for the summary if a requested registration fails."""
         return store_model(self.logger, model, self.options.tracking, step, is_new=is_new)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Ends the MLflow run, and gives the process its own settings of Ray back."""
+        """Ends the MLflow run, and restores the process's own Ray settings."""
         if self._ray is not None:
             self._ray.close()
         if self._logger is not None:
@@ -172,7 +172,7 @@ class Run:
 
 @contextmanager
 def open_run(job: Job[Any], options: SharedOptions, workload: Workload) -> Iterator[Run]:
-    """Says where a command computes, and closes its `Run` whatever happens; raises a GwmError that Ray has wrapped."""
+    """Logs a command's devices, yields its `Run` and always closes it. Re-raises Ray's wrapped errors as GwmError."""
     say_device(job.config)
     run = Run(job, options, workload)
     try:

@@ -1,4 +1,4 @@
-"""A small actor on the driver's machine, in which workers leave their progress and count their restarts."""
+"""A small actor on the driver's machine, in which workers record their progress and count their restarts."""
 
 from collections import Counter, defaultdict
 from functools import cache
@@ -21,11 +21,11 @@ class SharedState:
         self._with_workers.add(relay)
 
     def has_worker(self, relay: str) -> bool:
-        """Whether it has one."""
+        """Whether the pass through the stages with this relay name has a worker with a network."""
         return relay in self._with_workers
 
     def report(self, relay: str, unit: str, fraction: float) -> None:
-        """Stores how far a unit is."""
+        """Stores the completed fraction of a unit."""
         self._fractions[relay][unit] = fraction
 
     def take_reports(self, relay: str) -> dict[str, float]:
@@ -39,7 +39,7 @@ class SharedState:
 
 
 def shared_state() -> Any:
-    """The handle of this Ray job's actor. The driver asks first, which starts it; workers find it by its name."""
+    """Returns the handle of this Ray job's actor. The driver calls first and so starts it; workers find it by name."""
     context = ray.get_runtime_context()
     return _actor(context.get_job_id(), context.get_node_id())
 
@@ -59,7 +59,7 @@ def _actor(job_id: str, node_id: str) -> Any:
 
 @cache
 def num_restarts() -> int:
-    """How many processes this actor had before this one. Ray's public API only says whether there was any."""
+    """Returns how often the current actor was restarted. Ray's public API only says whether it was."""
     context = ray.get_runtime_context()
     if not context.was_current_actor_reconstructed:
         return 0

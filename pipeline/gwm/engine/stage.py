@@ -24,37 +24,37 @@ Out = TypeVar("Out")
 
 
 class Stage(Generic[In, Out]):
-    """One step of a command."""
+    """One operator of a job, such as decoding, running the network, or writing."""
 
     has_network: ClassVar[bool] = False
-    """Whether it holds a network: then it runs on a pool of workers that keep it, on GPUs where there are any."""
+    """Whether the stage holds a network. If so, it runs on a pool of workers that keep it loaded, on GPUs if any."""
     is_shared: ClassVar[bool] = False
-    """Whether several threads may work on its units at once, in a process that has all cores for itself."""
+    """Whether several threads may process the stage's units at once, in a process that has all cores for itself."""
     placed_as: ClassVar[str] = ""
-    """The stage whose placement it has, if it has none of its own."""
+    """The name of the stage whose placement this stage uses, if it has none of its own."""
 
     @classmethod
     def name(cls) -> str:
-        """`decode_clip` of DecodeClip: in placements, summaries and records of quarantine."""
+        """Returns the stage's name in placements, summaries and quarantine records: `decode_clip` for DecodeClip."""
         return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", cls.__name__).lower()
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the stage's model, if it has one. The executor calls this in every worker, before its first unit."""
 
     def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
-        """Whether one process may do this unit in a thread, while later stages have the one before it in its run."""
+        """Whether, without Ray, a thread may process this unit while later stages work on the previous one."""
         return False
 
     def work(self, unit: In) -> Iterable[Out]:
-        """Processes one unit and yields its results. A UnitError sends the unit to quarantine.
+        """Processes one unit and yields its results. A UnitError quarantines the unit; other errors end the command.
 
-        A list that it makes is done by one worker in the next stage, one after another. Any other error than a
-        UnitError says nothing about the unit, so it ends the command.
+        If a result is a list, one worker of the next stage processes its items in order. A job's first stage must yield
+        something for each input: the feed admits more inputs only when results come back, and would otherwise stall.
         """
         raise NotImplementedError
 
     def __call__(self, unit: In | Ended) -> Iterator[Any]:
-        """`work` on a unit that is still to be done, with its time; all others pass unchanged."""
+        """Runs `work` on a pending unit, and records its time. Finished, failed and postponed units pass through."""
         if isinstance(unit, Ended):
             yield unit
             return
@@ -77,7 +77,7 @@ class Stage(Generic[In, Out]):
 
 
 def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
-    """What is left of a unit that cannot be done."""
+    """Returns the `Failure` record for a unit that raised a UnitError in the named stage."""
     return Failure(
         unit=bare(unit),
         stage=stage,
@@ -90,13 +90,13 @@ def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
 
 
 class LastStage(Stage[In, Outcome]):
-    """A stage that writes the shards of units, and the reasons of those that cannot be done."""
+    """A job's final stage, which writes the shards of units and quarantines the units that failed."""
 
     def __init__(self, output: Dataset) -> None:
         self.output = output
 
     def __call__(self, unit: In | Ended) -> Iterator[Any]:
-        """The unit's outcome."""
+        """Yields the unit's outcome, after recording a failed unit in the output."""
         for result in super().__call__(unit):
             yield self._quarantined(result) if isinstance(result, Failure) else result
 

@@ -1,4 +1,4 @@
-"""Jobs that wait for a cluster's machines: they ask for the first one, and say what they are waiting for."""
+"""Waits for a cluster's machines: requests the first one, and logs which resources a job is waiting for."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -15,24 +15,24 @@ from gwm.engine.ray_start import machines
 
 SECONDS_BETWEEN_LOOKS = 1.0
 PATIENCE_S, SECONDS_BETWEEN_MESSAGES = 60.0, 300.0
-"""Workers may take the first time to start, before a job says that others hold what it needs."""
+"""How long workers may take to start before a job reports that resources are busy, and how often it repeats that."""
 GPU_HEAD_START_S = 300.0
 """With device=auto, an empty cluster is asked for a GPU for this long before it is asked for a CPU too."""
 
 
 class Need(NamedTuple):
-    """Workers that a job cannot begin without."""
+    """A group of workers that a job needs before it can start."""
 
     name: str
     num_workers: int
     num_cpus: float
     num_gpus: float
-    """Both for each worker."""
+    """`num_cpus` and `num_gpus` are per worker."""
     is_lasting: bool = True
-    """False for short tasks, whose own job may be what keeps all CPUs busy."""
+    """Whether the workers hold their resources for long. False for short tasks, which may just wait for their job."""
 
     def room_on(self, nodes: Iterable[Mapping[str, float]]) -> int:
-        """How many such workers fit onto these machines."""
+        """Returns how many such workers fit onto these machines."""
         wanted = {name: amount for name, amount in (("CPU", self.num_cpus), ("GPU", self.num_gpus)) if amount}
         fitting = (min((node.get(name, 0) / wanted[name] for name in wanted), default=1) for node in nodes)
         return sum(int(count + 1e-6) for count in fitting)
@@ -44,7 +44,7 @@ class Need(NamedTuple):
 
 
 def wait_for_first_machine(device: str, timeout_s: float) -> None:
-    """Returns once the cluster has a worker node, with a GPU if `device` is cuda; GwmError after the timeout.
+    """Waits until the cluster has a worker node, with a GPU if `device` is cuda. Raises GwmError on a timeout.
 
     Meanwhile a pending task tells the cluster's autoscaler, if it has one, which machine to start.
     """
@@ -78,7 +78,7 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
 
 @contextmanager
 def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Event]:
-    """Says which of these workers the cluster has no room for, until the yielded event is set."""
+    """Periodically logs which of the needed workers the cluster has no room for, until the yielded event is set."""
     has_begun = Event()
 
     def watch() -> None:
@@ -99,7 +99,7 @@ def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Even
 
 
 def _missing(needs: Sequence[Need], *, is_late: bool) -> str:
-    """The message about the first of these needs that the cluster cannot meet now; empty if it can meet all."""
+    """Returns a message about the first need that the cluster cannot meet now, or "" if it can meet all."""
     nodes = machines()
     for need in needs:
         if (room := need.room_on(nodes)) < need.num_workers:

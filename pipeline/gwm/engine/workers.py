@@ -1,7 +1,7 @@
-"""Ray's workers: they get the units of each stage, and survive GPUs that fail while a command runs.
+"""Runs stages on Ray's workers, which survive GPUs that fail while a command runs.
 
-An error of a GPU may last as long as the process. So the worker's process ends, and Ray starts a new one, which begins
-with the same unit (`DeviceWorker`). Where a new process fails too, the unit is postponed, and a later round gives it to
+A GPU error may persist for the life of a process. So the worker's process ends, and Ray starts a new one, which retries
+the same unit (`DeviceWorker`). If the new process fails too, the unit is postponed, and a later round gives it to
 other workers (`executor.with_retries`).
 """
 
@@ -39,26 +39,26 @@ Row = dict[str, Any]
 """A row of a Ray dataset: units that one worker does, one after another."""
 
 MAX_BLOCKS = 1024
-"""Of more units than this, some go to the same worker."""
+"""The most Ray blocks for a list of units. In a longer list, several units share a block, and so a worker."""
 SHARE_OF_OTHER_STAGES = 1 / 8
 """Share of a cluster's CPUs left to the other stages, where a stage's workers compute on CPUs and fill it."""
 WORKER_BYTES = 2 * 2**30
-"""Memory counted for such a worker."""
+"""The memory that is assumed for each CPU worker with a network, when a pool is sized to fill the cluster."""
 
 MAX_NEW_PROCESSES = 10
-"""For the faults of one worker's device; beyond MAX_WORKER_RESTARTS, Ray would end the job."""
+"""How often a worker restarts itself after device faults. Beyond MAX_WORKER_RESTARTS, Ray would end the job."""
 NEW_PROCESS_AFTER_S = 3 * 3600.0
-"""How old a process must be for another one beyond these: so the restarts that are left last for eleven days."""
+"""Beyond MAX_NEW_PROCESSES, only a process of this age restarts, so the remaining restarts last for eleven days."""
 LONGEST_WAIT_S = 60.0
 HEAD_START_S = 30.0
 SECONDS_TO_END = 60.0
-"""For Ray to end a process; it takes a moment."""
+"""How long a worker waits for Ray to kill its process, which is not immediate."""
 
 
 def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
-    """What the last stage makes of the units, each stage at its place; `faulty_devices` failed in earlier rounds."""
+    """Runs the placed stages on Ray, and yields the last one's results. `faulty_devices` failed in earlier rounds."""
     stages, relay = fitted_to_machine([*stages]), ProgressRelay()
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
@@ -103,14 +103,14 @@ def _without_iteration_metrics() -> Iterator[None]:
 
 
 def split_page(row: Row) -> list[Row]:
-    """A row for each unit of a page."""
+    """Splits a row that holds a page of units into one row for each unit."""
     return [_row(unit, row) for unit in pickle.loads(row["units"])]  # noqa: S301
 
 
 def _saying_what_is_missing(
     stages: Sequence[tuple[Stage[Any, Any], Place]], relay: ProgressRelay
 ) -> AbstractContextManager[Event]:
-    """Until the first result, says which stage the cluster has no room for."""
+    """Returns a context that logs which stage the cluster has no room for, until the first result."""
 
     def needs() -> list[Need]:
         has_worker = relay.has_worker()
@@ -130,7 +130,7 @@ def _on_ray(
     faulty_devices: Mapping[str, int],
     relay: ProgressRelay,
 ) -> ray.data.Dataset:
-    """The stage as an operator, which Ray calls by the stage's name, and so its processes and errors."""
+    """Adds the stage to the dataset as an operator, named so that Ray's processes and errors show the stage's name."""
     if stage.has_network and isinstance(place, StagePlacement):
         pool = actor_pool(place, is_shared=not faulty_devices)
         return dataset.map(
@@ -170,12 +170,12 @@ def tasks(place: TaskPlacement | WorkerPlacement) -> dict[str, Any]:
 
 
 def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, Any]:
-    """Keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
+    """Returns the keyword arguments of Dataset.map for a stage that holds a model: a pool of workers.
 
     A pool of no stated size has a worker for each GPU share, or for each `num_cpus` of the cluster, and grows
     with the cluster. On CPUs the workers reserve a little less than they use: an eighth of the CPUs, and at least one,
-    stays for the other stages, which mostly wait. Unless it `is_shared`, a GPU has one worker: what a device has failed
-    at may have lacked memory.
+    stays for the other stages, which mostly wait. Unless `is_shared`, each GPU has only one worker, because an earlier
+    device fault may have been a lack of memory.
     """
     place = place if is_shared else _alone_on_gpus(place)
     num_actors, num_cpus = place.num_actors, cpus_of(place)
@@ -188,7 +188,7 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
-    """The same GPUs with one worker each, where several share one."""
+    """Returns the placement with one worker on each GPU, if several workers would share one."""
     share = place.num_gpus or 0
     if not 0 < share < 1:
         return place
@@ -197,13 +197,13 @@ def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
 
 
 def _filled(place: StagePlacement) -> tuple[int, float]:
-    """Workers that fill the cluster, and the CPUs that each reserves."""
+    """Returns the number of workers that fill the cluster, and the CPUs that each reserves."""
     cluster: dict[str, float] = ray.cluster_resources()  # type: ignore[no-untyped-call]
     if place.num_gpus:
         return max(1, int(cluster.get("GPU", 0.0) / place.num_gpus)), cpus_of(place)
     num_cpus = cluster.get("CPU", 0.0)
     if not num_cpus:
-        return 1, cpus_of(place)  # machines come with the work
+        return 1, cpus_of(place)  # the cluster may autoscale
     room = min(num_cpus / torch_threads(place), cluster.get("memory", 0.0) / WORKER_BYTES)
     num_actors = max(1, int(room))
     free = max(0.0, num_cpus - max(1.0, num_cpus * SHARE_OF_OTHER_STAGES))
@@ -213,12 +213,11 @@ def _filled(place: StagePlacement) -> tuple[int, float]:
 class DeviceWorker:
     """A worker of a stage with a network, which survives the faults of its device.
 
-    Between units that its device fails at it waits for a while that doubles each time: healthy workers get most of the
-    units.
+    After each consecutive fault it waits twice as long before its next unit, so that healthy workers get most units.
     """
 
     head_start_s: ClassVar[float] = HEAD_START_S
-    """What other workers have in a new round, where this one's device has failed in an earlier one."""
+    """How long this worker delays its start in a new round if its device failed in an earlier one."""
     longest_wait_s: ClassVar[float] = LONGEST_WAIT_S
 
     def __init__(
@@ -232,7 +231,7 @@ class DeviceWorker:
         self._stage, self._resources, self._pool = stage, (device, num_threads), pool
         self._began_s, self._num_starts = time.monotonic(), num_restarts()
         self._num_faults = self._num_starts
-        """Faults in a row, also of the processes before this one."""
+        """The number of consecutive device faults, including those of this worker's earlier processes."""
         self._is_loaded = self._is_proven = self._is_spent = False
         """Whether this process holds its network, has done a unit, and has postponed one since."""
         if not self._num_starts and (num_rounds := faulty.get(device_id())):
@@ -244,7 +243,7 @@ class DeviceWorker:
                 raise  # else the first unit tries again
 
     def do(self, unit: object) -> object:
-        """What the stage makes of a unit; `Postponed` where the device fails."""
+        """Returns the stage's result for a unit, or `Postponed` if the device fails."""
         if isinstance(unit, Ended):
             return unit
         if self._is_spent:
@@ -270,7 +269,7 @@ class DeviceWorker:
             self._is_loaded = True
 
     def _start_anew(self) -> None:
-        """Ends this process, so that Ray starts another one for the same unit; not if that was in vain too often."""
+        """Kills this process, so that Ray retries the unit in a new one, unless it was restarted too often already."""
         if self._num_starts < MAX_NEW_PROCESSES or time.monotonic() - self._began_s > NEW_PROCESS_AFTER_S:
             ray.kill(ray.get_runtime_context().current_actor, no_restart=False)
             time.sleep(SECONDS_TO_END)
@@ -292,19 +291,19 @@ class DeviceWorker:
 
 
 def device_id() -> str:
-    """This worker's GPU and its node of the cluster: two nodes may have one name."""
+    """Returns a unique ID of this worker's GPU. It uses Ray's node ID, because two nodes may share a host name."""
     context = ray.get_runtime_context()
     return f"{context.get_node_id()} {context.get_accelerator_ids().get('GPU', [])}"
 
 
 def device_name() -> str:
-    """This worker's GPU and machine, for people."""
+    """Returns a readable name of this worker's GPU and machine, for messages."""
     gpus = ray.get_runtime_context().get_accelerator_ids().get("GPU", [])
     return f"GPU {' and '.join(gpus)} of {socket.gethostname()}" if gpus else socket.gethostname()
 
 
 class _NetworkWorker(DeviceWorker):
-    """A worker of a pool: one unit after another. Each unit carries back how long the worker had waited for it."""
+    """A pool's worker, which processes one unit at a time, and records in each how long it had waited for it."""
 
     def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
         relay.announce_worker()
@@ -324,7 +323,7 @@ class _NetworkWorker(DeviceWorker):
 
 
 def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
-    """The row of what a stage has made of the row `before`."""
+    """Packs a stage's result into a row, which keeps the feed position of the input row `before`."""
     before = before or {}
     return {
         "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),

@@ -1,4 +1,4 @@
-"""How much work a job has left, which decides whether starting Ray is worth its time."""
+"""Estimates how much work a job has left, which decides whether starting Ray is worth its time."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -17,13 +17,13 @@ from gwm.resume.to_do import MOST_KEPT, USUAL_PHOTOGRAPH_BYTES, JobInputs
 from gwm.resume.units import Input
 
 FEW_PHOTOGRAPHS = 512
-"""One process does so many on all its cores before Ray's workers have caught up: these take 20 s to start."""
+"""Up to this many images, one process on all cores finishes before Ray's workers, which take 20 s to start."""
 FEW_VIDEO_BYTES = 8 * 2**20
-"""The same of videos, all together: clips of some seconds. With fewer than FEW_CORES and no GPU, it is so many times
-as much: there one process keeps the cores nearly as busy as Ray does."""
+"""Up to this total size of videos (clips of some seconds), one process is faster than Ray. Without a GPU, the limit
+is multiplied by FEW_CORES / cores: on few cores, one process keeps them nearly as busy as Ray does."""
 FEW_CORES = 8
 FEWEST_CORES_FOR_VIDEOS = 3
-"""With fewer and no GPU, Ray's workers never catch up on videos: on two, they have 3/4 of the speed of one process."""
+"""With fewer cores and no GPU, Ray never pays off for videos: on two cores, it has 3/4 of the speed of one process."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,10 +31,10 @@ class Workload:
     """How much a job has to do, by which `gwm.engine.run.uses_ray` decides where it runs."""
 
     is_small: Callable[[], bool] = lambda: False
-    """Whether one process is done before Ray's workers would be. It may list inputs, so a cluster never asks."""
+    """Whether one process would finish before Ray's workers. It may list inputs, so it is not called on a cluster."""
     training_workers: int = 0
     is_small_but_for_videos: Callable[[], bool] = lambda: False
-    """Whether it would be small if its videos were short."""
+    """Whether the workload would be small if its videos were short."""
 
     def suits_one_process(self) -> bool:
         """Whether Ray's workers would be slower on this machine."""
@@ -43,7 +43,7 @@ class Workload:
 
     @staticmethod
     def of(sources: Iterable[Source]) -> "Workload":
-        """That of these photographs and videos."""
+        """Returns the workload of these images and videos."""
         return Workload(
             is_small=cache(lambda: are_few(sources)),
             is_small_but_for_videos=cache(lambda: _are_few_but_for_videos(sources)),
@@ -51,12 +51,12 @@ class Workload:
 
     @staticmethod
     def of_images(count: int) -> "Workload":
-        """That of so many photographs or frames."""
+        """Returns the workload of `count` images or frames."""
         return Workload(is_small=lambda: count <= FEW_PHOTOGRAPHS)
 
     @staticmethod
     def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
-        """That of the inputs which the job's output, begun or not, does not hold yet."""
+        """Returns the workload of the inputs that the job's output, new or existing, does not hold yet."""
 
         def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
             if job.config.retry_quarantined:
@@ -75,7 +75,7 @@ class Workload:
 
 
 def are_few(sources: Iterable[Source]) -> bool:
-    """Whether one process does all of these sooner than Ray's workers."""
+    """Whether one process would finish these inputs sooner than Ray's workers."""
     photographs = num_bytes = 0
     most_bytes = FEW_VIDEO_BYTES * (1 if has_driver() else max(1, FEW_CORES // max(2, joblib.cpu_count())))
     for source in sources:

@@ -1,4 +1,4 @@
-"""The paths in a config, which workers in other folders need as absolute ones."""
+"""Makes the paths in a config absolute, because workers have other working directories."""
 
 import dataclasses
 from pathlib import Path
@@ -9,23 +9,23 @@ from gwm.io.storage import absolute
 T = TypeVar("T")
 
 PLACES = ("output", "flow", "model", "initial_model", "files", "images", "videos", "examples", "validation")
-"""Values of configurations that are paths, or patterns of some."""
+"""The options whose values are paths or glob patterns."""
 
 
 def listed_places(value: str) -> list[str]:
-    """The places of an option that is written as a list, `[a, b]`; else the one that it names."""
+    """Returns the paths of an option that is written as a list, `[a, b]`, or else its single path."""
     is_list = value.startswith("[") and value.endswith("]") and "," in value
     return [each.strip() for each in value[1:-1].split(",") if each.strip()] if is_list else [value]
 
 
 def absolute_weights(weights: str) -> str:
-    """The path of weights made absolute, if they are a local file; a word or a URL as it is."""
+    """Returns the absolute path of weights that are a local file; a keyword or a URL is returned unchanged."""
     is_file = weights not in ("pretrained", "none") and Path(weights).exists()
     return absolute(weights) if is_file else weights
 
 
 def with_absolute_paths(config: T) -> T:
-    """The configuration, with all its sections, with local paths made absolute: workers have folders of their own."""
+    """Returns the config with the local paths in all its sections made absolute."""
     section: Any = config
     changed: dict[str, Any] = {}
     for field in dataclasses.fields(section):

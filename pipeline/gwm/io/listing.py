@@ -19,7 +19,7 @@ R = TypeVar("R")
 
 LISTERS = 16
 PREFIXES_AT_ONCE, PAGES_AHEAD = 6, 16
-"""So many threads each list at most so many pages of 1,000 keys ahead. More would only wait for the parser."""
+"""How many S3 prefixes are listed at once, and how many pages of 1,000 keys ahead. More would wait for the parser."""
 
 
 class File(NamedTuple):
@@ -28,7 +28,7 @@ class File(NamedTuple):
     url: str
     size_bytes: int
     version: str = ""
-    """Changes whenever the file is written: its MD5 in hex where the storage gives that, else an ETag or its times."""
+    """A stamp that changes on every write: the file's MD5 in hex if the storage has it, else an ETag or its times."""
 
 
 def in_order(function: Callable[[T], R], items: Iterable[T], num_threads: int = LISTERS) -> Iterator[R]:
@@ -46,10 +46,10 @@ def in_order(function: Callable[[T], R], items: Iterable[T], num_threads: int = 
 
 
 def on_disk(folder: Path, *, is_deep: bool, above: frozenset[str] = frozenset()) -> Iterator[File]:
-    """Files of a folder in the order of an object store, where `b-1` comes before `b/1`.
+    """Yields a local folder's files in the order of an object store, where `b-1` comes before `b/1`.
 
-    Symbolic links are followed, but not back into a folder that the walk is in. A link that leads nowhere is listed,
-    so that its reader says what is missing.
+    Symbolic links are followed, but not back into a folder that the walk is in. A broken link is listed, so that its
+    reader reports what is missing.
     """
     real = os.path.realpath(folder)
     if real in above or not folder.is_dir():
@@ -71,7 +71,7 @@ def on_disk(folder: Path, *, is_deep: bool, above: frozenset[str] = frozenset())
 
 
 def version_on_disk(found: os.stat_result) -> str:
-    """The `version` of a local file. Some tools put the modification time back, but none the status time."""
+    """Returns a local file's version stamp: its mtime, which some tools reset, and its ctime, which none does."""
     return f"{found.st_mtime_ns} {found.st_ctime_ns}"
 
 
@@ -82,13 +82,13 @@ def _is_folder(entry: os.DirEntry[str]) -> bool:
 
 
 class S3Listing:
-    """The keys of one bucket; `request` makes one call of ListObjectsV2 with the given arguments."""
+    """Lists the keys of one S3 bucket. `request` makes one call of ListObjectsV2 with the given arguments."""
 
     def __init__(self, bucket: str, request: Callable[..., Mapping[str, Any]]) -> None:
         self._bucket, self._request = bucket, request
 
     def files(self, prefix: str, *, is_deep: bool) -> Iterator[File]:
-        """The objects whose keys begin with `prefix`; by threads, if one subfolder fills the first page."""
+        """Yields the objects whose keys begin with `prefix`. Uses threads if one subfolder fills the first page."""
         pages = self._pages(prefix, is_deep=is_deep)
         first = next(pages)
         keys = [entry["Key"] for entry in first.get("Contents", ())] or [prefix]
@@ -102,7 +102,7 @@ class S3Listing:
             yield from (file for file in found if file.url[len(self._bucket) + 1 :] not in done)
 
     def _level(self, prefix: str, depth: int) -> Iterator[str | list[File]]:
-        """The prefixes that lie `depth` folders below another, and between them the files that lie above these."""
+        """Yields the prefixes that lie `depth` folders below `prefix`, and between them the files at higher levels."""
         if not depth:
             yield prefix
             return
@@ -115,7 +115,7 @@ class S3Listing:
             yield [*files]
 
     def _begun(self, found: str | list[File]) -> Iterable[File]:
-        """The files below a prefix, of which the first pages are fetched now."""
+        """Returns the files below a prefix, with the first pages prefetched. A list of files is returned unchanged."""
         if isinstance(found, list):
             return found
         pages = self._pages(found, is_deep=True)
@@ -138,11 +138,11 @@ class S3Listing:
 
 
 Details = Mapping[str, Any]
-"""What fsspec says of a file or a folder."""
+"""The metadata that fsspec returns for a file or a folder."""
 
 
 def by_folder(folder: str, list_one: Callable[[str], Iterable[Details]], *, is_deep: bool) -> Iterator[File]:
-    """Files of a bucket, a folder at a time: the clients of GCS and Azure answer a deep listing only as a whole."""
+    """Yields a bucket's files folder by folder, because the GCS and Azure clients cannot stream a recursive listing."""
 
     def children(path: str) -> list[Details]:
         inside = (each for each in list_one(path) if each["name"].rstrip("/").startswith(f"{path}/"))
@@ -161,7 +161,7 @@ def by_folder(folder: str, list_one: Callable[[str], Iterable[Details]], *, is_d
 
 
 def described(name: str, details: Details) -> File:
-    """The file that fsspec's details describe."""
+    """Converts fsspec's metadata of a file into a `File`."""
     md5 = base64.b64decode(details["md5Hash"]) if details.get("md5Hash") else None
     md5 = md5 or (details.get("content_settings") or {}).get("content_md5")
     others = (details.get(key) for key in ("ETag", "etag", "blob_id", "mtime", "last_modified", "created"))

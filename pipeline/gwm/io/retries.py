@@ -1,10 +1,8 @@
-"""Retries of requests to storage; the only place where storage is retried.
+"""Retries requests to storage; no other module does.
 
-Waits are random, and their upper bound doubles. An operation may have been done although its answer was lost, so it
-must be one that can be done twice.
-
-tenacity would save no code here: which errors pass, the short first contact and the message once a minute would still
-be needed.
+Waits are random, and their upper bound doubles. Operations must be idempotent, because a response may get lost.
+tenacity would save no code here: the classification of errors, the short timeout for a first contact and the warning
+once a minute would still be needed.
 """
 
 import itertools
@@ -21,7 +19,7 @@ from gwm.io.storage_errors import server_code, server_status
 T = TypeVar("T")
 
 GIVE_UP_AFTER_S = 180.0
-"""How long a server that has answered before may be out."""
+"""How long requests are retried if their server has answered before."""
 FIRST_CONTACT_S = 5.0
 """How long a server that never answered is tried: its address may be wrong."""
 FIRST_DELAY_S = 0.2
@@ -59,19 +57,19 @@ TRANSIENT_TYPES = frozenset(
 PERMANENT_TYPES = frozenset({"CertificateError", "ClientSSLError", "OfflineModeIsEnabled", "SSLError"})
 
 ANSWERED_VARIABLE = "_GWM_ANSWERED"
-"""Tells a decoding process which servers its command has reached."""
+"""The environment variable that tells a decoding subprocess which servers have answered its parent."""
 _answered = {*os.environ.get(ANSWERED_VARIABLE, "").split()}
 """Servers that have answered."""
 _last_said = -float("inf")
 
 
 def answered() -> str:
-    """The value of ANSWERED_VARIABLE."""
+    """Returns the servers that have answered so far, as a value for ANSWERED_VARIABLE."""
     return " ".join(sorted(_answered))
 
 
 def retried(server: str, operation: Callable[[], T], *, at_most_s: float = math.inf) -> T:
-    """The operation's result, after as many attempts as may help; raises the last one's error."""
+    """Returns the operation's result, retrying transient errors. Raises the last error if it gives up."""
     began_s = time.monotonic()
     for attempt in itertools.count():
         try:
@@ -89,7 +87,7 @@ def retried(server: str, operation: Callable[[], T], *, at_most_s: float = math.
 
 
 def seconds_to_wait(server: str, error: Exception, attempt: int, waited_s: float) -> float | None:
-    """Time until the next attempt; None where another one is useless, or the server is out too long."""
+    """Returns the delay before the next attempt, or None if the error is permanent or the server is down too long."""
     if server_status(error):
         _answered.add(server)
     # Ray sets this name for its workers. The command that started them has reached the server already.
@@ -113,7 +111,7 @@ def is_transient(error: BaseException) -> bool:
 
 
 def _say_waiting(server: str, error: Exception) -> None:
-    """Says once a minute why nothing moves."""
+    """Warns, at most once a minute, that a server is unavailable and requests are being retried."""
     global _last_said
     if time.monotonic() - _last_said > 60:
         _last_said = time.monotonic()

@@ -1,7 +1,7 @@
-"""s3fs with our retries (pipeline/gwm/io/retries.py) of each request, whoever makes it.
+"""An s3fs file system that applies gwm's retries (`retries.py`) to every request, whoever makes it.
 
-botocore asks after each answer, by its event `needs-retry`, when to send the request again. A body comes after that:
-where one breaks off, io/storage.py reads it again.
+After each response, botocore's event `needs-retry` asks when to send the request again. The body is streamed after
+that, so if it breaks off, `storage.py` reads it again.
 """
 
 import time
@@ -30,12 +30,12 @@ OPTIONS: dict[str, Any] = {
 
 
 class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
-    """The file system of s3:// for this process and thread."""
+    """The s3:// file system with gwm's retries. Each process and thread has its own instance."""
 
     retries = 1  # tries of s3fs itself
 
     async def set_session(self, *given: Any, **named: Any) -> Any:
-        """The client of botocore, for which s3fs asks before each request."""
+        """Returns the botocore client with gwm's retry and parsing hooks. s3fs calls this before each request."""
         client = await super().set_session(*given, **named)
         client.meta.events.register("needs-retry.s3", _delay_s, unique_id="gwm")
         # With the star, this comes before botocore's search for an error, which would parse the whole page again.
@@ -43,11 +43,11 @@ class PatientS3(s3fs.S3FileSystem):  # type: ignore[misc]
         return client
 
     def mkdir(self, path: str, **_: Any) -> None:
-        """Nothing: a bucket has no folders, and s3fs would make a bucket that is missing."""
+        """Does nothing: a bucket has no folders, and s3fs would create a missing bucket."""
 
 
 def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[str, Any], **_: Any) -> None:
-    """Takes the objects out of a page of keys, and leaves the rest to botocore, whose parser is ten times as slow."""
+    """Parses the objects in a ListObjectsV2 page, and leaves the rest to botocore's ten times slower parser."""
     try:
         page = ElementTree.fromstring(response_dict["body"])  # noqa: S314  as botocore does
     except ElementTree.ParseError:
@@ -70,7 +70,7 @@ def _parse_keys(response_dict: dict[str, Any], customized_response_dict: dict[st
 def _delay_s(
     response: Any, caught_exception: Any, attempts: int, endpoint: Any, request_dict: Any, **_: Any
 ) -> float | None:
-    """Seconds until a request is sent again; None where its answer stands."""
+    """Returns the seconds until botocore should send a request again, or None if it should not retry."""
     error = caught_exception or ClientError(response[1], "request")
     if server_code(error) == "NoSuchUpload":  # the whole upload begins anew
         return None

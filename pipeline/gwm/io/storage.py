@@ -1,4 +1,4 @@
-"""Files and objects behind URLs; the only module that opens a file system.
+"""Reads, writes and lists files and objects by URL; the only module that opens a file system.
 
 A URL is a plain path, `file://`, `s3://`, `gs://`, `hf://` or whatever else fsspec knows. S3 credentials,
 region and endpoint come from the environment (`AWS_ENDPOINT_URL`, `AWS_PROFILE`, ...), as in every S3 client.
@@ -39,17 +39,17 @@ from gwm.io.storage_errors import explained, server_status
 T = TypeVar("T")
 
 TEMPORARY_PREFIX = ".gwm-"
-"""Names of files that are still being written begin so; listings leave them out."""
+"""The name prefix of files that are still being written. Listings leave them out."""
 EMPTY_FOR_S = 5.0
-"""A file that is being created on a disk without hard links may be empty for so long."""
+"""How long a file that is being created on a disk without hard links may stay empty."""
 DELETED_AT_ONCE = 16
 S3, GCS, AZURE = ("s3", "s3a"), ("gs", "gcs"), ("az", "abfs", "abfss")
 WEB, WEB_PATIENCE_S = ("http", "https"), 10.0
-"""A web server may be silent or out for so long: a list names many, and some are dead."""
+"""The web protocols, and how long a web server may be unresponsive: briefly, as lists often name dead servers."""
 
 
 def open_filesystem(url: str) -> tuple[fsspec.AbstractFileSystem, str]:
-    """The file system of a URL and the path inside it; fsspec keeps one for each process and thread."""
+    """Returns a URL's file system and the path inside it. fsspec caches one for each process and thread."""
     (protocol, rest), (mark, own) = split_protocol(url), split_mark(url)
     if mark == REFUSED:
         raise BadUrlError(
@@ -90,10 +90,7 @@ def _filesystem(protocol: str, mark: str) -> fsspec.AbstractFileSystem:
 
 
 def _ask(url: str, operation: Callable[[Any, str], T]) -> T:
-    """What an operation on a file system and a path returns, tried again where that helps.
-
-    It must be one that can be done twice. Errors that a user can act on are GwmErrors.
-    """
+    """Runs an idempotent `operation(filesystem, path)` with retries. Raises GwmError for errors a user can act on."""
     filesystem, path = open_filesystem(url)
     with explained(url):
         return _retried(url, partial(operation, filesystem, path))
@@ -113,19 +110,19 @@ def is_local(url: str) -> bool:
 
 
 def absolute(url: str) -> str:
-    """The URL without a trailing slash; a local path becomes absolute, so that every worker means the same file."""
+    """Returns the URL without a trailing slash. A local path is made absolute, so all workers find the same file."""
     if is_local(url):
         return os.path.normpath(open_filesystem(url)[1]).replace(os.sep, "/")
     return url.rstrip("/")
 
 
 def join(url: str, *parts: str) -> str:
-    """A URL below another."""
+    """Joins path components to a URL with slashes."""
     return "/".join([url.rstrip("/"), *(part.strip("/") for part in parts)])
 
 
 def relative(url: str, root: str) -> str:
-    """A URL's path below `root`; ValueError where it is not below."""
+    """Returns a URL's path relative to `root`. Raises ValueError if it is not below `root`."""
     base, path = absolute(root).rstrip("/") + "/", absolute(url)
     if not path.startswith(base):
         raise ValueError(f"{path} is not below {base}")
@@ -133,7 +130,7 @@ def relative(url: str, root: str) -> str:
 
 
 def path_from(url: str, root: str) -> str:
-    """The path that leads from a folder to a URL, as `../more/photo.jpg`; GwmError where none does."""
+    """Returns the relative path from `root` to a URL, such as `../a.jpg`. Raises GwmError if their protocols differ."""
     (protocol, path), (other, start) = split_protocol(absolute(url)), split_protocol(absolute(root))
     if protocol != other:
         raise GwmError(
@@ -143,13 +140,13 @@ def path_from(url: str, root: str) -> str:
 
 
 def follow(root: str, path: str) -> str:
-    """The URL to which a path of `path_from` leads."""
+    """Resolves a relative path against `root`, and returns the URL; the inverse of `path_from`."""
     protocol, start = split_protocol(root)
     return f"{protocol}://" * bool(protocol) + str(posixpath.normpath(posixpath.join(start, path)))
 
 
 def _forget_listings(filesystem: Any) -> None:
-    """The Hugging Face hub's client keeps them whatever it is told, and others add files."""
+    """Clears the Hugging Face client's listing cache, which cannot be disabled and would hide newly added files."""
     if filesystem.protocol == "hf":
         filesystem.invalidate_cache()
 
@@ -178,7 +175,7 @@ def size_bytes(url: str) -> int:
 
 
 def details(url: str) -> File:
-    """What a listing would say of one file."""
+    """Returns one file's size and version stamp, as a listing would report them."""
     if is_local(url):
         with explained(url):
             found = Path(absolute(url)).stat()
@@ -189,7 +186,7 @@ def details(url: str) -> File:
 
 
 def list_files(url: str) -> Iterator[str]:
-    """`list_file_sizes` without the sizes."""
+    """Yields the full URLs of all files below a folder or prefix, sorted."""
     for path, _ in list_file_sizes(url):
         yield path
 
@@ -200,13 +197,13 @@ def list_folder(url: str) -> list[str]:
 
 
 def list_file_sizes(url: str, *, is_deep: bool = True) -> Iterator[tuple[str, int]]:
-    """`list_details` as pairs of URL and size in bytes."""
+    """Yields the full URL and the size in bytes of each file below a folder or prefix, sorted."""
     for file in list_details(url, is_deep=is_deep):
         yield file.url, file.size_bytes
 
 
 def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> Iterator[File]:
-    """All files below a folder or prefix, with full URLs; none where it is missing.
+    """Yields all files below a folder or prefix, with full URLs; none if it is missing.
 
     They are sorted by their URLs, and the first ones come before the listing is complete. Files whose paths below the
     folder do not begin with `begins_with` may be left out.
@@ -242,14 +239,14 @@ def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
 
 
 def existing(urls: Iterable[str]) -> set[str]:
-    """Those of these files that are there; a bucket is asked for several at a time."""
+    """Returns the URLs whose files exist. Remote files are checked several at a time."""
     urls = [*urls]
     answers = map(exists, urls) if all(map(is_local, urls)) else listing.in_order(exists, urls)
     return {*compress(urls, answers)}
 
 
 def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
-    """Files below a folder of this disk that a writer began that long ago and never finished; none in a bucket."""
+    """Yields the unfinished temporary files below a local folder that are at least this old; none for a bucket."""
     if is_local(url):
         for path in Path(absolute(url)).rglob(f"{TEMPORARY_PREFIX}*"):
             if path.is_file() and time.time() - path.stat().st_mtime > older_than_s:
@@ -258,12 +255,12 @@ def list_temporary_files(url: str, *, older_than_s: float) -> Iterator[str]:
 
 @cache
 def glob_matcher(pattern: str) -> Callable[[str], object]:
-    """Whether a path below some folder matches a pattern with `*`, `?`, `[...]` and `**`."""
+    """Returns a function that tests a relative path against a glob pattern with `*`, `?`, `[...]` and `**`."""
     return re.compile(glob_translate(pattern)).fullmatch
 
 
 def read_bytes(url: str, start: int | None = None, end: int | None = None) -> bytes:
-    """A file, or as many of its bytes [start, end) as it has."""
+    """Returns a file's content, or as many of its bytes [start, end) as it has."""
     try:
         return bytes(_ask(url, lambda filesystem, path: filesystem.cat_file(path, start=start, end=end)))
     except Exception as error:
@@ -273,7 +270,7 @@ def read_bytes(url: str, start: int | None = None, end: int | None = None) -> by
 
 
 def read_if_present(url: str) -> bytes | None:
-    """A file, or None if there is none. On S3 it takes one request, where `exists` and `read_bytes` take two."""
+    """Returns a file's content, or None if it is missing. On S3 this takes one request, not two as with `exists`."""
 
     def read(filesystem: Any, path: str) -> bytes | None:
         with contextlib.suppress(FileNotFoundError):
@@ -286,7 +283,7 @@ def read_if_present(url: str) -> bytes | None:
 
 
 def open_read(url: str) -> BinaryIO:
-    """A seekable file; an object is read in ranges, each tried again as a whole file is."""
+    """Opens a seekable file for reading. A remote object is read in ranges, each of which is retried."""
     file = _ask(url, lambda filesystem, path: filesystem.open(path, "rb"))
     if isinstance(file, AbstractBufferedFile):
         file.cache.fetcher = partial(_fetch_range, url, file.cache.fetcher)
@@ -294,7 +291,7 @@ def open_read(url: str) -> BinaryIO:
 
 
 def version_of(file: BinaryIO) -> str:
-    """What tells an open file apart from another one under its name; empty where its storage does not say."""
+    """Returns a stamp that tells an open file from other versions under its name, or "" if the storage has none."""
     if isinstance(file, AbstractBufferedFile):
         details = getattr(file, "details", {})
         return f"{file.size} {details.get('ETag') or details.get('etag') or details.get('mtime') or ''}"
@@ -305,13 +302,12 @@ def version_of(file: BinaryIO) -> str:
 
 
 def _fetch_range(url: str, fetch: Callable[[int, int], bytes], start: int, end: int) -> bytes:
-    """What an open file reads next: bytes [start, end)."""
     with explained(url):
         return _retried(url, partial(fetch, start, end))
 
 
 def write_bytes(url: str, data: bytes) -> None:
-    """Writes a file that readers see whole or not at all: one PUT, or a temporary file, fsync and rename."""
+    """Writes a file atomically: with one PUT, or with a temporary file, fsync and rename."""
     if is_local(url):
         with open_write(url) as file:
             file.write(data)
@@ -320,16 +316,13 @@ def write_bytes(url: str, data: bytes) -> None:
 
 
 def write_json(url: str, content: Any) -> None:
-    """Writes readable JSON in one piece, without the secrets that URLs may hold."""
+    """Writes indented JSON atomically, without the secrets that URLs may hold."""
     write_bytes(url, (without_secrets(json.dumps(content, indent=1)) + "\n").encode())
 
 
 @contextlib.contextmanager
 def open_write(url: str) -> Iterator[BinaryIO]:
-    """A new file, written piece by piece, that readers see at the end or, after an error, not at all.
-
-    What goes to a bucket waits on this disk.
-    """
+    """Opens a new file that appears atomically on success, and never after an error. Uploads are buffered on disk."""
     _, path = open_filesystem(url)
     if is_local(url):
         with explained(url), _new_file(path, os.replace) as file:
@@ -343,11 +336,11 @@ def open_write(url: str) -> Iterator[BinaryIO]:
 
 
 def create_bytes(url: str, data: bytes) -> bool:
-    """Writes a file unless it exists; whether it holds these bytes now: of writers that differ, exactly one wins.
+    """Writes a file unless it exists, and returns whether it now holds `data`. Of differing writers, exactly one wins.
 
-    The answer is the content, because a put whose answer was lost finds its own file in the way. Servers are asked
-    first, as some ignore the condition of a put, and replace what is there.
-    Arrow's own S3 client has no such operation; that is why buckets are opened through fsspec.
+    The content is compared because a PUT whose response was lost finds its own file on retry. Remote files are read
+    first, because some servers ignore a conditional PUT and overwrite the file.
+    Arrow's own S3 client has no conditional PUT; that is why buckets are opened through fsspec.
     """
     if not is_local(url) and (found := read_if_present(url)) is not None:
         return found == data
@@ -368,11 +361,11 @@ def create_bytes(url: str, data: bytes) -> bool:
 
 
 def _publish_once(temporary: str, path: str) -> None:
-    """Gives a whole file its name; FileExistsError where another has it.
+    """Gives a complete temporary file its final name. Raises FileExistsError if the name is taken.
 
-    Some disks have no hard links: exFAT, Google Drive in Colab, some network drives. There an empty file takes the name
-    first, which only one writer can create, and the whole one then takes its place. After a kill between the two, the
-    empty file stays, and somebody has to remove it.
+    Some disks have no hard links: exFAT, Google Drive in Colab, some network drives. There an empty file, which only
+    one writer can create, claims the name, and the complete file then replaces it. If the process is killed in between,
+    the empty file stays, and must be removed by hand.
     """
     try:
         os.link(temporary, path)
@@ -384,7 +377,7 @@ def _publish_once(temporary: str, path: str) -> None:
 
 
 def _settled_bytes(url: str) -> bytes:
-    """The content of a file that exists, once its writer has put it in the place of an empty one."""
+    """Returns an existing file's content, waiting briefly if it is still the empty placeholder of `_publish_once`."""
     patience = time.monotonic() + EMPTY_FOR_S
     while not (content := read_bytes(url)) and is_local(url) and time.monotonic() < patience:
         time.sleep(0.01)
@@ -393,7 +386,7 @@ def _settled_bytes(url: str) -> bytes:
 
 @contextlib.contextmanager
 def _new_file(path: str, publish: Callable[[str, str], None]) -> Iterator[BinaryIO]:
-    """A temporary file beside `path`. Once it is whole and on the disk, `publish` gives it its name."""
+    """Opens a temporary file beside `path`. Once it is complete and synced, `publish` gives it its final name."""
     target = Path(path)
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -433,7 +426,7 @@ def delete_folder(url: str) -> None:
 
 @contextlib.contextmanager
 def local_copy(url: str) -> Iterator[Path]:
-    """A local file with a URL's content: a local path as it is, otherwise a download removed afterwards."""
+    """Yields a local file with a URL's content: the path itself if it is local, or else a temporary download."""
     _, path = open_filesystem(url)
     if is_local(url):
         with explained(url):
@@ -447,14 +440,14 @@ def local_copy(url: str) -> Iterator[Path]:
 
 
 def download(url: str, target: Path) -> None:
-    """Copies a file from a bucket to this disk in ranges, so that a broken connection costs one of them."""
+    """Copies a remote file to this disk in ranges, so that a broken connection repeats only one range."""
     with open_read(url) as source, explained(str(target)), target.open("wb") as file:
         shutil.copyfileobj(source, file)
 
 
 @contextlib.contextmanager
 def local_weights(weights: str) -> Iterator[str]:
-    """Weights as gwm_model reads them: a name, a path or a web address as it is, an object as a local copy."""
+    """Yields weights in a form that gwm_model reads: a bucket's object as a local copy, anything else unchanged."""
     if is_local(weights) or weights.startswith(("http://", "https://")):
         yield weights
     else:
@@ -463,7 +456,7 @@ def local_weights(weights: str) -> Iterator[str]:
 
 
 def arrow_filesystem(url: str) -> tuple[pyarrow.fs.FileSystem, str]:
-    """The same file system for Arrow and Ray, and the path inside it."""
+    """Returns a URL's file system in the form that Arrow and Ray accept, and the path inside it."""
     filesystem, path = open_filesystem(url)
     if is_local(url):
         return pyarrow.fs.LocalFileSystem(), path
@@ -471,7 +464,7 @@ def arrow_filesystem(url: str) -> tuple[pyarrow.fs.FileSystem, str]:
 
 
 class _ArrowHandler(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
-    """Lets Arrow read as we do."""
+    """Makes Arrow read files through `open_read`, with its retries."""
 
     def open_input_file(self, path: str) -> pyarrow.PythonFile:
         return pyarrow.PythonFile(open_read(self.fs.unstrip_protocol(path)), mode="r")

@@ -1,4 +1,4 @@
-"""What file systems raise, as sentences a user can act on."""
+"""Converts the exceptions of file systems into error messages that a user can act on."""
 
 import contextlib
 import errno
@@ -42,7 +42,7 @@ _BY_CODE = {
 }
 
 REPLACED = "FileExpired"
-"""The type of s3fs's error for a file that is another one than when it was opened."""
+"""The name of s3fs's exception for a file that was replaced after it was opened."""
 _BY_TYPE = {
     "OfflineModeIsEnabled": "{url} is on the Hugging Face hub, and HF_HUB_OFFLINE is set: unset it, or copy the files.",
     "ConnectError": "Cannot reach the storage server of {url}: check its address and the network.",
@@ -73,14 +73,14 @@ _BY_STATUS = {
     401: "The server does not accept the credentials used for {url}: sign in again.",
     403: "Access denied to {url}.",
 }
-"""Of servers that say no more, as Google's."""
+"""Error messages by HTTP status, for servers that give no error code, such as Google's."""
 
 _OWN_CODES = frozenset({"", "403", "AccessDenied", "AllAccessDisabled", "Forbidden", "InvalidObjectState"})
-"""Those of a PermissionError that may concern one file; others say that the credentials are wrong."""
+"""The S3 codes of a PermissionError that may concern only one file. Other codes mean that the credentials are wrong."""
 _OWN_ERRNO = frozenset({errno.ELOOP, errno.EIO, errno.ENAMETOOLONG, errno.ENOTDIR, errno.EISDIR})
 
 DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS})
-"""What only the disk of this machine says."""
+"""The errno values that only this machine's disk can cause."""
 
 
 @contextlib.contextmanager
@@ -98,20 +98,19 @@ def explained(url: str) -> Iterator[None]:
 
 
 def explain(error: BaseException, url: str) -> str | None:
-    """The sentence for a storage error, or None where there is none."""
-    shown = without_secrets(url)
+    """Returns the error message for a storage error, or None if the error is not a known one."""
     template = (
         _BY_CODE.get(server_code(error))
         or _template_by_type(error)
         or _BY_STATUS.get(server_status(error) or 0)
     )
-    return None if template is None else template.format(url=shown)
+    return None if template is None else template.format(url=without_secrets(url))
 
 
 def is_about_one_file(error: BaseException | None) -> bool:
-    """Whether a file cannot be read though others may: it is missing, somebody else's or archived, or its disk is worn.
+    """Whether an error concerns only one file: it is missing, forbidden or archived, or its disk has a read error.
 
-    Wrong credentials can look the same, for a server that is asked for a file's size does not say why it refuses.
+    Wrong credentials can look the same, because a server does not say why it refuses a request for a file's size.
     """
     if isinstance(error, PermissionError):
         return server_code(error) in _OWN_CODES
@@ -125,17 +124,17 @@ def is_about_one_file(error: BaseException | None) -> bool:
 
 
 def was_replaced(error: BaseException | None) -> bool:
-    """Whether a file became another one while it was read."""
+    """Whether an error says that a file was replaced while it was read."""
     return type(error).__name__ == REPLACED
 
 
 def server_code(error: BaseException) -> str:
-    """The error code in an S3 answer, also where s3fs wrapped it; empty for anything else."""
+    """Returns the error code of an S3 response, even if s3fs wrapped it; "" for any other error."""
     return str(_answer(error).get("Error", {}).get("Code", ""))
 
 
 def server_status(error: BaseException) -> int | None:
-    """The HTTP status in a server's answer, whichever client raised the error; None where there was no answer."""
+    """Returns the HTTP status of an error, whichever client raised it, or None if the server did not respond."""
     status = _answer(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
     response = getattr(error, "response", None)
     of_client = error.status if hasattr(error, "status") else getattr(error, "code", None)

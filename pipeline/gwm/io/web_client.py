@@ -1,8 +1,8 @@
-"""gwm's client for the web, of images and of fsspec alike: which addresses it connects to, and its manners.
+"""gwm's HTTP client, for image downloads and fsspec: it blocks private addresses, and obeys proxies and Retry-After.
 
-Whether an address is private is decided where its socket is made, so that neither a redirect nor a name that resolves
-differently the second time gets past. aiohttp's `trust_env` is not used: with the proxy, it would also send the
-passwords of ~/.netrc to whatever host a list names.
+An address is checked when its socket is created, so that neither a redirect nor a name that resolves differently the
+second time gets past. aiohttp's `trust_env` is not used: besides enabling the proxy, it would send the passwords in
+~/.netrc to any host that a list names.
 """
 
 import asyncio
@@ -29,25 +29,25 @@ from gwm.common.console import ANYWHERE, PUBLIC_ONLY, split_mark, version, witho
 from gwm.common.errors import BadUrlError, GwmError, ProxyError
 
 HEADER_BYTES = 2**16
-"""The longest line of a header; policies of content are often longer than aiohttp's 8 kB."""
+"""The longest accepted header line. Content security policies often exceed aiohttp's default of 8 kB."""
 UNASKED_BYTES = 2**26
-"""The most that is read of a page, or of a server that sends more than the range that it was asked for."""
+"""The most bytes that are read of a web page, or beyond the requested range if a server sends more."""
 LONGEST_PAUSE_S = 120.0
-"""How long in all a host may ask to be left alone, and still be waited for."""
+"""The longest total Retry-After pause that gwm waits out for one host."""
 CARRY_IPV4 = (ip_network("::ffff:0:0/96"), ip_network("64:ff9b::/96"))
-"""Addresses that lead to the IPv4 address in their last 32 bits: mapped ones, and those of NAT64."""
+"""IPv6 networks whose last 32 bits lead to an IPv4 address: IPv4-mapped addresses and NAT64."""
 GLOBAL_IPV6 = ip_network("2000::/3")
 LOOK_PUBLIC = (ip_network("168.63.129.16/32"), ip_network("192.0.0.0/24"))
-"""The host of Azure's virtual machines, and a reserved block of which older Pythons know only a part."""
+"""Private networks that look public: Azure's VM host, and a reserved block that older Pythons know only in part."""
 PRIVATE_NAME = re.compile(r"([^.]*|.*\.(localhost|local|internal|svc|lan|home\.arpa))\.*", re.IGNORECASE)
 PRINTABLE = "".join(map(chr, range(0x21, 0x7F)))
 
 DEADLINE: ContextVar[asyncio.Timeout | None] = ContextVar("deadline", default=None)
-"""The time limit of a task's download, which does not run while it waits for its turn."""
+"""The timeout of the current task's download. It is paused while the task waits for its turn."""
 
 
 def is_public(address: str) -> bool:
-    """Whether an IP address is one of the internet, and not of this machine, its network or its cloud."""
+    """Whether an IP address is on the public internet, and not on this machine, its network or its cloud."""
     found = ip_address(address)
     if isinstance(found, IPv6Address):
         if any(found in network for network in CARRY_IPV4):
@@ -60,7 +60,7 @@ def is_public(address: str) -> bool:
 
 
 def whole_url(url: str) -> URL:
-    """An address in which only what no request can hold is encoded: after any other change, no signature would fit."""
+    """Parses a URL, encoding only characters that no request may hold: any other change would break its signature."""
     origin, rest = re.fullmatch(r"([^/]*/*[^/?#]*)(.*)", url, re.DOTALL).groups()  # type: ignore[union-attr]
     origin = str(URL(origin)).rstrip("/")
     rest = quote(re.sub(r"%(?![0-9a-fA-F]{2})", "%25", rest), PRINTABLE, errors="surrogateescape")
@@ -70,7 +70,7 @@ def whole_url(url: str) -> URL:
 
 
 async def without_deadline(waiting: Any) -> None:
-    """Awaits something while the task's DEADLINE stands still."""
+    """Awaits `waiting` with the current task's DEADLINE paused."""
     deadline, loop = DEADLINE.get(), asyncio.get_running_loop()
     if deadline is None or (when := deadline.when()) is None:
         await waiting
@@ -82,7 +82,7 @@ async def without_deadline(waiting: Any) -> None:
 
 
 def open_session(mark: str, **options: Any) -> aiohttp.ClientSession:
-    """A session for the addresses with this mark: PUBLIC_ONLY, ANYWHERE or none."""
+    """Opens an aiohttp session for URLs with this access mark: PUBLIC_ONLY, ANYWHERE or none."""
 
     async def begin(_session: object, _context: object, request: aiohttp.TraceRequestStartParams) -> None:
         _route.set(_Route(without_secrets(str(request.url)), mark, is_public_only=mark == PUBLIC_ONLY))
@@ -106,7 +106,7 @@ def open_session(mark: str, **options: Any) -> aiohttp.ClientSession:
 
 @dataclass(slots=True)
 class _Route:
-    """A request on its way through redirects."""
+    """The access state of one request, which is kept across its redirects."""
 
     url: str
     mark: str
@@ -115,7 +115,7 @@ class _Route:
     was_refused: bool = False
 
     def has_reached(self, *, public: bool) -> None:
-        """From a public address, the way leads to no private one."""
+        """Records a visited host. After a public one, redirects may not lead to private ones, except with ANYWHERE."""
         self.is_public_only |= public and self.mark != ANYWHERE
 
     def refusal(self) -> BadUrlError:
@@ -138,7 +138,7 @@ def _guarded_socket(target: aiohttp.AddrInfoType) -> socket.socket:
 
 class _Connector(aiohttp.TCPConnector):
     async def connect(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
-        """A connection that the request may use: one that is kept alive may have been made for another."""
+        """Returns a connection after checking its peer, as a kept-alive one may have been made for another request."""
         route = _route.get()
         route.is_proxied, route.was_refused = req.proxy is not None, False
         try:
@@ -157,7 +157,7 @@ class _Connector(aiohttp.TCPConnector):
 
 
 def proxy_for(url: URL) -> str | None:
-    """The proxy that HTTP_PROXY, HTTPS_PROXY or ALL_PROXY names, unless NO_PROXY has the host or its network."""
+    """Returns the proxy in HTTP_PROXY, HTTPS_PROXY or ALL_PROXY, or None if NO_PROXY has the host or its network."""
     proxies = getproxies()
     for network in proxies.get("no", "").split(","):
         with suppress(ValueError):
@@ -169,7 +169,7 @@ def proxy_for(url: URL) -> str | None:
 
 
 async def _through_proxy(request: aiohttp.ClientRequest, send: Any) -> Any:
-    """Sends a request through its proxy, if it has one. A proxy connects itself, so the name is judged."""
+    """Sends a request through its proxy, if any. The proxy makes the connection, so the host is checked by name."""
     url, route = request.url, _route.get()
     if not (proxy := proxy_for(url)):
         return await send(request)
@@ -196,7 +196,7 @@ async def _through_proxy(request: aiohttp.ClientRequest, send: Any) -> Any:
 
 
 async def _is_public_host(host: str) -> bool:
-    """By all its addresses; by its name where, as is usual behind a proxy, this machine cannot look it up."""
+    """Whether all of a host's addresses are public. Judges by its name if DNS fails, as is usual behind a proxy."""
     with suppress(ValueError):
         return is_public(host)
     try:
@@ -210,11 +210,11 @@ async def _is_public_host(host: str) -> bool:
 
 
 _pauses: dict[str, tuple[float, float]] = {}
-"""By host: since when it has asked this process for a pause without serving it, and until when."""
+"""For each host that has sent Retry-After: when it began refusing this process, and when the pause ends."""
 
 
 async def _with_pauses(request: aiohttp.ClientRequest, send: Any) -> Any:
-    """Sends a request when its host's Retry-After is over; whoever has made the request tries again."""
+    """Sends a request once its host's Retry-After has passed, and records a new one. Retrying is up to the caller."""
     if not re.fullmatch(r"[!-~]*", request.url.raw_path_qs):  # a redirect to a name with a space
         request.url = whole_url(str(request.url))
     host = str(request.url.host_port_subcomponent).lower()
@@ -234,7 +234,7 @@ async def _with_pauses(request: aiohttp.ClientRequest, send: Any) -> Any:
 
 
 def _pause_s(retry_after: str) -> float:
-    """The header's seconds, or those until its date, which is in UTC unless it says otherwise; 0 if it has neither."""
+    """Returns the seconds of a Retry-After header, or those until its date (by default in UTC); 0 if it is invalid."""
     with suppress(ValueError, OverflowError):
         if retry_after.strip().isdecimal():
             return float(retry_after)
@@ -243,7 +243,7 @@ def _pause_s(retry_after: str) -> float:
 
 
 class _BoundedResponse(aiohttp.ClientResponse):
-    """fsspec reads ranges and pages in one piece, also outside the sandbox, and to whatever size they unpack."""
+    """A response with a size limit: fsspec reads and decompresses ranges and pages whole, even outside the sandbox."""
 
     async def read(self) -> bytes:
         asked = re.fullmatch(r"bytes=(\d+)-(\d+)", self.request_info.headers.get("Range", ""))
@@ -266,7 +266,7 @@ class _BoundedResponse(aiohttp.ClientResponse):
 
 
 class WebFiles(HTTPFileSystem):  # type: ignore[misc]
-    """The file system of http:// and https://, for the addresses with one mark."""
+    """The fsspec file system of http:// and https://, for URLs with one access mark."""
 
     def __init__(self, mark: str, patience_s: float, **options: Any) -> None:
         async def client(**_: Any) -> aiohttp.ClientSession:
@@ -276,11 +276,11 @@ class WebFiles(HTTPFileSystem):  # type: ignore[misc]
         super().__init__(get_client=client, **options)
 
     def encode_url(self, url: str) -> URL:
-        """The address as it is sent."""
+        """Returns the URL as it is sent: encoded, and without its access mark."""
         return whole_url(split_mark(url)[1])
 
     async def _info(self, url: str, **named: Any) -> Any:
-        """To fsspec, every error means that there is no such file; a refusal and a busy server do not."""
+        """Returns a file's metadata. Re-raises refusals and busy servers, which fsspec reports as missing files."""
         try:
             return await super()._info(url, **named)
         except FileNotFoundError as error:

@@ -1,1 +1,1 @@
-"""Resumes jobs: cuts their work into units, and finds out which units earlier runs have finished."""
+"""Resumes jobs: defines units of work, finds those that earlier runs have finished, and verifies outputs."""

@@ -1,7 +1,7 @@
-"""How a frame budget (`max_frames`) is shared among videos, and which frames of a video a sampled clip has.
+"""Shares a frame budget (`max_frames`) among videos, and chooses the frames of each sampled clip.
 
-Neighbouring frames teach little that one of them does not. So a budget takes single frames, in passes that each cover
-the whole video. The first pass has `decode.spread_frames` frames, and each later one doubles what the video has, so
+Neighbouring frames are nearly redundant for training. So a budget samples single frames, in passes that each cover
+the whole video. The first pass has `decode.spread_frames` frames, and each later one doubles the video's total, so
 that a larger budget adds few shards. A pass is cut into clips of at most `decode.clip_frames` frames.
 """
 
@@ -17,7 +17,7 @@ from gwm.config import DecodeConfig
 
 Counts = npt.NDArray[np.int64]
 MAX_COUNT = 2**40
-"""No video has more frames, and no budget needs to be larger."""
+"""An upper bound on the frames of any video, and so on any useful budget."""
 
 
 def passes(num_frames: int, decode: DecodeConfig) -> Iterator[list[list[int]]]:
@@ -43,7 +43,7 @@ def _pass_sizes(first: int) -> Iterator[int]:
 
 
 class FramesOfClips:
-    """Maps a number of a long video's first clips to the frames in them, by a function that is linear in pieces."""
+    """A piecewise linear function from n to the number of frames in a long video's first n clips."""
 
     def __init__(self, decode: DecodeConfig) -> None:
         runs: list[tuple[int, int]] = []  # how many clips have how many frames
@@ -58,14 +58,14 @@ class FramesOfClips:
         self._clips, self._frames = counts.cumsum(), (counts * lengths).cumsum()
 
     def __call__(self, num_clips: npt.ArrayLike) -> npt.NDArray[np.float64]:
-        """The frames in so many clips."""
+        """Returns the number of frames in a video's first `num_clips` clips."""
         return np.asarray(np.interp(np.asarray(num_clips), self._clips, self._frames))
 
 
 def levelled(
     have: Counts, most: Counts, budget: int, frames: FramesOfClips, videos: Counts | int = 1
 ) -> Counts:
-    """Shares out a budget as further clips, to the inputs whose videos have the fewest; among equals, to the first.
+    """Returns how many more clips each input gets of a budget: those with the fewest per video first, ties in order.
 
     Args:
         have: the clips that each input has.

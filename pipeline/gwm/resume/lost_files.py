@@ -20,19 +20,19 @@ ARCHIVE_FOLDER = re.compile(f"(?:{'|'.join(map(re.escape, ARCHIVE_SUFFIXES))})/"
 
 @dataclass(frozen=True, slots=True)
 class LostFiles:
-    """Photographs whose masks a shard holds, and some of whose files are not there."""
+    """The images of one shard that have a mask, but lack some of their output files."""
 
     unit: str
     names: frozenset[int]
-    """Hashes of the photographs' names."""
+    """Hashes of the images' names."""
 
 
 class _Files:
-    """The PNGs of an output, in eight bytes each."""
+    """The set of an output's PNG files, stored as 8-byte hashes of their URLs."""
 
     def __init__(self, output: Dataset) -> None:
         self.in_archives = Counter[str]()
-        """The number of those below each folder that is named like an archive."""
+        """The number of PNG files below each folder that is named like an archive."""
         self._hashes = np.sort(np.fromiter(map(hash, self._listed(output)), np.int64))
 
     def _listed(self, output: Dataset) -> Iterator[str]:
@@ -41,16 +41,15 @@ class _Files:
             yield url
 
     def has_all(self, urls: Iterable[str]) -> bool:
-        """Whether all of these are there."""
+        """Whether the output has a PNG at each of these URLs."""
         hashes = self._hashes
         return all(each in hashes[(at := hashes.searchsorted(each)) : at + 1] for each in map(hash, urls))
 
 
 def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> Iterator[LostFiles]:
-    """The photographs that lack a file in one of the folders: somebody has deleted it, or did not want it before.
+    """Yields, by shard, the images that lack a file in one of `folders`, because it was deleted or not requested.
 
-    They are found by one listing of the output, and in the ledger. Of photographs with one stem, some may be named that
-    lack none.
+    It uses one listing of the output, and the manifest. Images that share a stem may be reported needlessly.
     """
     there, lost, archives = _Files(output), set[int](), set[str]()
     by_stem: dict[str, str] = {}
@@ -81,7 +80,7 @@ def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> It
 def _lost_of_archives(
     entries: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], there: _Files
 ) -> Iterator[LostFiles]:
-    """Only shards know the names of an archive's photographs; they are read where its folder has too few files."""
+    """Yields the lost files of images in archives. Only shards know their names, and are read if files are too few."""
     num_masks = Counter[str]()
     for entry in entries:
         num_masks[entry.source] += entry.num_rows - entry.num_errors

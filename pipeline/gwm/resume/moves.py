@@ -1,7 +1,7 @@
-"""Recognises inputs that were renamed, copied to a bucket or mounted elsewhere, so that their output can continue.
+"""Recognises inputs that were renamed, copied to a bucket or mounted elsewhere, so that their output can be resumed.
 
-Names in an output count from its `root`. If a command names inputs elsewhere, some of the output's inputs are looked up
-there. Where they are found with their sizes and checksums, the root has moved; otherwise the inputs are new ones.
+Names in an output are relative to its `root`. If a command names inputs elsewhere, a few known inputs are looked up
+there. If they are found with their sizes and checksums, the root has moved; otherwise the inputs are new ones.
 """
 
 import logging
@@ -29,11 +29,11 @@ from gwm_model.images import anchor_positions
 
 NUM_COMPARED, NUM_LISTED = 8, 64
 LEVELS = 3
-"""How many folders above a place the root is looked for, and how many of its last names it may have kept."""
+"""How many parent folders are searched for a moved root, and how many trailing path components it may have kept."""
 
 
 def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger]) -> Dataset:
-    """The output, whose record gets a new root if `spec` names its inputs in another place."""
+    """Returns the output, after recording a new root if `spec` names its inputs in another location."""
     if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
         return output
     if (folder := input_root(spec)) == output.root or not len(known := ledger()):
@@ -69,7 +69,7 @@ def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callab
 
 
 def with_inputs_nearby(output: Dataset) -> Dataset:
-    """For commands that name no inputs: the output with the root near it, if the two have moved together."""
+    """Returns the output, with a new root if it was moved together with its inputs; for commands without inputs."""
     if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
         return output
     roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
@@ -81,7 +81,7 @@ def with_inputs_nearby(output: Dataset) -> Dataset:
 
 
 def nearby(path: str, output: str) -> str:
-    """A local path that an output has recorded; if nothing is there, the place with its last names near the output."""
+    """Returns a recorded path, or if that local path is gone, one with the same last components near the output."""
     if not storage.is_local(path) or storage.exists(path):
         return path
     name = posixpath.basename(path)
@@ -91,9 +91,9 @@ def nearby(path: str, output: str) -> str:
 
 
 def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dataset | None = None) -> bool:
-    """Notes in a model's record that the images on which it was trained have moved; returns whether these are they.
+    """Updates a model's record if its training images have moved to `images`; returns whether they have.
 
-    `masks` is an output that was begun with the same images, and has followed them already.
+    `masks` is an existing output of the same images, whose record was already updated for the move.
     """
     record, now = read_record(model), without_secrets(storage.absolute(images))
     if record is None or record.kind != "model" or record.inputs in ("", now):
@@ -105,25 +105,25 @@ def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dat
 
 
 def listing_digest(sources: Iterable[Source]) -> str:
-    """Stands for the names and sizes of the first inputs."""
+    """Returns a digest of the names and sizes of the first inputs."""
     return digest({source.name: source.size_bytes for source in islice(sources, READ_AT_ONCE)})
 
 
 def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
-    """A job's values with the recorded paths of weights and flow files that have moved: units are named after them."""
+    """Returns a job's values with the recorded paths of weights and flow files that moved, which unit names use."""
     paths = (key for key in values if key.endswith((".weights", ".files")))
     moved = (key for key in paths if _has_moved(begun.text(key) or "", str(values[key])))
     return {**values, **{key: begun.values[key] for key in moved}}
 
 
 def _has_moved(before: str, now: str) -> bool:
-    """Whether a local path is gone, and another one has its last name."""
+    """Whether the local path `before` is gone, and `now` is another path with the same base name."""
     is_other = "/" in before and before != now and posixpath.basename(before) == posixpath.basename(now)
     return is_other and storage.is_local(before) and not storage.exists(before.partition("{")[0])
 
 
 def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
-    """The output with another root, below which lie the `inputs`: by default those of its first run."""
+    """Returns the output with a new root and `inputs` path. By default, the recorded inputs move with the root."""
     if inputs is None:
         inputs = output.record.inputs
         with suppress(GwmError):
@@ -136,7 +136,7 @@ def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
 
 
 def _places_near(place: str, former: str) -> Iterator[str]:
-    """A place and the folders above it, each also with the last names of a former path."""
+    """Yields candidate roots: `place` and its parents, each also joined with the last components of `former`."""
     names = [name for name in former.rpartition("://")[2].split("/") if name]
     for _ in range(LEVELS + 1):
         yield from (
@@ -160,13 +160,13 @@ def _name_of(url: str, root: str) -> str:
 
 
 def _are_same(pairs: Iterable[tuple[str, str]], known: Ledger, former_root: str) -> bool:
-    """Whether most of those inputs that are at their URLs are the ones that the ledger has under these names."""
+    """Whether most of the (name, URL) pairs whose file exists match what the manifest records for that name."""
     answers = [*in_order(lambda pair: _is_same(*pair, known, former_root), dict(pairs).items())]
     return answers.count(True) > answers.count(False)
 
 
 def _is_same(name: str, url: str, known: Ledger, former_root: str) -> bool | None:
-    """None if nothing is at the URL."""
+    """Whether the file at `url` matches the manifest's size and checksum for `name`; None if there is no file."""
     if is_web(url):
         return True
     if not _is_there(url):

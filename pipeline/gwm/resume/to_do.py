@@ -1,4 +1,4 @@
-"""What is left to do: the inputs of a job, listed once, less those that earlier runs have settled."""
+"""Finds a job's remaining work: its inputs, listed once, minus those that earlier runs finished or quarantined."""
 
 import sys
 from collections import Counter
@@ -35,27 +35,27 @@ from gwm.resume.units import Input, InputVideo, Outcome, Settled, Status
 Config = PrepareConfig | SegmentConfig
 LOOKED_UP_AT_ONCE = 4096
 MOST_KEPT = 200_000
-"""So many sources are kept in memory. A larger job keeps none, because it has to list them again anyway."""
+"""The most sources that are cached in memory. A larger job caches none, because it has to list them again anyway."""
 MOST_KEPT_ROWS = 50_000
-"""The same of lists, which are soon read again."""
+"""The most sources from an input list that are cached in memory. Such a list is quick to read again."""
 FETCHED_AHEAD = 512
-"""Web addresses that one worker takes at a time: it waits for their slow ones together."""
+"""How many web URLs one worker takes at a time, so that it waits for the slow ones concurrently."""
 ROWS_TYPED = 1000
 USUAL_PHOTOGRAPH_BYTES = 50_000
-"""In an archive that is not yet opened."""
+"""The assumed size of an image, for estimating how many an unopened archive holds."""
 ARCHIVES_COUNTED = 2
 NEAR_ENOUGH = 0.02
-"""So small a rest of the frame budget is not worth another round."""
+"""A remainder of the frame budget below this fraction is not worth another round."""
 
 
 class JobInputs:
-    """The videos and photographs that a configuration names, or those of its `part`.
+    """The videos and images that a config names, or those of its `part`.
 
-    A folder of numbered pictures stays what it was, photographs or a video, when more pictures join it.
+    When images are added to a folder of numbered images, it is still read as before: as still images or as a video.
     """
 
     def __init__(self, config: Config, urls: Sequence[str] | None = None) -> None:
-        """`urls` stand for the list that the configuration names. GwmError where a new output would have no inputs."""
+        """`urls` replace the inputs that the config names. Raises GwmError if a new output would have no inputs."""
         found = Dataset.found(config.output)
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
         self._ledger: Ledger | None = None
@@ -64,7 +64,7 @@ class JobInputs:
             self._found = found = follow_move(found, self.spec, config.decode, self.ledger)
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
-        """The kinds that inputs may have; after a whole listing, those that they have."""
+        """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
         self._kinds_seen = set[Kind]()
         self._urls, self._takes_archives = urls, found is None or found.record.has_keys
         self._kept: list[Source] = []
@@ -74,7 +74,7 @@ class JobInputs:
             next(iter(self), None)
 
     def __iter__(self) -> Iterator[Source]:
-        """All of them; GwmError where there are none."""
+        """Yields all inputs of the job's part. Raises GwmError if the config names no inputs."""
         num_given = 0
         for source in self._kept:
             num_given += 1
@@ -99,7 +99,7 @@ class JobInputs:
         self.kinds = self._kinds_seen
 
     def _listed(self) -> Iterator[Source]:
-        """The inputs of all parts."""
+        """Lists the inputs of all parts, without the cache."""
         config = self.config
         limits = self._found.record.list_options(config.decode) if self._found else config.decode
         frames = self._was_video if config.frames is None else config.frames
@@ -117,7 +117,7 @@ class JobInputs:
         )
 
     def kept_types(self) -> list[tuple[str, str]]:
-        """The types of `keep_columns` by the first rows, for a new output; GwmError if none of these has one."""
+        """Infers a new output's `keep_columns` types from the first rows. Raises GwmError if these lack a column."""
         config = self.config
         if isinstance(config, PrepareConfig) or not config.keep_columns or Dataset.found(config.output):
             return []
@@ -130,9 +130,9 @@ class JobInputs:
         return [(name, type_of(row.get(name) for row in rows)) for name in dict.fromkeys(config.keep_columns)]
 
     def clips_allowed(self, ledger: Ledger) -> dict[str, int] | None:
-        """How many more clips each video or archive gets, by name; None without a frame budget.
+        """Returns how many more clips each video or archive gets, by name, or None without a frame budget.
 
-        Those that have had the fewest come first. What a short or motionless video leaves, the next call gives away.
+        Inputs with the fewest clips come first. The next call reassigns what short or motionless videos leave unused.
         """
         config = self.config
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
@@ -160,7 +160,7 @@ class JobInputs:
 
     @property
     def output(self) -> Dataset | None:
-        """The job's output, if it was begun."""
+        """The job's existing output, or None if there is none yet."""
         return self._found
 
     def has_only_images(self, count: int) -> bool:
@@ -177,7 +177,7 @@ class JobInputs:
         return sum(1 for _ in images) == count
 
     def num_videos(self) -> int:
-        """About how many videos all parts of the job have together."""
+        """Estimates the total number of videos in all parts of the job."""
         sources = iter(self) if self.config.part is None else self._listed()
         kinds = Counter(source.kind for source in sources)
         return kinds.total() + (kinds["archive"] and kinds["archive"] * (self._videos_of_an_archive - 1))
@@ -190,30 +190,30 @@ class JobInputs:
         return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
-        """Whether a folder of pictures was taken for a video before; None where it is new."""
+        """Whether an earlier run read this folder of images as a video; None if the folder is new."""
         ledger = self.ledger()
         if ledger.knows(self._name_of(folder)):
             return True
         return False if len(ledger) and any(ledger.knows(self._name_of(each)) for each in pictures) else None
 
     def ledger(self) -> Ledger:
-        """What the output held when this was first asked."""
+        """Returns the output's manifest, which is loaded on the first call and then cached."""
         if self._ledger is None:
             self._ledger = self._found.take_up() if self._found else Ledger()
         return self._ledger
 
     def take_up(self, output: Dataset, *, retry: bool = False) -> Ledger:
-        """What the output holds now. The former `ledger` goes first, because it may take gigabytes."""
+        """Reloads and returns the output's manifest. The cached one is freed first, because it may take gigabytes."""
         self.forget_ledger(output)
         self._ledger = output.take_up(retry=retry)
         return self._ledger
 
     def forget_ledger(self, output: Dataset) -> None:
-        """Frees the `ledger` of an output that has changed."""
+        """Frees the cached manifest of an output that has changed."""
         self._found, self._ledger = output, None
 
     def _name_of(self, url: str) -> str:
-        """The name of a source; a folder of frames that is itself the root is called like it."""
+        """Returns a source's name: its path from the root, or the root's own name if the source is the root."""
         name = storage.path_from(url, self.root)
         return self.root.rsplit("/", 1)[-1] if name == "." else name
 
@@ -225,7 +225,7 @@ class JobInputs:
         return hashed % num_parts == part - 1
 
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
-        """The videos of which the dataset holds nothing yet."""
+        """Returns the videos, among the first `among_first` inputs, of which the dataset holds nothing yet."""
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
         ledger = self.ledger() if videos and dataset else Ledger()
         ledger.verify(videos)
@@ -233,7 +233,7 @@ class JobInputs:
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
     def sweep(self, dataset: Dataset) -> None:
-        """After pruning: removes side files without a video, and the ledger's lines about what has gone."""
+        """Cleans up after pruning: removes side files without a video, and the manifest's entries of removed units."""
         matches = matched_by(self.spec)
         SideFiles(dataset).sweep(dataset.table(), lambda name: matches(storage.follow(self.root, name)))
         dataset.rewrite_ledger()
@@ -241,10 +241,10 @@ class JobInputs:
     def to_do(
         self, dataset: Dataset, ledger: Ledger, *, retry: bool = False, tidy: bool = False
     ) -> Iterator[Input | Outcome]:
-        """Each video, archive and group of photographs to do, and between them counts of what is settled.
+        """Yields each video, archive and group of images to process, and between them counts of finished work.
 
-        With `retry`, photographs that have no mask are tried again. `tidy` removes what the dataset holds of inputs
-        whose files were replaced, before they are done again, and with `prune` what it holds of inputs that are gone.
+        With `retry`, images that have no mask are tried again. `tidy` removes the results of inputs whose files were
+        replaced, before they are processed again, and with `prune` also the results of inputs that no longer exist.
         """
         self._ledger = ledger
         allowed = self.clips_allowed(ledger)
@@ -260,10 +260,8 @@ class JobInputs:
             elif not known.has_photograph(before):
                 photographs.append(source)
                 if len(photographs) == group_size * (run_length if is_web(photographs[0].url) else 1):
-                    found, photographs = (
-                        Input(sources=photographs, num_chunks=len(photographs) // group_size),
-                        [],
-                    )
+                    found = Input(sources=photographs, num_chunks=len(photographs) // group_size)
+                    photographs = []
             if found is not None:
                 yield from known.flush(tidy=tidy)
                 yield found
@@ -277,21 +275,21 @@ class JobInputs:
 
 
 class _Known:
-    """What earlier runs did of the inputs, while these are listed."""
+    """Matches inputs against the manifest as they are listed, and collects counts and outdated units."""
 
     def __init__(self, dataset: Dataset, ledger: Ledger, *, retry: bool) -> None:
         self._dataset, self._ledger, self._retry = dataset, ledger, retry
         self._was_found = np.zeros(len(ledger), np.bool_)
         self._outdated: dict[str, set[int] | None] = {}
-        """As in `Dataset.remove`."""
+        """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
         self._side_files, self._outdated_videos = SideFiles(dataset), list[ShardEntry]()
         self._counted: set[int] = set()
-        """Hashes of the units of photographs that have been counted."""
+        """Hashes of the units of still images that have been counted."""
         self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
-        """Numbers for the next outcomes that count units of earlier runs."""
+        """Counts of earlier runs' units, by status, that the next `flush` yields."""
 
     def without_plain(self, sources: Iterator[Source]) -> Iterator[Source | None]:
-        """The sources less the photographs that are done and unchanged, and None after each batch of look-ups."""
+        """Yields the sources except images that are done and unchanged, and None after each batch of look-ups."""
         while some := list(islice(sources, LOOKED_UP_AT_ONCE)):
             self._ledger.verify(some)
             places = self._ledger.plain_places(
@@ -307,7 +305,7 @@ class _Known:
             yield None
 
     def as_before(self, source: Source) -> Source:
-        """A web address as earlier runs know it: under a name with its signature, or as a video without a suffix."""
+        """Returns a web source as earlier runs knew it: named with its signature, or as a video without a suffix."""
         if source.size_bytes is not None or not len(self._ledger) or not is_web(source.url):
             return source
         if public_url(source.url) != source.url and not self._ledger.knows(source.name):
@@ -317,7 +315,7 @@ class _Known:
 
     @cached_property
     def _former_names(self) -> dict[str, str]:
-        """The names that versions gave which kept a URL's query, by today's names."""
+        """Maps today's names to the names given by earlier versions, which kept a URL's query."""
         entries = self._ledger.entries
         names = [entry.input_name for entry in entries if entry.video_units]
         if not self._dataset.record.has_keys:
@@ -327,9 +325,9 @@ class _Known:
         return {name_today(name): name for name in names if "?" in name or "@" in name}
 
     def has_photograph(self, source: Source) -> bool:
-        """Whether a unit holds it as it is now. Any other that holds it is to lose it.
+        """Whether a unit holds the current version of this image. Marks the image for removal from any other unit.
 
-        A signed URL that has failed is tried again, for it may have been signed anew.
+        A signed URL that has failed is tried again, because it may have a new signature.
         """
         if not (held := self._find(source)):
             return False
@@ -342,13 +340,13 @@ class _Known:
         return has_it
 
     def _count_units(self, entries: Sequence[ShardEntry], num_errors: int = 0) -> None:
-        """Counts units of photographs, each once, however many of its photographs are still there."""
+        """Counts each unit of still images once, however many of its images still exist."""
         new = [entry for entry in entries if hash(entry.unit) not in self._counted]
         self._counted.update(hash(entry.unit) for entry in new)
         self._count(new, num_inputs=len(new), num_errors=num_errors)
 
     def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
-        """A video or an archive with its settled units; None if no others are wanted. A replaced file loses all."""
+        """Returns the remaining work of a video or archive, or None. Marks a replaced file's units for removal."""
         begun = []
         for unit in self._find(source):
             if not unit.entry.video_units:  # a stack, of which the first page was taken for a photograph
@@ -384,7 +382,7 @@ class _Known:
             hashes.add(name_hash(photograph.name))
 
     def _take_out_frames(self, folder: Source) -> None:
-        """Earlier versions took the frames of some folders for photographs, in spite of `frames=true`."""
+        """Marks a folder's frames for removal where earlier versions read them as stills despite `frames=true`."""
         with suppress(UnitError), present(folder.url):  # a stage says that it is missing
             for url in frame_urls(folder):
                 frame = Source(url=url, name=storage.path_from(url, self._dataset.root), kind="image")
@@ -398,7 +396,7 @@ class _Known:
         return held
 
     def look_for_gone(self, inputs: JobInputs, *, prune: bool) -> None:
-        """Counts the inputs that are there no more; with `prune`, what the dataset holds of them is to go."""
+        """Counts the inputs that no longer exist. With `prune`, also marks their results for removal."""
         matches = matched_by(inputs.spec)
 
         def is_named(name: str) -> bool:
@@ -417,7 +415,7 @@ class _Known:
             counted |= hashes if entry.video_units else set()
 
     def _prune(self, entry: ShardEntry, missing: set[int], is_named: Callable[[str], bool]) -> set[int]:
-        """Lets those go that the job names; only the shard itself knows the names of its photographs."""
+        """Prunes the missing inputs that the job names, and returns their hashes. Image names come from the shard."""
         names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
         gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
         if gone:
@@ -431,7 +429,7 @@ class _Known:
         return {*gone}
 
     def flush(self, *, tidy: bool) -> Iterator[Outcome]:
-        """Counts of what was settled since the last time; `tidy` removes what is outdated before."""
+        """Yields the counts gathered since the last call. With `tidy`, first removes the outdated results."""
         if tidy and self._outdated_videos:
             self._side_files.remove(self._outdated_videos)
         if tidy and self._outdated:
@@ -457,5 +455,4 @@ class _Known:
 
 
 def _status_of(entry: ShardEntry) -> Status:
-    """What a rerun says of a unit that an earlier run has settled."""
     return "skipped" if entry.is_done else "quarantined"

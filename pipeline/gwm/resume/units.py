@@ -1,7 +1,7 @@
-"""Units of work, from their planning to the ledger.
+"""The types of units of work, from their planning to their entry in the manifest.
 
-A unit is a clip of a video or a chunk of images. The stages of a job (`stage.py`) add frames, flow or masks to
-it, and write its shard. What comes back is its `Outcome`.
+A unit is a clip of a video or a chunk of images. The stages of a job (`engine/stage.py`) add frames, flow or masks to
+it, and write its shard. The driver gets back its `Outcome`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,43 +18,43 @@ from gwm.media.frames import FrameList
 from gwm.media.video import Frames
 
 Status = Literal["done", "skipped", "quarantined"]
-"""Done in this run; done by an earlier one; given up, in this run or an earlier one."""
+"""A unit's status: done in this run, skipped because an earlier run did it, or quarantined by any run."""
 Settled = Mapping[str, tuple[Status, int]]
-"""Units that earlier runs have settled: their status, and how many of their images have no mask."""
+"""Maps each unit that earlier runs finished or quarantined to its status and its number of images without a mask."""
 WAITING = "waiting"
-"""Among a unit's seconds: how long the worker with the network had been idle before it."""
+"""The key in a unit's `seconds` for how long the network's worker was idle before it got the unit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
-    """A video, an archive or a group of photographs, of which something is left to do."""
+    """A video, an archive or a group of images that still has work to do."""
 
     sources: Sequence[Source]
     settled: Settled = field(default_factory=dict)
     """Units of the video or the archive that need no work."""
     begun: Sequence[ShardEntry] = ()
-    """All its units that earlier runs wrote, also those that are to be tried again."""
+    """All units of this input that earlier runs wrote, including those that are to be retried."""
     max_units: int | None = None
-    """How many of its other units the frame budget allows."""
+    """How many more units of this input the frame budget allows."""
     num_chunks: int = 1
-    """Of photographs. Those on the web come in several at once, so that they can be fetched ahead."""
+    """The number of chunks in a group of images. Web images come in several at once, so they can be prefetched."""
     is_unchecked: bool = False
-    """Whether an earlier version may have numbered its frames otherwise."""
+    """Whether an earlier version may have numbered this input's frames differently."""
 
     @property
     def is_video(self) -> bool:
-        """Whether it is a video file, a folder of frames or an archive, whose units a worker must find out."""
+        """Whether a worker must open the input to split it into units: a video, a folder of frames or an archive."""
         return self.sources[0].kind != "image"
 
     @property
     def name(self) -> str:
-        """The video or the photographs, as people know them."""
+        """The input's name for messages: that of the video, or `first to last` for a group of images."""
         names = [source.name for source in self.sources]
         return names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"
 
 
 class InputVideo(NamedTuple):
-    """A video with its size, and the `keys` of its units: its own, or those of its archive."""
+    """A video's source with its size, and the manifest `keys` of its units: its own, or those of its archive."""
 
     source: Source
     keys: bytes
@@ -62,34 +62,34 @@ class InputVideo(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class Timed:
-    """What stages make, with the time that they took."""
+    """Base of the objects that stages produce, which record how long each stage took."""
 
     seconds: dict[str, float] = field(default_factory=dict)
-    """By the name of the stage."""
+    """The seconds spent on this object, by stage name."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Unit(Timed):
-    """What every unit of work has."""
+    """Base of all units of work: a name, a source, and the fields that the manifest records."""
 
     unit: str
-    """Its name, which is that of its shard too."""
+    """The unit's name, which is also the name of its shard."""
     source: str
-    """The video or the images that it is made of, as people know them."""
+    """A readable name of the video or the images that the unit is made of."""
     keys: bytes = b""
-    """Hashes of its photographs or its video, by which the ledger finds it again."""
+    """Hashes of the unit's images or video, by which it is looked up in the manifest."""
     video_units: int = 0
     versions: bytes = b""
-    """These two as in `ShardEntry`."""
+    """A version stamp for each of the unit's `keys`. This and `video_units` are copied to its `ShardEntry`."""
     input_units: int = 0
-    """The number of units of its input, in the first of these; 0 in the others."""
+    """In an input's first unit, the number of units of that input; 0 in the others."""
     notes: Sequence[str] = ()
-    """As in `Outcome`."""
+    """Messages for the user, which the driver prints when it gets the unit's outcome."""
     is_revised: bool = False
-    """As in the `VideoIndex` of its video."""
+    """Whether earlier versions of gwm numbered the video's frames differently (`VideoIndex.is_revised`)."""
 
     def entry(self) -> ShardEntry:
-        """Its line in the ledger while it has no shard."""
+        """Returns the unit's manifest entry, without the fields that describe a shard."""
         return ShardEntry(
             unit=self.unit,
             source=self.source,
@@ -101,64 +101,64 @@ class Unit(Timed):
 
 @dataclass(slots=True, kw_only=True)
 class Clip(Unit):
-    """A run of kept frames of a video, with the neighbours that its pairs need."""
+    """Consecutive selected frames of a video, with the neighbouring frames that their flow pairs need."""
 
     start: int
-    """The frames [start, stop) of all kept ones are the clip's own."""
+    """The clip owns the positions [start, stop) among the video's selected frames."""
     stop: int
     owned: int
-    """Position of the first own frame in the lists below."""
+    """The index of the clip's first own frame in `frame_index` and `pts_s`."""
     frame_index: Sequence[int]
-    """Numbers of the frames in the video."""
+    """The number in the video of each listed frame, neighbours included."""
     pts_s: Sequence[float]
     files: FrameList
-    """Where the frames lie."""
+    """The files from which the frames are decoded."""
     height_px: int
-    """Size at which flow is estimated."""
+    """`height_px` and `width_px` are the size at which flow is estimated."""
     width_px: int
     source_height_px: int
     source_width_px: int
     is_continued: bool = False
-    """Whether the worker that decodes it goes on with the next clip."""
+    """Whether the worker that decodes this clip continues with the next one."""
     frames: Frames | None = None
-    """uint8 [T, 3, H, W], once they are decoded."""
+    """The decoded frames as uint8 [T, 3, H, W], or None before decoding."""
     shot: npt.NDArray[np.int32] | None = None
-    """[T], as in a flow shard."""
+    """The shot number of each frame, [T], as stored in a flow shard."""
     flow: "ClipFlow | None" = None
 
     @property
     def window_start(self) -> int:
-        """Clips are decoded one by one, each a window of its own."""
+        """The position at which the clip's decoding window starts. Each clip is a window of its own."""
         return self.start
 
     @property
     def own(self) -> slice:
-        """The clip's own frames among those that it lists."""
+        """The slice of the clip's lists that holds its own frames, without their neighbours."""
         return slice(self.owned, self.owned + self.stop - self.start)
 
     @property
     def own_places(self) -> Sequence[int]:
-        """Where its own frames are in its lists."""
+        """The indices of the clip's own frames in its lists."""
         return range(self.own.start, self.own.stop)
 
 
 @dataclass(slots=True, kw_only=True)
 class SampledClip(Clip):
-    """Single frames from all over a video. Its lists also have their neighbours, and the frames for backgrounds."""
+    """A clip of single frames from all over a video. It also lists their neighbours, and frames for backgrounds."""
 
     positions: Sequence[int]
     """The position of each listed frame among the video's kept frames."""
     sampled: Sequence[int]
-    """The positions of its own frames."""
+    """The positions of the sampled frames among the video's kept frames."""
     background_positions: Sequence[int]
     background: Sequence[ContextFrame] = ()
-    """Frames from all over the video, once they are decoded."""
+    """Frames from all over the video for estimating its background; empty before decoding."""
     nearby: Sequence[Sequence[ContextFrame]] = ()
-    """For each own frame, frames shortly before and after it."""
+    """For each sampled frame, some frames from shortly before and after it."""
 
     @property
     def own_places(self) -> Sequence[int]:
-        """Where its own frames are in its lists."""
+        """The indices of the sampled frames in the clip's lists."""
         return [int(place) for place in np.searchsorted(self.positions, self.sampled)]
 
 
@@ -167,12 +167,12 @@ class ClipFlow:
     """The flow of a clip's own frames, as it is stored."""
 
     height_px: int
-    """The stored size."""
+    """`height_px` and `width_px` are the size at which the flow is stored."""
     width_px: int
     vectors: Mapping[int, npt.NDArray[np.int16]]
-    """By gap: [N, 2, H, W]."""
+    """The quantised flow of the N frames, [N, 2, H, W], for each frame gap."""
     exists: Mapping[int, npt.NDArray[np.bool_]]
-    """By gap: [N]."""
+    """For each frame gap, whether each of the N frames has flow: [N]."""
     weights_sha256: str
     precision: str
 
@@ -189,7 +189,7 @@ class WithData:
 
 
 def unit_of(item: object) -> Unit | None:
-    """The unit that an item between two stages is or wraps; None for other kinds of work."""
+    """Returns the unit that an item between two stages is or wraps, or None for other kinds of work."""
     if isinstance(item, WithData):
         return item.work_unit
     return item if isinstance(item, Unit) else None
@@ -197,51 +197,51 @@ def unit_of(item: object) -> Unit | None:
 
 @dataclass(slots=True, kw_only=True)
 class Failure:
-    """A unit that cannot be done, without its frames; the last stage puts it into quarantine."""
+    """A unit that has failed, without its frames. The last stage quarantines it."""
 
     unit: Unit
     stage: str
     reason: str
-    """One line."""
+    """Why the unit failed, in one line."""
     traceback: str
     attempts: int = 1
     is_passing: bool = False
-    """As in `UnitError`."""
+    """Whether the failure is transient, so that the unit is not quarantined and a rerun tries it again."""
     is_skipped: bool = False
-    """Whether it has only nothing to compute."""
+    """Whether the unit is valid and merely has nothing to compute, such as a clip without motion."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Outcome(Timed):
-    """What became of a unit; or a count of units and inputs that earlier runs have settled."""
+    """The result of one unit, or a count of units and inputs that earlier runs finished or quarantined."""
 
     status: Status
     source: str = ""
     reason: str = ""
     """Why the unit failed, or what is wrong with one of its images: one line, or empty."""
     entry: ShardEntry | None = None
-    """The unit's line in the ledger; none where this only counts."""
+    """The unit's manifest entry; None if this outcome is only a count, or a transient failure."""
     num_units: int = 1
     num_inputs: int = 0
     """1 for the first unit of an input, else 0: the sum counts the inputs planned so far."""
     input_units: int = 0
-    """The number of units of that input."""
+    """For the first unit of an input, the number of units of that input."""
     num_errors: int = 0
     """Images without a mask."""
     num_gone: int = 0
-    """Inputs of earlier runs that are there no more."""
+    """The number of inputs of earlier runs that no longer exist."""
     num_pairs: int = 0
     """Pairs of frames with flow."""
     num_noai: int = 0
-    """Those images without a mask whose servers have opted out."""
+    """The number of images that have no mask because their servers opt out (`decode.skip_noai`)."""
     waiting: Sequence[InputVideo] = ()
     """Videos that were not planned, because another step of the command must see them first."""
     notes: Sequence[str] = ()
-    """Sentences for the user, whom a worker's own messages do not reach."""
+    """Messages for the driver to print, because a worker's own output does not reach the user."""
 
     @staticmethod
     def of(unit: Unit, status: Status, entry: ShardEntry, **values: Any) -> "Outcome":
-        """The outcome of a unit that this run has done or given up."""
+        """Returns the outcome of a unit that this run has completed or quarantined."""
         counts = {"num_inputs": int(unit.input_units > 0), "input_units": unit.input_units}
         values = {
             "num_errors": entry.num_errors,
@@ -257,25 +257,25 @@ class Outcome(Timed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Postponed:
-    """A unit at which a device failed: nothing is written of it, and it is planned again."""
+    """A unit whose device failed. Nothing is written for it, and it is planned again in the next round."""
 
     source: str
     reason: str
     device: str
-    """For people."""
+    """A readable name of the device, for messages."""
     device_id: str
     worker: str
     num_workers: int
-    """In the pool."""
+    """The number of workers in the failed worker's pool."""
     shares_gpu: bool
     is_out_of_memory: bool = False
 
 
 Ended = Failure | Outcome | Postponed
-"""What no stage works on any more."""
+"""Items that need no more work in this round, and that stages pass on unchanged."""
 
 
 def bare(unit: Unit) -> Unit:
-    """The unit without its frames and what else its stages have added."""
+    """Returns a copy of the unit without its frames and other data that stages have added."""
     names = ("unit", "source", "keys", "video_units", "versions", "input_units", "seconds")
     return Unit(**{name: getattr(unit, name) for name in names})

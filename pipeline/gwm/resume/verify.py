@@ -1,4 +1,4 @@
-"""gwm verify: every file of a dataset looked at, every shard read and compared with the ledger."""
+"""`gwm verify`: checks every file of a dataset, and compares every shard with the manifest."""
 
 import json
 import re
@@ -29,25 +29,25 @@ OURS = re.compile(
 )
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0
-"""A temporary file that is older belongs to no run: writing one takes seconds."""
+"""A temporary file older than this is abandoned: writing one takes only seconds."""
 QUARANTINE_KEYS = frozenset({"unit", "source", "stage", "reason", "traceback", "attempts", "inputs"})
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A file that is not as it should be."""
+    """A damaged, missing or unexpected file in a dataset, and how to repair it."""
 
     url: str
     reason: str
     remedy: Literal["remove", "rewrite the ledger", "none"] = "none"
-    """A bad file of ours is removed: a rerun makes it again, or nothing needs it. Nobody else's file is touched."""
+    """What a repair does. It removes only gwm's own bad files, which a rerun writes again or nothing needs."""
 
 
 def verify(url: str, *, repair: bool = False) -> list[str]:
-    """Prints a line for each problem and returns those that remain.
+    """Prints a line for each problem in a dataset, and returns those that remain.
 
-    Without any, or with `repair`, the ledger is written anew; `repair` also removes our own bad files, and leaves
-    alone what gwm did not write. Raises GwmError where there is no dataset of shards.
+    Without any, or with `repair`, the manifest is rewritten. `repair` also removes gwm's own bad files, and leaves
+    alone what gwm did not write. Raises GwmError if `url` is not a dataset of shards.
     """
     if (dataset := Dataset.found(url)) is None:
         raise GwmError(f"{storage.absolute(url)} is not a dataset: it has no dataset.json.")
@@ -66,7 +66,8 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
                 stamped = (each.versions for each in reversed(listed) if each.sha256 in ("", found.sha256))
                 entries.append(replace(found, versions=next(stamped, found.versions)))
             progress.advance()
-    problems += [_missing(dataset.shard_url(unit)) for unit in expected]
+    missing = "missing, though the manifest lists it"
+    problems += [Problem(dataset.shard_url(unit), missing, "rewrite the ledger") for unit in expected]
     problems += [
         *_doubles(dataset, entries, COMMANDS[kind]),
         *_bad_records(dataset),
@@ -90,7 +91,7 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
 
 
 def _repair(problems: list[Problem]) -> list[Problem]:
-    """Removes what may be removed; returns the rest."""
+    """Deletes the files whose remedy is removal, and returns the problems that have no remedy."""
     for problem in problems:
         if problem.remedy == "remove":
             storage.delete(problem.url)
@@ -99,9 +100,9 @@ def _repair(problems: list[Problem]) -> list[Problem]:
 
 
 def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:
-    """What the ledger says of each shard, and its parts that cannot be read.
+    """Returns the manifest's entries for each shard, and a problem for each unreadable manifest file.
 
-    Two jobs that did a unit at once wrote different bytes where they computed on GPUs, and either shard is right.
+    A shard may have several valid entries: two jobs that computed a unit at once on GPUs wrote different bytes.
     """
     expected: dict[str, list[ShardEntry]] = {}
     problems = []
@@ -118,7 +119,7 @@ def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[P
 
 
 def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> Iterator[Problem]:
-    """Inputs that several shards hold, as after two jobs that did the same inputs at once."""
+    """Yields a problem for each shard with inputs that another shard also holds, as after two concurrent jobs."""
     for entry, num_inputs in Ledger(entries).doubles():
         what = "an input" if num_inputs == 1 else f"{num_inputs} inputs"
         yield Problem(
@@ -127,7 +128,7 @@ def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> I
 
 
 def _examined(dataset: Dataset) -> Iterator[tuple[str, ShardEntry | str]]:
-    """Each shard with what is in it, or with what is wrong with it; a few are read at a time."""
+    """Yields each shard's URL with its actual entry, or with a message if it is damaged. Reads a few at a time."""
     urls = dataset.shards()
     with ThreadPoolExecutor(READERS) as threads:
         while batch := list(islice(urls, READERS)):
@@ -160,7 +161,6 @@ def _shard_problem(shard_url: str, listed: Sequence[ShardEntry], found: ShardEnt
 
 
 def _difference(listed: ShardEntry, found: ShardEntry) -> str:
-    """What differs from the ledger."""
     if listed.num_bytes != found.num_bytes:
         return f"has {found.num_bytes} bytes, the manifest says {listed.num_bytes}"
     if listed.num_rows != found.num_rows:
@@ -170,12 +170,8 @@ def _difference(listed: ShardEntry, found: ShardEntry) -> str:
     return "its content changed: the SHA-256 differs from the manifest's"
 
 
-def _missing(shard_url: str) -> Problem:
-    return Problem(shard_url, "missing, though the manifest lists it", "rewrite the ledger")
-
-
 def _bad_records(dataset: Dataset) -> Iterator[Problem]:
-    """Records of quarantine that say nothing; without its record, a unit is tried again."""
+    """Yields a problem for each malformed quarantine record. Once the record is removed, its unit is tried again."""
     for url in storage.list_files(storage.join(dataset.url, "quarantine")):
         try:
             record = json.loads(storage.read_bytes(url))

@@ -11,7 +11,7 @@ from gwm.resume.to_do import JobInputs
 
 
 def videos_of(inputs: JobInputs, masks: Dataset) -> Iterator[Source]:
-    """The job's videos; those in archives are known by their shards, so that no archive is searched."""
+    """Yields the job's videos. Those in archives are found from their mask shards, so no archive is searched."""
     archives = {}
     for source in inputs if inputs.kinds != {"image"} else ():
         if source.kind == "archive":
