@@ -24,7 +24,7 @@ WEIGHTS_FILE = "segmenter.safetensors"
 
 BACKBONE_VARIABLE = "GWM_BACKBONE_WEIGHTS"
 RAFT_VARIABLE = "GWM_RAFT_WEIGHTS"
-"""Variables of the environment; each names a file, or an http(s) URL, that takes the place of a download."""
+"""Environment variables that each name a weights file or an http(s) URL to use instead of the default download."""
 
 
 def require(holds: bool, sentence: str) -> None:
@@ -41,14 +41,14 @@ def at_least(smallest: float, **values: float | None) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FlowEstimatorConfig:
-    """Which optical flow network, and how long it iterates."""
+    """The optical flow estimator, with its weights, iterations and precision."""
 
     estimator: Literal[FlowNetwork, "dis"] = "raft_large"
     """RAFT, OpenCV's `dis`, or a newer network of the package ptlflow."""
     weights: str = "pretrained"
     """`pretrained`, a torchvision weights name, or a path or URL to a checkpoint; unused by `dis`."""
     iterations: int = 12
-    """Update iterations of RAFT; others have their own."""
+    """The number of RAFT's update iterations; other estimators use their own defaults."""
     precision: Precision = "auto"
     """auto: bfloat16 on GPUs and on CPUs with AMX, which moves the flow by 0.01 px on average, and else float32."""
 
@@ -64,7 +64,7 @@ class FlowEstimatorConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackboneConfig:
-    """A self-supervised image network from timm, seen as a map of patch features."""
+    """A self-supervised image network from timm, used to extract maps of patch features."""
 
     name: str = "vit_small_patch14_dinov2.lvd142m"
     """timm model name."""
@@ -102,9 +102,9 @@ class SegmenterConfig:
     width_px: int = 448
     """Width to which the network resizes its input."""
     backbone: BackboneConfig = BackboneConfig()
-    """Unused by `unet`, which is trained from scratch."""
+    """The feature extractor; unused by `unet`, which is trained from scratch."""
     hidden_channels: int = 64
-    """Width of the pixel decoder and of the queries; of the U-Net's first level."""
+    """Channels of the pixel decoder and of the queries, or of the U-Net's first level."""
     decoder_layers: int = 6
     """Layers of the query decoder (paper: 6); with 0 the K queries are the same for every image."""
     image_skip: bool = True
@@ -128,12 +128,12 @@ class SegmenterConfig:
 
     @property
     def uses_general_model(self) -> bool:
-        """Whether learning starts from the built-in model, if that fits the backbone."""
+        """Whether training starts from the built-in model, provided that it fits the backbone."""
         return self.architecture in ("auto", "residual")
 
     @property
     def suits_residual_head(self) -> bool:
-        """Whether no option asks for what only MaskFormer has."""
+        """Whether the options allow the residual head: a frozen backbone, and no MaskFormer option changed."""
         usual = SegmenterConfig()
         names = ("num_masks", "decoder_layers", "image_skip")
         return self.backbone.frozen and all(getattr(self, name) == getattr(usual, name) for name in names)
@@ -141,7 +141,7 @@ class SegmenterConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectiveConfig:
-    """How well K regions with simple motions explain the optical flow."""
+    """The training loss: how well K regions with simple motions explain the optical flow."""
 
     kind: Objective = "expected"
     motion: Motion = "quadratic"
@@ -166,13 +166,13 @@ class ObjectiveConfig:
     motion_weight: float = 1.0
     """Factor of the motion loss (paper's code: 0.03). With 0, the default head trains on pseudo-labels alone."""
     height_px: int | None = None
-    """Size at which masks, enlarged, meet the flow, which is then in pixels of that size (paper's code: 480 x 854).
+    """Height to which masks and flow are resized for the loss, with flow in its pixels (paper's code: 480 x 854).
 
     None is the masks' own grid, with flow in pixels of the stored size.
     """
     width_px: int | None = None
     flow_resize: Literal["smooth", "nearest"] = "smooth"
-    """How stored flow is resized for it: antialiased, or one pixel of each cell (paper's code: OpenCV's nearest)."""
+    """How flow is resized for the loss: antialiased, or one pixel of each cell (paper's code: OpenCV's nearest)."""
 
     def __post_init__(self) -> None:
         require(self.flow_clip_px > 0, f"flow_clip_px must be positive, not {self.flow_clip_px}")
@@ -184,12 +184,12 @@ class ObjectiveConfig:
 
     @property
     def is_published(self) -> bool:
-        """Whether flow counts as in the published code. Then all frames are trained on, with their bars."""
+        """Whether flow is unnormalised, as in the paper's code. Then no frame is held out, and letterboxing is kept."""
         return self.flow_normalization == "none"
 
     @property
     def suits_residual_head(self) -> bool:
-        """Whether flow is normalised, and no term that the residual head leaves out has a weight of the user's."""
+        """Whether flow is normalised, and no loss term that the residual head omits has a custom nonzero weight."""
         usual = ObjectiveConfig()
         names = ("appearance_weight", "self_training_weight")
         return not self.is_published and all(
@@ -247,13 +247,13 @@ class RefineConfig:
     """Postprocessing: from the network's grid to a mask at the image's size. A switch left at none follows `method`."""
 
     method: Literal["auto", "none", "photo_decoder", "decoder", "guided_filter", "crf", "sam2"] = "auto"
-    """How the mask follows the image's edges: by the mask refiner (`decoder`), or by `guided_filter` on CPUs.
+    """How the mask is aligned with the image's edges: by the mask refiner (`decoder`), or by `guided_filter` on CPUs.
 
-    `photo_decoder` is the first for still images and the second for videos. `auto` means that; but `guided_filter`
-    where one of the steps below is set, for examples of small objects, and in outputs that were started with it.
-    `none` interpolates between the cells. `crf` is the fully connected CRF, solved on CPUs; it needs the extra of that
-    name. With `sam2`, SAM 2, which has learned from labels, redraws the masks of `guided_filter`; it needs the extra
-    `sam`.
+    `photo_decoder` uses the mask refiner for still images and the guided filter for videos. `auto` means
+    `photo_decoder`, but `guided_filter` where one of the steps below is set, for examples of small objects, and in
+    outputs that were started with it. `none` interpolates between the cells. `crf` is the fully connected CRF, solved
+    on CPUs; it needs the extra of that name. With `sam2`, SAM 2, which was trained on labels, redraws the masks of
+    `guided_filter`; it needs the extra `sam`.
     """
     radius_cells: int = 2
     """The guided filter's window, in cells of the network's grid to each side."""
@@ -277,17 +277,17 @@ class RefineConfig:
         require(self.epsilon > 0, f"epsilon must be positive, not {self.epsilon}")
 
     def runs(self, step: RefineStep) -> bool:
-        """Whether a step runs: as its switch says, or else as `method` implies."""
+        """Returns whether a postprocessing step runs: by its own option if that is set, or else by `method`."""
         switch: bool | None = getattr(self, step)
         implied = self.method not in (("none",) if step == "crop_refinement" else ("none", "crf"))
         return implied if switch is None else switch
 
     def uses_decoder(self, *, still: bool) -> bool:
-        """Whether the decoder runs, for photographs or for frames."""
+        """Returns whether the mask refiner runs, for `still` images or else for video frames."""
         return self.resolved().method in (("decoder", "photo_decoder") if still else ("decoder",))
 
     def resolved(self) -> "RefineConfig":
-        """The config with the method that `auto` means."""
+        """Returns this config with `method=auto` replaced by the method that it stands for."""
         if self.method != "auto":
             return self
         is_plain = self == RefineConfig(use_flow=self.use_flow, remove_bars=self.remove_bars)
@@ -301,24 +301,25 @@ class RefineConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Supervision:
-    """What a model records of the example masks that it has seen. Scores are J, 0 to 1, by leave-one-out."""
+    """A model's record of the example masks that it was fitted to. Scores are J, 0 to 1, by leave-one-out."""
 
     num_examples: int
     is_fitted: bool
-    """False where the examples showed no gain, so that the model has stayed as it was."""
+    """False if fitting to the examples brought no gain, so that the model was left unchanged."""
     j_before: float
-    """On the examples, of the model that had seen none."""
+    """The J on the examples before the model was fitted to them."""
     j_expected: float | None
-    """On other images; None if one example cannot tell."""
+    """The expected J on other images; None if a single example allows no estimate."""
     j_spread: float | None
-    """The standard deviation between images."""
+    """The standard deviation of J between images."""
     steps_off: tuple[RefineStep, ...] = ()
     """Steps of postprocessing that made the examples' masks worse."""
 
     def applied_to(self, refine: RefineConfig, input_px: tuple[int, int] = (0, 0)) -> RefineConfig:
-        """The resolved config, with those of these steps switched off that it leaves open.
+        """Returns the resolved `refine` config, with the `steps_off` disabled unless the user has set them.
 
-        A probe with a larger input than usual was fitted to small objects, which the decoder leaves too wide.
+        A probe with an enlarged input was fitted to small objects. The mask refiner leaves these too wide, so `auto`
+        then means the guided filter.
         """
         usual = SegmenterConfig()
         is_enlarged = input_px[0] * input_px[1] > usual.height_px * usual.width_px
@@ -329,7 +330,7 @@ class Supervision:
 
     @staticmethod
     def of(description: Mapping[str, Any]) -> "Supervision | None":
-        """That in the content of a segmenter.json; TypeError or ValueError if it is damaged."""
+        """Parses the record from segmenter.json's content, if it has one. Raises TypeError or ValueError if damaged."""
         if (values := description.get("examples")) is None:
             return None
         steps_off = tuple(values.get("steps_off", ()))

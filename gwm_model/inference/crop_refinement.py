@@ -17,16 +17,16 @@ from gwm_model.inference.transfer import to_cpu
 MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
 CROP_SCALE = 0.7
-"""Input scale for crops of still images, which do as well with half of the patches. Crops of frames need all."""
+"""Input scale for crops of still images, which do as well with half of the patches; video crops use full scale."""
 LARGEST_CROP, LARGEST_BEFORE_DECODER = 0.5, 0.3
-"""A crop that covers a larger fraction of the image gains too little for its time; the second is for photographs."""
+"""Largest fraction of the image that a crop may cover to be worth its time; lower for stills with the mask refiner."""
 FIRST_PASS_WEIGHT = 0.55
-"""The first pass saw the whole image, so it decides where both are confident and disagree."""
+"""Weight of the first pass in the average. It saw the whole image, so it wins where both are confident and disagree."""
 MOST_CELLS = 4
-"""A cell of the first pass is divided into at most so many in each direction."""
+"""Largest factor by which the first pass's grid is upsampled to merge in the crop's prediction."""
 
 Box = tuple[int, int, int, int]
-"""Top, bottom, left and right."""
+"""A box of grid cells: top, bottom, left and right."""
 
 
 def refine_by_crops(
@@ -51,7 +51,7 @@ def refine_by_crops(
 
 
 def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CROP) -> Box | None:
-    """The cells around the object; None where there is none, or where these fill much of the picture."""
+    """Returns the object's box with a margin, in cells; None if there is no object or the box exceeds `largest`."""
     inside = probability.cpu().numpy() > 0.5
     sides = []
     for length, occupied in zip(inside.shape, (inside.any(1), inside.any(0)), strict=True):
@@ -67,15 +67,13 @@ def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CRO
 
 
 def cropped(image: Image, box: Box, grid: Sequence[int]) -> Image:
-    """The part of the image that lies under the cells of a grid."""
+    """Crops an image to a box that is given in cells of `grid`."""
     top, bottom, left, right = (
         round(edge * side / cells)
         for edge, side, cells in zip(box, np.repeat(image.shape[:2], 2), np.repeat(grid, 2), strict=True)
     )
-    top, left = (
-        min(top, image.shape[0] - 1),
-        min(left, image.shape[1] - 1),
-    )  # cells may be smaller than pixels
+    # Cells may be smaller than pixels.
+    top, left = min(top, image.shape[0] - 1), min(left, image.shape[1] - 1)
     return image[top : max(bottom, top + 1), left : max(right, left + 1)]
 
 

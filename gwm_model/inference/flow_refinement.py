@@ -20,7 +20,7 @@ LEAST_PROBABILITY = 1e-3
 def explain_flow(
     masks: Float[Tensor, "B H W"], flow: Float[Tensor, "B G 2 I J"], has_flow: Bool[Tensor, "B G"]
 ) -> Float[Tensor, "B H W"]:
-    """The object's probability given the flow; unchanged in frames without flow.
+    """Returns the object's posterior probability given the flow; frames without flow are unchanged.
 
     The log odds of a pixel rise by |F - f_background|² - |F - f_object|², the mean over the frame's gaps; quadratic
     motions f fitted to either side of the mask, F normalised flow. The flow leads to G other frames, of which
@@ -42,7 +42,7 @@ def explain_flow(
 def flow_likelihood(
     masks: Float[Tensor, "B K H W"], flow: Float[Tensor, "B 2 H W"]
 ) -> Float[Tensor, "B K H W"]:
-    """The log-likelihood of every pixel's flow under each region's motion, -|F - f_k|² without its constant."""
+    """Returns the log-likelihood of every pixel's flow under each region's motion, -|F - f_k|² without its constant."""
     clip = ObjectiveConfig().flow_clip_px
     observed = normalize_flow(flow.clamp(-clip, clip))
     return -(observed[:, None] - fit_motion(masks, observed)).square().sum(2)

@@ -1,4 +1,4 @@
-"""From K regions to object and background, without ground truth.
+"""Merges K regions into object and background, without ground truth.
 
 Appearance decides which regions belong together (an exact normalised cut of the paper's affinity), and the image border
 decides which side is the background. Both decide for each image, or with `video_ids` for each video: images with the
@@ -29,11 +29,11 @@ BORDER_SHARE = 0.3
 """An edge counts as fully covered if the mean probability in its strip is above this."""
 TIE = 1e-9
 CUT_TIE = 1e-6
-"""Cuts that differ by less are equal: float32 sums round by as much."""
+"""Tolerance within which two cut costs count as equal; float32 sums have rounding errors of this size."""
 
 
 def bipartitions(num_regions: int, device: torch.device | str = "cpu") -> Int64[Tensor, "P K"]:
-    """All P = 2^(K-1) - 1 ways to split 2 to 16 regions into two non-empty sides, region 0 on side 0.
+    """Returns all P = 2^(K-1) - 1 ways to split 2 to 16 regions into two non-empty sides, region 0 on side 0.
 
     Row p holds the binary digits of p + 1, so that the order, and with it every tie rule, is fixed.
     """
@@ -51,7 +51,7 @@ def merge_regions(
     video_ids: Int64[Tensor, " B"] | None = None,
     method: MergeMethod = "exact",
 ) -> Int64[Tensor, "B K"]:
-    """Side 0 or 1 of every region: the bipartition of lowest normalised cut; region 0 is always on side 0.
+    """Assigns each region to side 0 or 1, by the bipartition of lowest normalised cut; region 0 is always on side 0.
 
     The affinity of two regions is the cosine of their descriptors (probability-weighted means of the features, which
     may be on any grid), clamped from below at 1e-6. All bipartitions are compared, so the minimum is exact; of equal
@@ -77,7 +77,7 @@ def merge_regions(
 
 
 def normalized_cut(affinity: Float[Tensor, "V K K"], splits: Int64[Tensor, "P K"]) -> Float[Tensor, "V P"]:
-    """The normalised cut of every bipartition, cut / assoc(side 0) + cut / assoc(side 1), in [0, 2].
+    """Returns the normalised cut of every bipartition, cut / assoc(side 0) + cut / assoc(side 1), in [0, 2].
 
     It is infinite where a side holds empty regions only.
     """
@@ -92,7 +92,7 @@ def normalized_cut(affinity: Float[Tensor, "V K K"], splits: Int64[Tensor, "P K"
 
 
 def _clustered(affinity: Float[Tensor, "V K K"]) -> Int64[Tensor, "V K"]:
-    """Sides by spectral clustering as the published code calls it, region 0 on side 0."""
+    """Splits the regions in two by spectral clustering, as the paper's code does; region 0 is on side 0."""
     from sklearn.cluster import SpectralClustering  # optional: an extra of the package
 
     clustering = SpectralClustering(n_clusters=2, affinity="precomputed", random_state=0)
@@ -106,7 +106,7 @@ def choose_foreground(
     labels: Int64[Tensor, "B K"],
     video_ids: Int64[Tensor, " B"] | None = None,
 ) -> Int64[Tensor, " B"]:
-    """Which of the two labels, from `merge_regions`, is the object: the one that covers less of the image border.
+    """Returns which side from `merge_regions` is the object: the one that covers less of the image border.
 
     For each of the four edges the mean probability in a strip of 2 px counts as 1 above 0.3 and as itself below; the
     label with the larger sum is the background. Of equals it is the one with the larger plain strip means, then with
@@ -128,7 +128,7 @@ def merge_by_border(
     labels: Int64[Tensor, "B K"],
     video_ids: Int64[Tensor, " B"] | None = None,
 ) -> Int64[Tensor, "B K"]:
-    """Sides for networks that have learned from motion alone, whose features do not tell what looks alike.
+    """Splits regions by their contact with the border, for networks whose features do not encode appearance.
 
     The regions that stay away from the image border are one side, all others the other: a background continues beyond
     the image, so that it is as dense in the strip of 2 px along the border as anywhere else. Where no region stays away
@@ -145,7 +145,7 @@ def merge_by_border(
 def foreground_probability(
     masks: Float[Tensor, "B K H W"], labels: Int64[Tensor, "B K"], object_is: Int64[Tensor, " B"]
 ) -> Float[Tensor, "B H W"]:
-    """The object's probability: the sum over the regions whose label is `object_is`."""
+    """Returns the object's probability: the sum over the regions whose label is `object_is`."""
     member = (labels == object_is[:, None]).to(masks.dtype)
     return torch.einsum("bk,bkhw->bhw", member, masks)
 
@@ -153,7 +153,7 @@ def foreground_probability(
 def _describe(
     masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]
 ) -> tuple[Float[Tensor, "B K C"], Float[Tensor, "B K"]]:
-    """Probability-weighted sums of the features (only the direction matters) and area fractions, in float64.
+    """Returns each region's probability-weighted feature sum and its area fraction, in float64.
 
     The sums themselves are taken in float32: in float64 they are nearly all of the time that merging takes.
     """
@@ -174,25 +174,24 @@ def _pooling_matrix(size: int, cells: int, device: torch.device) -> Float[Tensor
 
 
 def _border_evidence(probability: Float[Tensor, "B H W"]) -> Float[Tensor, "B 3"]:
-    """The border rule's three criteria: thresholded sides, plain sides, area."""
+    """Returns the three criteria for the background: thresholded border coverage, plain border coverage, and area."""
     means = torch.stack([strip.mean((1, 2)) for strip in _border_strips(probability)], dim=-1)
     covered = torch.where(means > BORDER_SHARE, 1.0, means)
     return torch.stack([covered.sum(-1), means.sum(-1), probability.mean((1, 2))], dim=-1)
 
 
 def _border_strips(maps: Float[Tensor, "*B H W"]) -> tuple[Tensor, ...]:
-    """The maps along the top, bottom, left and right edge of the image."""
     n = BORDER_PX
     return maps[..., :n, :], maps[..., -n:, :], maps[..., :n], maps[..., -n:]
 
 
 def _groups(video_ids: Int64[Tensor, " B"] | None) -> Int64[Tensor, " B"] | None:
-    """The number of each image's video, from 0; None if each image is decided for itself."""
+    """Renumbers video ids from 0; returns None if each image is decided on its own."""
     return None if video_ids is None else torch.unique(video_ids, return_inverse=True)[1]
 
 
 def _pool(values: Float[Tensor, "B *rest"], group: Int64[Tensor, " B"] | None) -> Float[Tensor, "V *rest"]:
-    """Means over the images of each group, as a matrix product: always added in the same order."""
+    """Averages values over the images of each group, by a matrix product so that the summation order is fixed."""
     if group is None:
         return values
     member = F.one_hot(group).to(values)
@@ -200,12 +199,12 @@ def _pool(values: Float[Tensor, "B *rest"], group: Int64[Tensor, " B"] | None) -
 
 
 def _spread(decided: Int64[Tensor, "V *rest"], group: Int64[Tensor, " B"] | None) -> Int64[Tensor, "B *rest"]:
-    """Each image's row of its group's decision."""
+    """Broadcasts each group's decision to the group's images."""
     return decided if group is None else decided[group]
 
 
 def _first_minimum(costs: Float[Tensor, "V P"]) -> Int64[Tensor, " V"]:
-    """Index of the lowest cost; of costs equal up to rounding, the first."""
+    """Returns the index of the lowest cost; among costs that are equal up to rounding, the first."""
     lowest = costs.amin(1, keepdim=True)
     is_lowest = (costs <= lowest + CUT_TIE) | (costs == lowest)
     index = torch.arange(costs.shape[1], device=costs.device)

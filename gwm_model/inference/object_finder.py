@@ -1,10 +1,10 @@
-"""The network half of inference: `ObjectFinder.predict`, which commands, servers, Python and learning all call.
+"""The network half of inference: `ObjectFinder.predict`, which commands, servers, the API and training all call.
 
-1. The image, without bars and resized with its aspect ratio, passes the segmenter: K regions, and features.
+1. The image, without letterboxing and resized with its aspect ratio, passes the segmenter: K regions, and features.
 2. The regions are merged into two sides, and one of them is the object (`merge.py`).
 3. Parts that only move with the object are dropped (`stray_parts.py`).
 4. A crop around a small object passes the segmenter a second time (`crop_refinement.py`).
-5. The decoder, by default for photographs, fits the probability to the image's edges.
+5. The mask refiner, by default only for still images, fits the probability to the image's edges.
 
 `postprocess` then makes the mask, on a CPU. A still image decides steps 2 and 3 for itself. A video decides them once
 for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
@@ -68,12 +68,12 @@ Resized = UInt8[np.ndarray, "3 h w"]
 Features = Literal["none", "compared", "all"]
 
 FULL_MASK = 0.95
-"""An object covers no larger fraction of a still image."""
+"""A mask that covers more than this fraction of a still image is not considered an object."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectFinder:
-    """A trained segmenter, and how its regions become the mask of one object."""
+    """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions."""
 
     segmenter: Segmenter
     merge: MergeConfig = field(default_factory=MergeConfig)
@@ -83,14 +83,14 @@ class ObjectFinder:
     input_scales: Sequence[float] = (1.0,)
     """The segmenter sees an image at its input size times each of these; the logits are averaged."""
     batch_size: int = 2
-    """Images that pass the segmenter together, on a CPU in each core; fewer where the device's memory does not hold
-    them. In batches of another size, numbers are rounded differently: rarely, a pixel on an edge changes."""
+    """Images per forward pass (per core on a CPU); reduced if they do not fit into the device's memory. Another batch
+    size changes the rounding, and rarely a pixel on an edge."""
     precision: InferencePrecision = "auto"
     """The precision of the networks; merging and postprocessing always compute in float32."""
     cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
-    """The linear probe's patch logits of images that need no first pass, by `digest_of` their resized pixels."""
+    """Precomputed patch logits of the linear probe, by `digest_of` the resized image; these skip the first pass."""
     progress: Callable[[int], None] | None = None
-    """Hears how many more images or crops have passed the network."""
+    """A callback that receives the number of images or crops in each finished batch."""
 
     def __post_init__(self) -> None:
         supervision, config = self.segmenter.supervision, self.segmenter.config
@@ -149,7 +149,7 @@ class ObjectFinder:
         return [*map(uncropped, outputs_on_cpu(outputs), contents)]
 
     def content_of(self, resized: Resized) -> Content:
-        """The part of an image that the network sees."""
+        """Returns the part of an image inside its letterboxing, or all of it if `refine.remove_bars` is off."""
         return find_content(resized.transpose(1, 2, 0)) if self.refine.remove_bars else WHOLE
 
     def _without_bars(
@@ -161,7 +161,7 @@ class ObjectFinder:
         *,
         still: bool,
     ) -> tuple[Sequence[Downscaled], Sequence[Resized], FrameFlow | None]:
-        """The arguments of `predict`, cropped. Frames need not come with downscaled images if no step reads these."""
+        """Crops letterboxing from the arguments of `predict`. Video frames may lack `images` if no step reads them."""
         has_images = len(images) and (still or self.refine.needs_image)
         images = [*images] if has_images else [each.transpose(1, 2, 0) for each in resized]
         resized, flow = [*resized], flow and (flow[0].copy(), flow[1])
@@ -180,14 +180,14 @@ class ObjectFinder:
         return [*on_all_cores(lambda each: postprocess(*each, self.refine, device=str(self.device)), outputs)]
 
     def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
-        """The same for frames of a video, by a segmenter that needs no anchors."""
+        """Calls `predict` and `postprocess` on video frames; only for segmenters that need no anchor frames."""
         outputs = zip(
             self.predict(images, decision=VideoDecision.second_region(self.device)), images, strict=True
         )
         return [*on_all_cores(lambda each: postprocess(each[0], size_px, each[1], self.refine), outputs)]
 
     def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
-        """The mask of the object in an upright RGB image: what `gwm segment` writes for a PNG of it.
+        """Returns the object's mask in an upright RGB image: the same mask that `gwm segment` writes for a PNG of it.
 
         Raises:
             ValueError: the image is not uint8, or has not three channels.
@@ -200,7 +200,7 @@ class ObjectFinder:
     def find_in_video(
         self, frames: UInt8[Tensor, "T 3 H W"], anchor_frames: int = 16
     ) -> Bool[Tensor, "T H W"]:
-        """The masks of the object in all frames of a video; `anchor_frames` of them decide what it is, in each shot.
+        """Returns the object's mask in every frame; `anchor_frames` sample frames choose each shot's foreground.
 
         They are what `gwm segment` writes for a folder with these frames, if it has no more than 512. The frames of a
         video file are resized by FFmpeg there, before their colours are converted to RGB, which can change pixels along
@@ -221,18 +221,18 @@ class ObjectFinder:
 
     @property
     def needs_anchors(self) -> bool:
-        """Whether some frames of each shot must decide which regions are the object; else it is the second one."""
+        """Whether each shot's foreground regions must be chosen from sample frames; if not, region 1 is the object."""
         return not self.segmenter.finds_objects(still=False)
 
     def decide_shots(
         self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
     ) -> Iterator[tuple[slice, VideoDecision]]:
-        """The shots of a video in order, each with its decision; `images` are all frames at their input size."""
+        """Yields each shot's frame slice and its foreground regions; `images` are all frames at the input size."""
         for shot in find_shots(map(_pixels, images), anchor_frames):
             yield shot.frames, self.decide_by_anchors(images[shot.anchors])
 
     def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:
-        """Decides for a shot, from some of its frames at their input size."""
+        """Chooses a shot's foreground regions from sample frames at the network's input size."""
         if not self.needs_anchors:
             return VideoDecision.second_region(self.device)
         frames = anchors.cpu().numpy()
@@ -248,7 +248,7 @@ class ObjectFinder:
         *,
         with_score: bool = True,
     ) -> list[NetworkOutput]:
-        """One pass of the network, without crop refinement; the results stay on the device."""
+        """Runs one pass of the network, without crop refinement; the results stay on the device."""
         probe = self.segmenter.object_probe if with_score else None
         with_maps = features == "all" or probe is not None
 
@@ -287,7 +287,6 @@ class ObjectFinder:
         return [output.probability for output in outputs]
 
     def _cached(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:
-        """The outputs of the images that have cached logits, by their indices."""
         outputs = {}
         for index, image in enumerate(resized):
             if (logits := self.cached_logits.get(digest_of(image))) is not None:
@@ -312,7 +311,7 @@ class ObjectFinder:
 
     @property
     def device(self) -> torch.device:
-        """Where the segmenter computes."""
+        """The device that holds the segmenter."""
         return next(self.segmenter.parameters()).device
 
     @property
@@ -322,13 +321,13 @@ class ObjectFinder:
 
     @property
     def inputs(self) -> InputSize:
-        """The sizes that `regions` takes for images of all shapes."""
+        """The rule that gives the network's input size for an image of any shape, at the largest input scale."""
         return self.segmenter.inputs(max(self.input_scales))
 
     def regions(
         self, images: UInt8[Tensor, "B 3 H W"], *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
-        """Region probabilities and compared features of frames or `still` images; FloatingPointError as `predict`."""
+        """Returns region probabilities and the features for merging them. Raises FloatingPointError if not finite."""
         parts = on_device(
             self.device, partial(self._forward, still=still), torch.split(images, self._images_at_once)
         )
@@ -338,7 +337,7 @@ class ObjectFinder:
     def _forward(
         self, batch: UInt8[Tensor, "B 3 H W"], *, still: bool, with_maps: bool = False
     ) -> list[Tensor]:
-        """Region probabilities of one batch, the compared feature map, and by option all maps."""
+        """Returns one batch's region probabilities, the features for merging them, and optionally all feature maps."""
         precision = self.resolved_precision
         # Without the decoder, masks keep the rounding that outputs of earlier versions have.
         is_mixed = (self.precision, precision) == ("auto", "int8") and self.refine.uses_decoder(still=still)
@@ -361,7 +360,7 @@ class ObjectFinder:
         return [torch.cat(parts) for parts in zip(*in_halves(batch, forward), strict=True)]
 
     def _features(self, merger: Backbone, images: UInt8[Tensor, "B 3 H W"]) -> Float[Tensor, "B C i j"]:
-        """The merger's deepest feature map, for images enlarged to the configured height, and to whole patches."""
+        """Returns the merger's deepest feature map, for images enlarged to `merge.height_px` and to whole patches."""
         height, width = images.shape[2:]
         size = scaled_size((height, width), max(1.0, self.merge.height_px / height), merger.multiple_px)
         deepest: Tensor = merger(
@@ -371,7 +370,7 @@ class ObjectFinder:
 
     @property
     def _knows_appearance(self) -> bool:
-        """Whether features tell what looks alike; those of a network trained from scratch tell what moves alike."""
+        """Whether the features encode appearance; those of a network trained from scratch only encode motion."""
         return self.segmenter.backbone is not None or self.merger is not None
 
     @property
@@ -385,7 +384,7 @@ class ObjectFinder:
         features: Float[Tensor, "B C i j"],
         video_ids: Int64[Tensor, " B"] | None = None,
     ) -> tuple[Int64[Tensor, "B K"], Int64[Tensor, " B"]]:
-        """The side of every region, and which side is the object.
+        """Splits the regions in two; returns each region's side (0 or 1), and the side that is the object.
 
         Without features of appearance, the regions that stay away from the image border are the object; where there are
         none, the cut of `merge_regions` decides.
@@ -396,7 +395,7 @@ class ObjectFinder:
         return labels, choose_foreground(masks, labels, video_ids)
 
     def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
-        """Decides for a shot, from the regions of some of its frames."""
+        """Chooses a shot's foreground regions and stray parts, from the regions and features of sample frames."""
         if not self.needs_anchors:
             return VideoDecision.second_region(masks.device)
         video_ids = torch.zeros(len(masks), dtype=torch.int64, device=masks.device)
@@ -411,7 +410,7 @@ class ObjectFinder:
     def object_probability(
         self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]
     ) -> Float[Tensor, "B h w"]:
-        """The object's probability in photographs, each decided for itself. A video is decided once, by `decide`."""
+        """Returns the object's probability in still images, choosing each one's foreground regions independently."""
         if self.segmenter.finds_objects(still=True):
             return masks[:, 1]
         objects, learned = [], self._learned_appearance
@@ -431,7 +430,7 @@ def drop_full_masks(probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w
 
 
 def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> ObjectFinder:
-    """An object finder with the default config of `gwm segment`; ValueError if there is no segmenter.
+    """Loads an object finder with the default config of `gwm segment`. Raises ValueError if there is no segmenter.
 
     `name` is a folder that `gwm train` wrote, or else a repository on the Hugging Face hub.
     """
@@ -441,15 +440,12 @@ def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> 
 
 
 def default_batch_size(device: torch.device | str) -> int:
-    """The batch size that suits a device.
-
-    A CPU's core is fastest with few, which its cache holds. A GPU is not busy with fewer than 64.
-    """
+    """Returns 2 for a CPU, where small batches fit a core's cache, and 64 for a GPU, which fewer leave idle."""
     return 2 if torch.device(device).type == "cpu" else 64
 
 
 def read_image(path: Path | str) -> UInt8[Tensor, "3 H W"]:
-    """An image file for `ObjectFinder.find`: RGB, rotated by its EXIF data; ValueError if it cannot be read."""
+    """Reads an image for `ObjectFinder.find`, as RGB rotated by its EXIF data. Raises ValueError if that fails."""
     bgr = decode_file(str(path), Path(path).read_bytes())
     return torch.from_numpy(cv2.cvtColor(bgr, cv2.COLOR_BGR2RGB)).permute(2, 0, 1)
 

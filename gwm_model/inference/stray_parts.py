@@ -1,4 +1,4 @@
-"""Parts of an object that only move with it: a bow wave, or leaves that hang nearer to the camera than the rest.
+"""Removes stray parts, which only move with an object: a bow wave, or leaves that hang nearer to the camera.
 
 Motion alone cannot tell them apart from the object. Appearance can, over a whole video. The object's patches are sorted
 by how much they look like the background, and split at each of 19 places; then single patches may change sides. With
@@ -7,7 +7,7 @@ half is stray. Among the splits with a stray half, the one with the lowest norma
 2000), and the rest of the object is split again.
 
 To take the lowest cut of all splits, stray or not, is worse: it may run between a horse and its rider and hide the
-fence before them. After a change of this rule, compare several random choices of the 64 frames that teach `Appearance`:
+fence before them. After a change of this rule, compare several random choices of the 64 frames that fit `Appearance`:
 with a single choice, a failure can stay hidden.
 
 G graphs are split at once, each of P patches: the images of a batch, or the frames of one video together.
@@ -23,7 +23,7 @@ from torch.nn import functional as F
 from gwm_model.networks.appearance import Appearance, affinity_of, unit_patches
 
 MAX_PATCHES = 4096
-"""More patches than this are thinned out evenly: the affinity of all pairs is held at once."""
+"""Most patches in one graph; more are subsampled evenly, because the full affinity matrix is held in memory."""
 FEWEST_PATCHES = 8
 """An object of fewer patches is not split."""
 MAX_SPLITS = 4
@@ -34,14 +34,14 @@ STRAY_RATIO = 2.4
 
 Chosen on 30 training videos: with 1.9, a skater and a sail lose parts of themselves."""
 OFF_BORDER = 0.05
-"""A half is off the border if its fraction of border patches is less than this many times the picture's."""
+"""A half of a split object is off the border if its fraction of border patches is below this times the image's."""
 BORDER_RATIO = 0.8
-"""The ratio for a half that has more than its share of the border while the other is off it: a wave that fills a corner
-leaves little like it in the background.
+"""Replaces STRAY_RATIO for a half that has more than its share of the border while the other is off it: a wave
+that fills a corner leaves little like it in the background.
 
 Chosen on the same videos and on the swan of the validation set; checked on crops through their objects."""
 LEAST_AFFINITY = 5e-4
-"""Added to the affinity of those two pairs, so that a part that resembles nothing does not count as stray."""
+"""Added to the two affinities in STRAY_RATIO's geometric mean, so that a part that resembles nothing is not stray."""
 NEIGHBOURS = 64
 """A patch is compared with the patches most like it: this many of the object, and as many of the stray parts."""
 
@@ -58,10 +58,7 @@ class StrayParts:
 def find_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> StrayParts | None:
-    """The stray parts of one object in frames of one video, from its probability and a backbone's features.
-
-    Returns None where the object has no stray parts.
-    """
+    """Finds the object's stray parts in frames of one video, from its probability and features; None if it has none."""
     patches, in_mask, border = _thinned(
         unit_patches(appearance(features)).flatten(0, 1)[None],
         _fractions(masks, features).flatten()[None] > 0.5,
@@ -75,7 +72,7 @@ def find_stray_parts(
 def remove_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], parts: StrayParts
 ) -> Float[Tensor, "B H W"]:
-    """The object's probability without its stray parts: times a² / (a² + b²) in every patch.
+    """Suppresses stray parts, by multiplying the object's probability by a² / (a² + b²) in every patch.
 
     a and b are how much the patch looks like the object and like its stray parts: mean affinity with its 64 nearest.
     """
@@ -90,7 +87,7 @@ def remove_stray_parts(
 def drop_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> Float[Tensor, "B H W"]:
-    """The object's probability in unrelated images, each without its own stray parts."""
+    """Finds and suppresses stray parts in each of a batch of unrelated images; returns the object's probability."""
     patches = unit_patches(appearance(features))
     some, in_mask, border = _thinned(patches, _fractions(masks, features) > 0.5, features)
     stray = _stray(some, in_mask, border)
@@ -120,7 +117,6 @@ def _less_likely(
 def _stray(
     patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
 ) -> Bool[Tensor, "G P"]:
-    """The patches of each object that belong to its stray parts."""
     kept = in_mask.clone()
     for _ in range(MAX_SPLITS):
         stray = _stray_half(patches, kept, border)
@@ -133,7 +129,7 @@ def _stray(
 def _stray_half(
     patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
 ) -> Bool[Tensor, "G P"]:
-    """The half of the kept patches that looks more like the background than like the rest of the object."""
+    """Splits the kept patches in two; returns the half, if any, that resembles the background more than the rest."""
     stray = torch.zeros_like(kept)
     count = kept.sum(1)
     graphs = ((count >= FEWEST_PATCHES) & (count < kept.shape[1])).nonzero()[:, 0]
@@ -167,14 +163,14 @@ def _stray_half(
 
 
 def border_of(features: Float[Tensor, "B C h w"]) -> Float[Tensor, " P"]:
-    """1 for the outermost patches of a map, and 0 for the others."""
+    """Returns 1 for the outermost patches of a map, and 0 for the others."""
     border = torch.ones(features.shape[2:], device=features.device)
     border[1:-1, 1:-1] = 0
     return border.flatten()
 
 
 def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bool[Tensor, "G L N"]:
-    """The nodes of each graph above the 5 %, 10 %, … 95 % quantiles of `order`.
+    """Returns 19 candidate splits of each graph: the nodes above the 5 %, 10 %, … 95 % quantiles of `order`.
 
     A graph has the nodes that are `present`; the others have no affinity.
     """
@@ -184,7 +180,7 @@ def sides_along(order: Float[Tensor, "G N"], present: Bool[Tensor, "G N"]) -> Bo
 
 
 def cut_costs(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) -> Float[Tensor, "G L"]:
-    """The normalised cut between each side and the other nodes; infinite where one of the two is empty."""
+    """Returns the normalised cut between each side and the other nodes; infinite where one of the two is empty."""
     degree, member = affinity.sum(2)[:, None], sides.to(affinity.dtype)
     others = 1 - member
     cut = ((member @ affinity) * others).sum(2)
@@ -213,7 +209,7 @@ def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]
 def _thinned(
     patches: Float[Tensor, "G P C"], in_mask: Bool[Tensor, "G P"], features: Float[Tensor, "B C h w"]
 ) -> tuple[Float[Tensor, "G N C"], Bool[Tensor, "G N"], Float[Tensor, " N"]]:
-    """Some patches, and which are in the mask and on the border. They lie on diagonals: columns can miss a border."""
+    """Subsamples patches with their mask and border flags, along diagonals because columns could miss a border."""
     step, width = -(-patches.shape[1] // MAX_PATCHES), features.shape[3]
     indices = torch.arange(patches.shape[1], device=patches.device)
     some, border = indices[(indices % width - indices // width) % step == 0], border_of(features)
@@ -221,12 +217,12 @@ def _thinned(
 
 
 def _fractions(masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
-    """How much of each patch the object covers."""
+    """Returns the fraction of each patch that the object covers."""
     grid = (features.shape[-2], features.shape[-1])
     return F.adaptive_avg_pool2d(masks[:, None].float(), grid).flatten(1)
 
 
 def _nearest(affinity: Float[Tensor, "B P N"], member: Bool[Tensor, "#B N"]) -> Float[Tensor, "B P"]:
-    """Every patch's mean affinity with the 64 members most like it, or with all if there are fewer."""
+    """Returns every patch's mean affinity with its 64 most similar members, or with all if there are fewer."""
     most = affinity.where(member[:, None], 0.0).topk(min(NEIGHBOURS, affinity.shape[2]), dim=2).values
     return most.sum(2) / member.sum(1, keepdim=True).clamp(1, NEIGHBOURS)

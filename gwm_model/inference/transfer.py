@@ -20,11 +20,9 @@ def to_cpu(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def outputs_on_cpu(outputs: Sequence[NetworkOutput]) -> list[NetworkOutput]:
-    """The outputs with their regions, probabilities and scores on the CPU; features stay on their device."""
-    regions, probabilities = (
-        to_cpu([each.regions for each in outputs]),
-        to_cpu([each.probability for each in outputs]),
-    )
+    """Moves the outputs' regions, probabilities and scores to the CPU; features stay on their device."""
+    regions = to_cpu([each.regions for each in outputs])
+    probabilities = to_cpu([each.probability for each in outputs])
     scores = iter(to_cpu([each.object_score for each in outputs if each.object_score is not None]))
     return [
         replace(each, regions=own, probability=probability, object_score=next(scores, None))

@@ -1,4 +1,4 @@
-"""Puts the network's output for a picture back between its bars, so that later steps see the whole image."""
+"""Maps the network's output for an image without letterboxing back onto the whole image."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from gwm_model.postprocessing.postprocess import NetworkOutput
 
 
 def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
-    """The output on grids that cover the whole image; bars are background, and belong to region 0."""
+    """Pads an output to cover the whole image; the letterboxing becomes background and belongs to region 0."""
     if content == WHOLE:
         return output
     others = _placed(output.regions[1:], content)
@@ -25,16 +25,14 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
 
 
 def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
-    """The maps with zeros in bars and vignette. They are resampled, because a bar is no whole number of cells."""
+    """Pads maps with zeros in letterboxing and vignette, resampling them as the padding is no whole number of cells."""
 
     def centres(cells: int, start: float, stop: float) -> Tensor:
         count = round(cells / (stop - start))
         return 2 * ((torch.arange(count, device=maps.device) + 0.5) / count - start) / (stop - start) - 1
 
-    x, y = (
-        centres(maps.shape[2], content.left, content.right),
-        centres(maps.shape[1], content.top, content.bottom),
-    )
+    x = centres(maps.shape[2], content.left, content.right)
+    y = centres(maps.shape[1], content.top, content.bottom)
     grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), 2)
     is_picture = torch.from_numpy(content.is_picture(*maps.shape[1:])).to(maps.device)
     return F.grid_sample((maps * is_picture)[None], grid[None], align_corners=False)[0]

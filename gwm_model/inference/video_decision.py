@@ -1,4 +1,4 @@
-"""Which of a segmenter's regions are the object in a video: decided once for each shot, so that its masks agree."""
+"""Records which of a segmenter's regions are the object in a video, chosen once per shot so that its masks agree."""
 
 from dataclasses import dataclass
 
@@ -12,12 +12,12 @@ from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.stray_parts import StrayParts, remove_stray_parts
 
 FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
-"""The optical flow of frames, and which of it exists."""
+"""The optical flow of B frames for G frame gaps, and a mask of which of these flows exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class VideoDecision:
-    """Which regions are the object in all frames of a shot, without its stray parts."""
+    """The choice of a shot's foreground: each region's side, the side that is the object, and stray parts to remove."""
 
     labels: Int64[Tensor, " K"]
     object_is: Int64[Tensor, ""]
@@ -25,7 +25,7 @@ class VideoDecision:
 
     @staticmethod
     def second_region(device: torch.device) -> "VideoDecision":
-        """The decision for networks whose two regions are the background and the object."""
+        """Returns the decision for networks whose two regions are the background and the object."""
         sides = torch.tensor([0, 1], device=device)
         return VideoDecision(sides, sides[1], None)
 
@@ -35,7 +35,7 @@ class VideoDecision:
         features: Float[Tensor, "B C i j"],
         flow: FrameFlow | None = None,
     ) -> Float[Tensor, "B h w"]:
-        """The object's probability in frames of the video; `flow` and which of it exists are as in `explain_flow`."""
+        """Returns the object's probability in frames of the shot, refined by `flow` if given (see `explain_flow`)."""
         labels, object_is = self.labels.expand(len(masks), -1), self.object_is.expand(len(masks))
         objects = foreground_probability(masks, labels, object_is)
         if flow is not None:

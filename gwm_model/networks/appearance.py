@@ -1,4 +1,4 @@
-"""How alike patches look: this tells an object from things that only move with it."""
+"""Measures the visual similarity of patches, which tells an object from things that only move with it."""
 
 from collections.abc import Sequence
 from typing import Self
@@ -15,13 +15,13 @@ REGULARISATION = 0.05
 
 
 class Appearance(nn.Module):
-    """A backbone's feature map -> one in which patches are alike only if they show the same.
+    """Partially whitens a backbone's feature map, so that patches are similar only if they show the same thing.
 
     The features of all patches vary most in a few directions, whatever the patches show, and there a bird resembles its
     bow wave. So the mean is subtracted, and the standard deviation along each principal axis becomes its square root.
     That is halfway to whitening; full whitening amplifies noise. Before `learn`, it is the identity.
 
-    It learns from frames of many videos, without labels. Learned from one video alone, it loses an animal that fills
+    It is fitted to frames of many videos, without labels. Fitted to one video alone, it loses an animal that fills
     the frames, because that is then what all patches have in common.
     """
 
@@ -32,19 +32,19 @@ class Appearance(nn.Module):
 
     @classmethod
     def of(cls, features: Float[Tensor, "B C h w"]) -> Self:
-        """The appearance learned from these frames alone."""
+        """Returns a whitening that is fitted to these feature maps alone."""
         appearance = cls(features.shape[1]).to(features.device)
         appearance.learn([features])
         return appearance
 
     @property
     def is_new(self) -> bool:
-        """Whether it has learned nothing yet."""
+        """Whether the whitening has not been fitted yet."""
         return not self.mean.any()
 
     @torch.no_grad()
     def learn(self, maps: Sequence[Float[Tensor, "B C h w"]]) -> None:
-        """Learns the mean and the principal axes of all patches of these maps."""
+        """Fits the whitening to the mean and the principal axes of all patches of these maps."""
         patches = torch.cat([features.transpose(0, 1).flatten(1) for features in maps], 1).double()
         variance, axes = torch.linalg.eigh(torch.cov(patches))
         scale = (variance.clamp_min(0) + REGULARISATION * variance.mean()).clamp_min(1e-12) ** -0.25
@@ -52,24 +52,24 @@ class Appearance(nn.Module):
         self.matrix.copy_((axes * scale) @ axes.T)
 
     def forward(self, features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B C h w"]:
-        """The map of the same size in float32, without a gradient."""
+        """Returns the whitened feature map, of the same shape, in float32 and without a gradient."""
         with torch.no_grad(), torch.autocast(features.device.type, enabled=False):
             patches = features.float().flatten(2) - self.mean[:, None]
             return (self.matrix @ patches).view(features.shape)
 
 
 def unit_patches(features: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P C"]:
-    """The map's features of each patch, of length 1."""
+    """Flattens a feature map into one L2-normalised vector per patch."""
     return F.normalize(features.float(), dim=1).flatten(2).mT
 
 
 def affinity_of(left: Float[Tensor, "*B N C"], right: Float[Tensor, "*G M C"]) -> Float[Tensor, "*B N M"]:
-    """How alike patches are: by how much their cosine exceeds LEAST_COSINE."""
+    """Returns the pairwise affinity of unit patch features: their cosine minus LEAST_COSINE, clamped at 0."""
     return (left @ right.mT - LEAST_COSINE).clamp_min_(0.0)
 
 
 def appearance_cut(masks: Float[Tensor, "B K H W"], features: Float[Tensor, "B C h w"]) -> Float[Tensor, ""]:
-    """The regions' soft normalised cut, 0 to K - 1, as the mean over B: it is high where they divide what looks alike.
+    """Returns the regions' mean soft normalised cut, 0 to K - 1, which is high if they separate similar patches.
 
     sum_k cut(k, rest) / assoc(k, all) over the patches of the feature map, with the masks averaged on each patch (Shi
     and Malik, PAMI 2000). Two motion models explain parallax, near ground before far ground, as well as an object

@@ -24,7 +24,7 @@ from gwm_model.networks.weights import PICKLED, read_weights
 CNN_MULTIPLE_PX = 32
 """Pixels, along each side, of a cell in the deepest map of a convolutional network."""
 TRANSFORMERS = ("vision_transformer", "deit", "eva")
-"""Modules of timm with such networks."""
+"""The timm modules that define plain vision transformers."""
 EXTRA_TOKENS = ("cls_token", "dist_token", "reg_token", "register_tokens", "storage_tokens")
 """Tokens that only some transformers have; without them, the other weights compute something else."""
 KNOWN_WEIGHTS = {
@@ -86,7 +86,7 @@ class Backbone(nn.Module):
 
     @torch.no_grad()
     def try_another_size(self) -> None:
-        """ValueError for a network that takes images of one size only, as Swin and Hiera do."""
+        """Raises ValueError if the network accepts only one image size, as Swin and Hiera do."""
         try:
             self.network.eval()(torch.zeros(1, 3, 2 * CNN_MULTIPLE_PX, 3 * CNN_MULTIPLE_PX))
         except (AssertionError, RuntimeError) as error:
@@ -98,7 +98,7 @@ class Backbone(nn.Module):
             self.network.train()
 
     def train(self, mode: bool = True) -> "Backbone":
-        """A frozen backbone stays in evaluation mode."""
+        """Sets training mode, except that a frozen backbone stays in evaluation mode."""
         return super().train(mode and not self.config.frozen)
 
     def forward(self, images: Float[Tensor, "B 3 H W"]) -> list[Tensor]:
@@ -142,7 +142,7 @@ class Backbone(nn.Module):
 
 
 def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
-    """The network with its weights, if it is a DINOv2 of usual form; timm only converts weights of other shapes."""
+    """Returns gwm's own DINOv2 with its weights loaded, or None if the config needs a network from timm."""
     size = SIZES.get(config.name.removesuffix(TRAINED_ON))
     is_usual = config.features == "tokens" and config.patch_stride_px is None
     if size is None or not is_usual or max(config.blocks) >= size.num_blocks:
@@ -169,7 +169,7 @@ def plain_dinov2(config: BackboneConfig) -> DinoV2 | None:
 
 
 def _takes(network: DinoV2, size: Size, weights: Mapping[str, Tensor]) -> bool:
-    """Loads the weights, and says whether they are those of this architecture."""
+    """Loads the weights into the network; returns whether they fit its architecture."""
     unused = tuple(f"blocks.{number}." for number in range(len(network.blocks), size.num_blocks))
     own = {
         name: each.float()
@@ -193,10 +193,10 @@ def _misfit(network: nn.Module, weights: Mapping[str, Tensor], *, assign: bool =
 
 
 def weights_from_environment(config: BackboneConfig) -> str | None:
-    """The file that GWM_BACKBONE_WEIGHTS names in place of this backbone's download, if it does.
+    """Returns the weights file in GWM_BACKBONE_WEIGHTS if it applies to this backbone, or else None.
 
-    The offline setup names the default DINOv2 there. Other networks, such as the one that merges regions, then keep
-    their own weights. Any other file has to fit.
+    Offline setups put the default DINOv2 there. That file is ignored for other networks, such as the one that merges
+    regions. Any other file applies, and has to fit.
     """
     weights = os.environ.get(BACKBONE_VARIABLE) if config.weights == "pretrained" else None
     default = BackboneConfig().name.removesuffix(TRAINED_ON)
@@ -211,7 +211,7 @@ def weights_from_environment(config: BackboneConfig) -> str | None:
 
 
 def normalization(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Mean and standard deviation of the colours with which a network of timm's has learned."""
+    """Returns the RGB mean and standard deviation with which a timm network was trained."""
     import timm  # takes longer than torch
 
     known = timm.get_pretrained_cfg(name)
@@ -219,7 +219,7 @@ def normalization(name: str) -> tuple[tuple[float, ...], tuple[float, ...]]:
 
 
 def is_vision_transformer(name: str) -> bool:
-    """Whether timm builds it as a plain vision transformer, which takes images of any size; names alone mislead."""
+    """Returns whether timm builds this model as a plain vision transformer for any image size; names alone mislead."""
     import timm
 
     architecture = name.split(".", 1)[0]
@@ -229,7 +229,7 @@ def is_vision_transformer(name: str) -> bool:
 
 
 def create_network(config: BackboneConfig, is_transformer: bool) -> Any:
-    """The timm network with its weights: for `pretrained`, what GWM_BACKBONE_WEIGHTS names, or else timm's.
+    """Builds a timm network with its weights; for `pretrained`, GWM_BACKBONE_WEIGHTS overrides timm's download.
 
     ValueError for an unknown name, and for weights that do not fit or are missing.
     """
@@ -282,12 +282,12 @@ def load_weights(network: Any, name: str, weights: str, is_transformer: bool) ->
 
 
 def load_backbone(config: BackboneConfig) -> Backbone:
-    """The backbone in evaluation mode; weights as configured."""
+    """Returns the backbone with its configured weights, in evaluation mode."""
     return Backbone(config).eval()
 
 
 def weights_digest(backbone: Backbone) -> str:
-    """Sixteen digits that tell weights of one name apart: the SHA-256 of the deepest matrix, rounded to float16.
+    """Returns 16 hex digits that identify a backbone's weights: the SHA-256 of its deepest matrix in float16.
 
     So weights keep their digest in a trained model, and when they are stored as float16. A transformer's deepest matrix
     is the `qkv` of the last block that a feature needs.

@@ -17,9 +17,9 @@ from gwm_model.networks.int8 import QuantizableLinear, is_mixed, version_of
 
 PATCH_PX = 14
 TRAINED_GRID = 37
-"""Patches to each side of the images for which the positions were learned."""
+"""Side length, in patches, of the grid on which the position embeddings were trained."""
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-"""Mean and standard deviation of the colours of those images."""
+"""RGB mean and standard deviation with which DINOv2's input is normalised."""
 
 
 class Size(NamedTuple):
@@ -29,7 +29,7 @@ class Size(NamedTuple):
     num_blocks: int
     num_heads: int
     repository: str
-    """Where its makers publish the weights, on the Hugging Face hub."""
+    """The Hugging Face repository with the official weights."""
     revision: str = "main"
     """The commit that is downloaded."""
 
@@ -45,9 +45,9 @@ SIZES = {
         1024, 24, 16, "facebook/dinov2-large", "47b73eefe95e8d44ec3623f8890bd894b6ea2d6c"
     ),
 }
-"""By timm's names; others, as those with registers, are left to timm."""
+"""The DINOv2 variants implemented here, by timm's names; others, such as those with registers, are left to timm."""
 TRAINED_ON = ".lvd142m"
-"""How timm's names of their weights end."""
+"""The suffix of timm's names for the pretrained DINOv2 weights."""
 MAKERS_NAMES = {
     r"^embeddings\.position_embeddings$": "pos_embed",
     r"^embeddings\.patch_embeddings\.projection\.": "patch_embed.proj.",
@@ -57,7 +57,7 @@ MAKERS_NAMES = {
     r"\.attention\.output\.dense\.": ".attn.proj.",
     r"\.layer_scale([12])\.lambda1$": r".ls\1.gamma",
 }
-"""How parts of the makers' names for weights, which are those of transformers, become timm's."""
+"""Regex substitutions from the official weight names (as in the package transformers) to timm's."""
 
 
 class Attention(nn.Module):
@@ -78,7 +78,7 @@ class Attention(nn.Module):
 
 
 def _head_by_head(*parts: Float[Tensor, "B H N D"]) -> Float[Tensor, "B H N D"]:
-    """Attention from queries, keys and values in bfloat16, in which torch's fused kernel is slow without AMX."""
+    """Computes attention one head at a time in bfloat16, for which torch's fused kernel is slow without AMX."""
     queries, keys, values = (each.bfloat16().flatten(0, 1) for each in parts)
     heads = zip(queries * queries.shape[-1] ** -0.5, keys, values, strict=True)
     return torch.stack([(q @ k.T).softmax(-1) @ v for q, k, v in heads]).view(parts[0].shape)
@@ -121,7 +121,7 @@ class DinoV2(nn.Module):
     def forward(
         self, images: Float[Tensor, "B 3 H W"], after: tuple[int, ...]
     ) -> list[Float[Tensor, "B N C"]]:
-        """The normalised outputs of these blocks, from shallow to deep."""
+        """Returns the layer-normalised patch tokens of the blocks listed in `after`, from shallow to deep."""
         patches = self.patch_embed["proj"](images)
         first = self.cls_token.expand(images.shape[0], -1, -1)
         x = torch.cat([first, patches.flatten(2).mT], 1) + self.positions(patches.shape[2], patches.shape[3])
@@ -133,7 +133,7 @@ class DinoV2(nn.Module):
         return outputs
 
     def positions(self, height: int, width: int) -> Float[Tensor, "1 N C"]:
-        """Position embeddings on this grid. Frozen ones are kept for the next image, which spares a CPU 2 %."""
+        """Returns position embeddings for this grid. Frozen ones are cached, which saves 2 % on a CPU."""
         if torch.compiler.is_compiling() or self.pos_embed.requires_grad:
             return self._interpolated_positions(height, width)
         key, last = (height, width, version_of(self.pos_embed)), self._last_positions
@@ -150,7 +150,7 @@ class DinoV2(nn.Module):
 
 
 def with_names_of_timm(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The makers' weights as timm names them; others stay as they are."""
+    """Renames and fuses the official DINOv2 weights to match timm's layout; other weights are left unchanged."""
     named = {}
     for name, tensor in weights.items():
         if ".attention.attention.query." in name:  # timm has queries, keys and values in one

@@ -1,4 +1,4 @@
-"""The built-in general model: a linear probe on the published DINOv2, learned from photographs without labels.
+"""The built-in model: a linear probe on the published DINOv2, trained on still images without labels.
 
 `infra/scripts/general-model` makes its file.
 """
@@ -15,7 +15,7 @@ PROBE_FILE = Path(__file__).with_name("general_probe.safetensors")
 
 
 def general_probe(backbone: Backbone | None) -> LinearProbe | None:
-    """The built-in linear probe; None unless the backbone has the features to which it was fitted."""
+    """Returns the built-in linear probe; None unless the backbone has the features to which it was fitted."""
     if backbone is None or next(backbone.parameters()).is_meta:
         return None
     with safe_open(PROBE_FILE, "pt") as file:
@@ -27,7 +27,7 @@ def general_probe(backbone: Backbone | None) -> LinearProbe | None:
 
 
 def save_general_probe(backbone: Backbone, probe: LinearProbe) -> None:
-    """Replaces the built-in probe."""
+    """Overwrites the file of the built-in model's linear probe with this probe."""
     PROBE_FILE.write_bytes(save(probe.state_dict(), _features_of(backbone)))
 
 

@@ -8,7 +8,7 @@ image skip brings in the image itself at mask resolution: the patch features are
 `UNet` is the paper's small alternative, trained from scratch. The paper gives no widths, so the first level's is a
 setting.
 
-`LinearProbe` is one linear layer on the same feature maps, learned from photographs (`linear_probe.py`). Its two
+`LinearProbe` is one linear layer on the same feature maps, trained on still images (`linear_probe.py`). Its two
 regions are the background and the object, in this order.
 """
 
@@ -27,7 +27,7 @@ UPSAMPLINGS = 2
 IMAGE_CHANNELS = 16
 UNET_LEVELS = 5
 UNET_MULTIPLE_PX = 2 ** (UNET_LEVELS - 1)
-"""Sides that are multiples of this halve evenly from level to level; others do too, but unevenly."""
+"""Input sides that are multiples of this halve evenly at each U-Net level; other sizes work too, with rounding."""
 
 
 def convolution(inputs: int, outputs: int, size: int) -> nn.Sequential:
@@ -61,7 +61,7 @@ class PixelDecoder(nn.Module):
         self.output = nn.Conv2d(hidden, hidden, 1)
 
     def forward(self, features: list[Tensor], images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B C h w"]:
-        """Pixel embeddings."""
+        """Returns per-pixel embeddings at 4 times the resolution of the shallowest feature map."""
         x = self.deepest(features[-1])
         for lateral, smooth, feature in zip(self.lateral, self.smooth, features[-2::-1], strict=True):
             x = smooth(lateral(feature) + F.interpolate(x, size=feature.shape[2:], mode="nearest"))
@@ -85,7 +85,7 @@ class QueryLayer(nn.Module):
         self.norms = nn.ModuleList(nn.LayerNorm(hidden) for _ in range(3))
 
     def forward(self, x: Tensor, queries: Tensor, memory: Tensor, position: Tensor) -> Tensor:
-        """X [B, K, C] after the layer; `queries` and `position` are added wherever attention compares."""
+        """Returns the updated query states [B, K, C]; `queries` and `position` are added as positional embeddings."""
         attended = self.self_attention(x + queries, x + queries, x, need_weights=False)[0]
         x = self.norms[0](x + attended)
         x = self.norms[1](x + attend(self.cross_attention, x + queries, memory + position, memory))
@@ -129,7 +129,7 @@ class QueryDecoder(nn.Module):
         )
 
     def forward(self, feature: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K D"]:
-        """Mask embeddings."""
+        """Returns one mask embedding for each of the K queries."""
         x = queries = self.queries[None].expand(feature.shape[0], -1, -1)
         if self.project is not None:
             memory = self.project(feature)
@@ -183,7 +183,7 @@ class LinearProbe(nn.Module):
 
     @staticmethod
     def regions(patches: Float[Tensor, "B 1 i j"]) -> Float[Tensor, "B 2 h w"]:
-        """Region logits from the object's patch logits; bilinear interpolation would flatten thin parts."""
+        """Turns object logits per patch into two-region logits at twice the size; bicubic keeps thin parts."""
         enlarged = F.interpolate(patches, scale_factor=2.0, mode="bicubic")
         return torch.cat([torch.zeros_like(enlarged), enlarged], 1)
 
@@ -196,13 +196,13 @@ class PeakedProbe(LinearProbe):
         self.least_peak = nn.Buffer(torch.tensor(least_peak))
 
     def forward(self, features: list[Tensor], images: object = None) -> Float[Tensor, "B 2 h w"]:  # noqa: ARG002
-        """As that of any linear probe."""
+        """Returns background and object logits, with the object's shifted up to peak at `least_peak` or more."""
         patches = self.linear(joined(features)).float()
         return self.regions(patches + (self.least_peak - patches.amax((2, 3), keepdim=True)).clamp_min(0))
 
 
 def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:
-    """All feature maps as one, on the grid of the shallowest."""
+    """Concatenates feature maps along the channels, resized to the grid of the shallowest."""
     grid = features[0].shape[2:]
     return torch.cat(
         [each if each.shape[2:] == grid else F.interpolate(each, grid, mode="bilinear") for each in features],
@@ -211,7 +211,7 @@ def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:
 
 
 def two_convolutions(inputs: int, outputs: int) -> nn.Sequential:
-    """A level of the U-Net."""
+    """Returns one level of the U-Net: two 3x3 convolution blocks."""
     return nn.Sequential(*convolution(inputs, outputs, 3), *convolution(outputs, outputs, 3))
 
 

@@ -5,11 +5,11 @@ from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import SIZES, TRAINED_ON
 
 HUB_FILE = "model.safetensors"
-"""The weights' file in a repository."""
+"""The name of the weights file in a Hugging Face repository."""
 
 
 def published_dinov2(name: str) -> str:
-    """The path of DINOv2's published weights, downloaded unless they are cached; OSError if that fails."""
+    """Returns the path of DINOv2's weights, downloading them unless cached. Raises OSError if that fails."""
     from huggingface_hub import hf_hub_download
 
     if cached := cached_dinov2(name):
@@ -20,7 +20,7 @@ def published_dinov2(name: str) -> str:
 
 
 def cached_dinov2(name: str) -> str | None:
-    """The path of DINOv2's weights in the hub's cache: the pinned revision, or timm's copy of the same weights."""
+    """Returns the path of DINOv2's weights in the Hugging Face cache (pinned revision or timm's copy), or None."""
     from huggingface_hub import try_to_load_from_cache
 
     architecture = name.removesuffix(TRAINED_ON)
@@ -35,7 +35,7 @@ def cached_dinov2(name: str) -> str | None:
 
 
 def reach_hub(repository: str, revision: str = "main") -> None:
-    """Raises OSError where weights are not in the cache and the hub cannot be reached; timm takes a minute for it."""
+    """Raises OSError at once if weights are not cached and the hub is unreachable; timm would take a minute to fail."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
     from huggingface_hub.errors import HfHubHTTPError
 
@@ -52,7 +52,7 @@ def reach_hub(repository: str, revision: str = "main") -> None:
 
 
 def not_downloaded(name: str, repository: str, revision: str, error: OSError) -> ValueError:
-    """The error for a failed download, which names the file to fetch by hand."""
+    """Returns the error for a failed download, which names the file to fetch by hand."""
     from huggingface_hub import hf_hub_url
 
     is_default = name.removesuffix(TRAINED_ON) == BackboneConfig().name.removesuffix(TRAINED_ON)

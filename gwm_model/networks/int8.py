@@ -33,7 +33,7 @@ def int8_products() -> Iterator[None]:
 
 
 def is_mixed() -> bool:
-    """Whether this thread computes in int8, and in bfloat16 what is not quantised."""
+    """Returns whether this thread runs quantised layers in int8 and all other operations in bfloat16."""
     return _is_enabled.get() and torch.is_autocast_enabled("cpu")
 
 
@@ -65,7 +65,7 @@ class _Int8Weight:
 
     @torch.no_grad()
     def times(self, x: Float[Tensor, "*B C"]) -> Float[Tensor, "*B D"]:
-        """Computes x @ weight.T, with each token as lowest + step * levels."""
+        """Computes x @ weight.T in int8, quantising each token with its own offset and scale."""
         lowest = x.amin(-1, keepdim=True)
         step = (x.amax(-1, keepdim=True) - lowest).clamp_min_(1e-12) / MAX_INPUT
         # The conversion truncates, hence half a step. Through int16 it takes a quarter of the time.
@@ -89,18 +89,18 @@ class _Int8Weight:
 
 
 _quantized = WeakKeyDictionary[nn.Linear, _Int8Weight]()
-"""Kept outside the layers, which could otherwise be neither copied nor pickled."""
+"""Each layer's quantised weight. It is cached outside the layer, which could otherwise not be copied or pickled."""
 _lock = Lock()
 
 
 def version_of(weight: Tensor) -> tuple[int, int]:
-    """A key that changes when a weight is replaced or trained."""
+    """Returns a key that changes when a weight is replaced or trained."""
     return weight.data_ptr(), 0 if weight.is_inference() else weight._version
 
 
 @cache
 def int8_works() -> bool:
-    """Whether torch has the kernels for this CPU, and they add the largest possible products without overflow."""
+    """Returns whether torch has int8 kernels for this CPU that sum the largest possible products without overflow."""
     x, weight = torch.ones(64, 64, device="cpu").tril(-1), torch.ones(64, 64, device="cpu")
     try:
         return torch.allclose(_Int8Weight(weight).times(x), x.sum(1, keepdim=True), atol=1e-3)

@@ -14,23 +14,23 @@ from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.prototypes import NUM_PROTOTYPES, fit_prototypes
 
 WEIGHT_GAIN, SHIFT_GAIN = 2.0, 30.0
-"""Adam takes steps of one size for all parameters; these factors give the probe's theirs."""
+"""Scale factors that set the effective learning rates of a probe's weight and bias, as Adam's steps have one size."""
 TOP_PATCHES = 4
-"""An image's object score is the mean of this many patches, so that a small object counts as much as a large one."""
+"""The object score averages this many best-matching patches, so that small objects count as much as large ones."""
 IMAGE_GATE = 0.6, 0.7
 """The probe counts not at all up to the first object score, and fully from the second. Unrelated images have 0.3 to
 0.55, and new scenes with the object 0.7 to 0.85."""
 PATCH_GATE = 0.4, 0.6
-"""The same for raising a single patch, by its own similarity."""
+"""The range of a patch's similarity to the trained objects over which the gate on raising its logit opens."""
 CONTRAST_GATE = -0.03, 0.03
-"""The same by the patch's contrast: its similarity to the objects, minus that to the training scenery. Patches of
-small objects include some of their surroundings, so without this a probe of cars raises the whole road."""
+"""The range of a patch's contrast (similarity to the objects minus that to the background) over which the probe may
+raise its logit. Patches of small objects include surroundings, so otherwise a probe for cars raises the whole road."""
 CONTRAST_GAIN, MAX_CONTRAST = 8.0, 0.15
-"""The contrast is also added to the logits. A probe's own are too low, as pseudo-labels call still objects scenery."""
+"""Gain and limit of the contrast that is added to the logits; pseudo-labels miss still objects, so logits run low."""
 MAX_LOWERING = 1.0
-"""A probe lowers objects of other kinds too. It may not erase those that the built-in model is sure of."""
+"""Most that a probe may lower a logit in new scenes, so that it cannot erase confident objects of other kinds."""
 TRUSTED_VIDEOS = 8
-"""A probe of fewer videos has seen few kinds of objects, so it lowers the built-in model's logits less."""
+"""A probe trained on fewer videos than this has seen few kinds of objects, so it lowers logits proportionally less."""
 
 
 class ObjectProbes(nn.Module):
@@ -48,7 +48,7 @@ class ObjectProbes(nn.Module):
 
     @torch.no_grad()
     def selected(self, probes: list[int]) -> "ObjectProbes":
-        """Copies of the probes with these numbers, which may repeat."""
+        """Returns copies of the probes with these indices, which may repeat."""
         deepest = self.prototypes.shape[2]
         other = ObjectProbes([len(self.centre) - deepest, deepest], len(probes)).to(self.centre.device)
         own = self.state_dict()
@@ -59,30 +59,30 @@ class ObjectProbes(nn.Module):
     def learn_prototypes(
         self, probe: int, objects: Float[Tensor, "N C"], scenery: Float[Tensor, "M C"], num_videos: int
     ) -> None:
-        """Fits one probe's prototypes to unit patches from this many videos, and keeps what it had learned before."""
+        """Fits one probe's prototypes to unit patch features from `num_videos` videos and to its earlier prototypes."""
         for prototypes, patches in ((self.prototypes, objects), (self.scenery, scenery)):
             if len(patches):
                 prototypes[probe] = fit_prototypes(patches, prototypes[probe])
         self.trust[probe].clamp_(min=min(1.0, num_videos / TRUSTED_VIDEOS))
 
     def forward(self, maps: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P h w"]:
-        """What each probe adds to the built-in model's patch logits."""
+        """Returns what each probe adds to the built-in model's patch logits."""
         weight = WEIGHT_GAIN * self.weight
         bias = SHIFT_GAIN * self.shift - (weight * self.centre).sum(1)
         return F.conv2d(maps, weight[..., None, None]).float() + bias[:, None, None]
 
     def penalty(self) -> Float[Tensor, " P"]:
-        """The squared distance of each probe from the built-in model."""
+        """Returns the squared distance of each probe from the built-in model."""
         return (WEIGHT_GAIN * self.weight).square().sum(1)
 
     def object_score(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
-        """How much each image's most similar patches resemble the trained objects, from 0 to 1."""
+        """Returns how much each image's most similar patches resemble the trained objects, from 0 to 1."""
         return _score(_similarity(unit_patches(deepest), self.prototypes))
 
     def in_new_scenes(
         self, change: Float[Tensor, "B P h w"], deepest: Float[Tensor, "B C h w"]
     ) -> Float[Tensor, "B P h w"]:
-        """The part of the probes' `change` that applies to images of scenes that they were not trained on.
+        """Gates the probes' logit `change`, and returns the part that applies to scenes that they were not trained on.
 
         A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
         that resemble a trained object more than they resemble the scenery.
@@ -99,7 +99,7 @@ class ObjectProbes(nn.Module):
 def _similarity(
     patches: Float[Tensor, "B N C"], prototypes: Float[Tensor, "P K C"]
 ) -> Float[Tensor, "B P N"]:
-    """The cosine of each unit patch with its nearest prototype."""
+    """Returns the cosine of each unit patch with its nearest prototype."""
     return (patches[:, None] @ prototypes.mT).amax(3).float()
 
 

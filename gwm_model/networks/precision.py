@@ -41,7 +41,7 @@ def inference_precision(
 
 
 def int8_obstacle(network: nn.Module, device: torch.device | str) -> str | None:
-    """The error message that says why a network cannot compute in int8 on a device; None if it can."""
+    """Returns an error message that says why a network cannot run in int8 on a device, or None if it can."""
     if torch.device(device).type != "cpu":
         return "precision=int8 is for CPUs: add device=cpu, or leave precision out."
     if not any(isinstance(module, QuantizableLinear) for module in network.modules()):
@@ -52,7 +52,7 @@ def int8_obstacle(network: nn.Module, device: torch.device | str) -> str | None:
 
 
 def autocast(device: torch.device, precision: InferencePrecision) -> AbstractContextManager[object]:
-    """The context in which a network on the device computes with this precision."""
+    """Returns a context manager in which a network on the device computes with this precision."""
     if precision == "int8":
         return int8_products()
     return torch.autocast(device.type, torch.bfloat16, enabled=precision_on(device, precision) == "bfloat16")
@@ -60,7 +60,7 @@ def autocast(device: torch.device, precision: InferencePrecision) -> AbstractCon
 
 @contextmanager
 def mixed_int8() -> Iterator[None]:
-    """int8, with attention and all other products in bfloat16 on a CPU that has it, as AMD's since Zen 4."""
+    """Runs linear layers in int8, and all other products in bfloat16 if the CPU supports it (AMD since Zen 4)."""
     with int8_products(), torch.autocast("cpu", torch.bfloat16, enabled=_cpu_has("avx512_bf16")):
         yield
 

@@ -10,7 +10,7 @@ KMEANS_ROUNDS = 5
 
 
 def fit_prototypes(points: Float[Tensor, "N C"], earlier: Float[Tensor, "K C"]) -> Float[Tensor, "K C"]:
-    """Prototypes of unit vectors. Unless the `earlier` ones are all zero, they count as much as the points."""
+    """Clusters unit vectors by spherical k-means. Nonzero `earlier` prototypes weigh as much as all the points."""
     if earlier.any():
         points = torch.cat([points, earlier.repeat(1 + len(points) // NUM_PROTOTYPES, 1)])
     seeds = torch.randint(len(points), (NUM_PROTOTYPES,), generator=torch.Generator().manual_seed(0))

@@ -18,13 +18,13 @@ from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.prototypes import NUM_PROTOTYPES, fit_prototypes
 
 CORRECTION_GAIN = 4.0
-"""The general model's logits reach about 3. With this factor, a hundred steps can overrule them."""
+"""Scales the correction, so that a hundred steps can overrule the built-in model's logits, which reach about 3."""
 OUTPUT_WEIGHT = 0.25
 SAME_SCENE, FADE = 0.74, 0.25
-"""The correction counts fully from the first similarity on, and not at all where that is lower by the second.
+"""The scene similarity from which the correction applies fully, and the range below it over which it fades to 0.
 
-With DINOv2, other frames of the training videos have 0.75 or more, and most unrelated photographs 0.3 to 0.5.
-Pseudo-labels drive the correction to about -20 on scenery, so even a weight of 0.1 erodes objects in photographs."""
+With DINOv2, other frames of the training videos have 0.75 or more, and most unrelated images 0.3 to 0.5.
+Pseudo-labels drive the correction to about -20 on scenery, so even a weight of 0.1 erodes objects in other images."""
 
 
 class SimilarityGate(nn.Module):
@@ -42,8 +42,8 @@ class SimilarityGate(nn.Module):
     def learn(self, patches: Float[Tensor, "N P C"], *, may_widen: bool = True) -> None:
         """Fits the prototypes to unit patches of random frames by k-means; earlier prototypes count as much as these.
 
-        If the gate `may_widen`, every fourth frame is left out, and in a corpus too varied for the prototypes these
-        lower the threshold. A head with a probe leaves such a corpus to the probe.
+        With `may_widen`, every fourth frame is held out, and the gate's threshold is lowered to their median similarity
+        if the corpus is too varied for the prototypes. A head with a probe leaves such a corpus to the probe.
         """
         is_left_out = torch.arange(len(patches), device=patches.device) % 4 == 3
         is_left_out &= may_widen
@@ -53,19 +53,20 @@ class SimilarityGate(nn.Module):
             self.full_from.clamp_(max=self.similarity(patches[is_left_out]).median())
 
     def similarity(self, patches: Float[Tensor, "B P C"]) -> Float[Tensor, " B"]:
-        """Each image's similarity to the training frames, at most 1."""
+        """Returns each image's similarity to the training frames, at most 1."""
         return (patches @ self.prototypes.T).amax(2).float().mean(1)
 
     def forward(self, features: Float[Tensor, "B C h w"], fade: Tensor | float = FADE) -> Float[Tensor, " B"]:
-        """Each image's weight."""
+        """Returns the weight of the correction for each image, from 0 to 1."""
         return (1 + (self.similarity(unit_patches(features)) - self.full_from) / fade).clamp(0.0, 1.0)
 
 
 @torch.no_grad()
 def _start_at_zero(hidden: nn.Module, last: nn.Module) -> None:
-    """Gives the last layer pairs of equal inputs with opposite weights.
+    """Initialises the correction to output 0, by pairing identical hidden units with opposite output weights.
 
-    Weights of zero would all turn negative on the many cells of scenery, and could then never add a small object.
+    Output weights that start at zero would all turn negative on the many background cells, and could then never add a
+    small object.
     """
     for parameter in hidden.parameters():
         parameter[1::2] = parameter[::2]
@@ -100,7 +101,7 @@ class ResidualHead(nn.Module):
         self.channels = channels
         self.probe: ObjectProbes | None = None
         self.validation_probes: ObjectProbes | None = None
-        """While it trains: probes that each see only some of the videos. They are not part of the model."""
+        """Probes that each train on a subset of the videos, for validation. They are not saved with the model."""
 
     def add_probe(self) -> ObjectProbes:
         """Returns the head's probe, after giving it an untrained one if it has none."""
@@ -109,11 +110,11 @@ class ResidualHead(nn.Module):
         return self.probe
 
     def prior_logits(self, features: list[Tensor]) -> Float[Tensor, "B 1 h w"]:
-        """The general model's logits of the object."""
+        """Returns the built-in model's object logits on the mask grid."""
         return enlarged(self.prior.linear(joined(features)))
 
     def forward(self, features: list[Tensor], images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B 2 h w"]:
-        """Mask logits, of which the background's are 0; images are RGB in [0, 1]. In training, no gate applies."""
+        """Returns background (always 0) and object logits for RGB images in [0, 1]. Gates apply only in evaluation."""
         maps = joined(features)
         base = self.prior_logits([maps])
         correction = self.correction(maps, images, base.shape[2:])
@@ -129,23 +130,23 @@ class ResidualHead(nn.Module):
         return as_regions(base + correction)
 
     def _fade(self) -> Tensor | float:
-        """The correction of fewer than four videos erases objects even in similar scenes, so it fades sooner."""
+        """Returns the gate's fade range, narrowed below four videos: their correction erases objects in like scenes."""
         return FADE if self.probe is None else FADE * (2 * self.probe.trust).clamp(0.25, 1.0).square()
 
     def correction(
         self, maps: Float[Tensor, "B C i j"], images: Float[Tensor, "B 3 H W"], size: Sequence[int]
     ) -> Float[Tensor, "B 1 h w"]:
-        """What the head adds to the object's logits in a training scene."""
+        """Returns the ungated correction that the head adds to the object's logits."""
         small = F.interpolate(images, tuple(size), mode="bilinear", antialias=True)
         correction: Tensor = CORRECTION_GAIN * self.output(self.patches(maps) + self.colours(4 * small - 2))
         return correction
 
 
 def enlarged(patches: Float[Tensor, "B P i j"]) -> Float[Tensor, "B P h w"]:
-    """Patch logits on the grid of the masks."""
+    """Upsamples patch logits by 4, to the mask grid."""
     return F.interpolate(patches.float(), scale_factor=4.0, mode="bicubic")
 
 
 def as_regions(logits: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 2 h w"]:
-    """The logits of background and object."""
+    """Turns object logits into two-region logits, by prepending a background logit of 0."""
     return torch.cat([torch.zeros_like(logits), logits], 1)

@@ -38,7 +38,7 @@ from gwm_model.networks.residual_head import ResidualHead
 FORMAT_VERSION = 1
 """The version of segmenter.json."""
 OLD_WEIGHTS = ("backbone.network.", "head.query_decoder.project.")
-"""Older files have more weights under these names, on which no feature and no mask depends."""
+"""Name prefixes under which older files have unused weights, which are ignored on loading."""
 
 
 class Segmenter(nn.Module):
@@ -52,7 +52,7 @@ class Segmenter(nn.Module):
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
         self.supervision: Supervision | None = None
-        """Set in a model that has seen labels."""
+        """The record of the example masks that the model has seen, if any."""
         if config.architecture == "unet":
             self.head = UNet(config.num_masks, config.hidden_channels)
             return
@@ -84,7 +84,7 @@ class Segmenter(nn.Module):
     def from_pretrained(
         cls, name: Path | str, *, revision: str | None = None, device: torch.device | str = "cpu"
     ) -> "Segmenter":
-        """The segmenter of a folder on this disk, or else of a repository on the Hugging Face hub, for evaluation.
+        """Loads a segmenter in evaluation mode from a local folder, or else from a Hugging Face repository.
 
         Raises ValueError where there is none.
         """
@@ -92,7 +92,7 @@ class Segmenter(nn.Module):
         return load_segmenter(folder, device)
 
     def save_pretrained(self, folder: Path | str) -> None:
-        """Writes what `from_pretrained` reads, weights as safetensors: a folder to be uploaded as it is."""
+        """Saves the config and the safetensors weights to a folder that `from_pretrained` reads, ready for upload."""
         save_segmenter(self, folder)
 
     def input_size(self, scale: float = 1.0) -> tuple[int, int]:
@@ -103,7 +103,7 @@ class Segmenter(nn.Module):
         return self.inputs(scale).size
 
     def inputs(self, scale: float = 1.0) -> InputSize:
-        """The size at which the network sees each image."""
+        """Returns the rule that gives the network's input size for an image of any shape, at this scale."""
         step = UNET_MULTIPLE_PX if self.backbone is None else self.backbone.multiple_px
         size = (self.config.height_px, self.config.width_px)
         return InputSize(size if scale == 1.0 else scaled_size(size, scale, step), step)
@@ -115,7 +115,7 @@ class Segmenter(nn.Module):
         *,
         scale: float = 1.0,
     ) -> Float[Tensor, "B 3 h w"]:
-        """Images in [0, 1] at `size`, or at the configured size times `scale`; one number as `size` is a scale.
+        """Returns images in [0, 1], resized to `size` or to the input size times `scale`; a scalar `size` is a scale.
 
         uint8 images are 0 to 255, float images 0 to 1.
         """
@@ -127,7 +127,7 @@ class Segmenter(nn.Module):
         return F.interpolate(images, size=size, mode="bilinear", align_corners=False, antialias=True)
 
     def features(self, images: Float[Tensor, "B 3 h w"]) -> list[Tensor]:
-        """Feature maps of the backbone for images at the input size; empty for a U-Net. Constant if it is frozen."""
+        """Returns the backbone's feature maps for images at the input size; empty for a U-Net."""
         return self.backbone(images) if self.backbone is not None else []
 
     @property
@@ -142,38 +142,38 @@ class Segmenter(nn.Module):
 
     @property
     def residual_head(self) -> ResidualHead | None:
-        """The head, if it is one that corrects the general model."""
+        """The head if it is a `ResidualHead`, which corrects the built-in model; otherwise None."""
         return self.head if isinstance(self.head, ResidualHead) else None
 
     @property
     def object_probe(self) -> ObjectProbes | None:
-        """The probe that knows the trained objects; only models that have one give an `object_score`."""
+        """The head's probe for the trained objects, or None; only models that have one give an `object_score`."""
         return None if self.residual_head is None else self.residual_head.probe
 
     def general_probe(self) -> LinearProbe | None:
-        """The general model's probe on this segmenter's device; None if it does not fit the backbone."""
+        """Returns the built-in model's probe on this segmenter's device; None if it does not fit the backbone."""
         if self.residual_head is not None:
             return self.residual_head.prior
         probe = general_probe(self.backbone)
         return probe and probe.to(next(self.parameters()).device)
 
     def logits(self, features: list[Tensor], images: Float[Tensor, "B 3 h w"]) -> Float[Tensor, "B K H W"]:
-        """Region logits from the backbone's features and the images at the input size."""
+        """Returns region logits from the backbone's features and the images at the input size."""
         logits: Tensor = self.head(images)[0] if isinstance(self.head, UNet) else self.head(features, images)
         return logits.float()
 
     def finds_objects(self, *, still: bool) -> bool:
-        """Whether the regions are the background and the object, for `still` images or for frames of videos."""
+        """Returns whether the two regions already are background and object, for `still` images or video frames."""
         return isinstance(self.head, LinearProbe | ResidualHead) or (still and self.photo_layer is not None)
 
     def forward(self, images: Shaped[Tensor, "B 3 H W"]) -> Float[Tensor, "B K h w"]:
-        """Region logits at the network's output size."""
+        """Returns region logits at the network's output size."""
         return self.forward_scale(images)[0]
 
     def segment(
         self, images: Shaped[Tensor, "B 3 H W"], scales: Sequence[float] = (1.0,), *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
-        """Region logits, and the feature map by which patches are compared; arguments as in `forward_scales`."""
+        """Returns region logits and the feature map by which patches are compared; arguments as in `forward_scales`."""
         logits, maps = self.forward_scales(images, scales, still=still)
         return logits, maps[self.compared_map].float()
 
@@ -182,7 +182,7 @@ class Segmenter(nn.Module):
     ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
         """Region logits averaged over input scales, on the largest grid, and all feature maps of the first scale.
 
-        `still` images are no frames of a video: the linear probe, if there is one, finds their objects.
+        `still` marks images that are not video frames: the linear probe, if there is one, segments them.
         """
         passes = [self.forward_scale(images, scale, still=still) for scale in scales]
         grid = max((logits.shape[2:] for logits, _ in passes), key=torch.Size.numel)
@@ -192,14 +192,14 @@ class Segmenter(nn.Module):
     def forward_scale(
         self, images: Shaped[Tensor, "B 3 H W"], scale: float = 1.0, *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
-        """Region logits and all feature maps, from shallow to deep, at one input scale."""
+        """Returns region logits and all feature maps, from shallow to deep, at one input scale."""
         size = self.inputs(scale).for_image(images.shape[2], images.shape[3])
         return self.forward_resized(self.resize(images, size), still=still)
 
     def forward_resized(
         self, images: Float[Tensor, "B 3 H W"], *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], list[Tensor]]:
-        """Region logits and all feature maps of images that `resize` has prepared."""
+        """Returns region logits and all feature maps of images that `resize` has prepared."""
         if isinstance(self.head, UNet):
             logits, deepest = self.head(images)
             return logits.float(), [deepest]
@@ -209,7 +209,7 @@ class Segmenter(nn.Module):
         return self.logits(features, images), features
 
     def with_linear_probe(self, layer: LinearProbe) -> "Segmenter":
-        """A copy that finds the objects of photographs by this linear probe, and those of videos as before."""
+        """Returns a copy that uses this linear probe for still images; it replaces the head if that is a probe too."""
         other = copy.deepcopy(self)
         if isinstance(other.head, LinearProbe):
             other.head = layer
@@ -220,7 +220,7 @@ class Segmenter(nn.Module):
 
 
 def build_segmenter(config: SegmenterConfig) -> Segmenter:
-    """A segmenter with a fresh head and the configured backbone weights; ValueError if the two do not fit."""
+    """Builds a segmenter with a fresh head on the configured backbone. Raises ValueError if the two do not fit."""
     segmenter = Segmenter(config)
     if config.architecture == "residual" and general_probe(segmenter.backbone) is None:
         raise ValueError("architecture=residual needs the default backbone with its published weights.")
@@ -228,7 +228,7 @@ def build_segmenter(config: SegmenterConfig) -> Segmenter:
 
 
 def general_segmenter() -> Segmenter:
-    """The built-in model, for which DINOv2 is downloaded; ValueError if that fails or other weights are named."""
+    """Returns the built-in model. Raises ValueError if DINOv2 cannot be downloaded or other weights are configured."""
     segmenter = Segmenter(SegmenterConfig(architecture="linear"))
     probe = general_probe(segmenter.backbone)
     if probe is None:
@@ -241,7 +241,7 @@ def general_segmenter() -> Segmenter:
 
 
 def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
-    """Writes both files into `folder`, which is created if it is missing."""
+    """Writes segmenter.safetensors and segmenter.json into `folder`, which is created if it is missing."""
     folder = Path(folder)
     folder.mkdir(parents=True, exist_ok=True)
     weights = {name: tensor.detach().cpu().contiguous() for name, tensor in segmenter.state_dict().items()}
@@ -253,7 +253,7 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
 
 
 def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
-    """The configuration of a saved segmenter. ValueError if the folder does not hold one."""
+    """Reads the config of a saved segmenter. Raises ValueError if the folder does not hold a valid one."""
     path = Path(folder) / CONFIG_FILE
     if not path.is_file():
         raise ValueError(f"{folder} holds no segmenter: {CONFIG_FILE} is missing.")
@@ -271,7 +271,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
 
 
 def fetch_segmenter(name: str, revision: str | None = None) -> Path:
-    """The folder in the Hugging Face cache with a repository's two files; what the cache has is not fetched again.
+    """Downloads a segmenter from the Hugging Face hub unless it is cached; returns its folder in the cache.
 
     ValueError if there is no such repository, or it cannot be reached and is not in the cache.
     """
@@ -287,9 +287,10 @@ def fetch_segmenter(name: str, revision: str | None = None) -> Path:
 
 
 def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segmenter:
-    """The segmenter saved in the folder `path`, in evaluation mode. ValueError if it does not fit.
+    """Loads the segmenter in the folder `path`, in evaluation mode. Raises ValueError if its files do not match.
 
-    On the device `meta` it has no weights: a quick check that they fit, and `config` and `input_size` of the result.
+    On the device `meta` the result has no weights: use that to check the files quickly, or to get `config` and
+    `input_size`.
     """
     survive_fork()
     config = read_segmenter_config(path)
@@ -319,7 +320,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
 
 
 def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
-    """A segmenter with the same weights under another config; ValueError if they do not fit."""
+    """Returns a segmenter with the same weights and another config. Raises ValueError if the weights do not fit it."""
     weights = segmenter.state_dict()
     other = _segmenter_for(
         weights, dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
@@ -333,7 +334,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
 
 
 def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
-    """A segmenter that these weights fit; older files have no appearance and no probe."""
+    """Builds a segmenter with the optional modules that these weights have; older files lack whitening and probe."""
     segmenter = Segmenter(config)
     if "appearance.mean" not in weights:
         segmenter.appearance = None

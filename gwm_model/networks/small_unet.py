@@ -1,4 +1,4 @@
-"""A U-Net of some 100,000 parameters, for tasks on maps that are not worth a backbone."""
+"""A U-Net of about 100,000 parameters, for dense prediction tasks that do not justify a backbone."""
 
 from collections.abc import Sequence
 from typing import Any, cast
@@ -43,7 +43,7 @@ class SmallUNet(nn.Module):
             block.add_module("1", nn.Identity())
 
     def forward(self, maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B K h w"]:
-        """Logits at half of the input's size."""
+        """Returns logits at half of the input's size."""
         skips = []
         for down in self.down:
             maps = down(maps)

@@ -1,4 +1,4 @@
-"""Files of tensors from elsewhere: safetensors, and torch checkpoints, read without running any of their code."""
+"""Downloads and reads third-party weights (safetensors and torch checkpoints) without running any of their code."""
 
 import hashlib
 import sys
@@ -31,11 +31,11 @@ class WeightsError(ValueError):
     """The weights cannot be used; the message says what the file looks like."""
 
     fits: str | None = None
-    """The other RAFT network, where they are its."""
+    """The name of the other RAFT variant, if the weights belong to that one."""
 
 
 def fetched(url: str) -> Path:
-    """A file on a web server, downloaded once into torch's hub folder; a bar shows it on a terminal. Raises OSError."""
+    """Returns the local path of a URL's file, downloaded once into torch's hub folder. Raises OSError on failure."""
     name = f"{hashlib.sha256(url.encode()).hexdigest()[:16]}{Path(urlsplit(url).path).suffix}"
     path = Path(torch.hub.get_dir()) / "checkpoints" / name
     return download(url, path)
@@ -67,9 +67,9 @@ def _may_pass(error: Exception) -> bool:
 
 
 def read_weights(weights: str) -> dict[str, Tensor]:
-    """The tensors of a checkpoint, a path or an http(s) URL, by their names; on the CPU.
+    """Reads a checkpoint from a path or an http(s) URL, and returns its tensors by name, on the CPU.
 
-    Raises OSError for a download that fails, and WeightsError for what is no checkpoint; that is not kept.
+    Raises OSError if a download fails, and WeightsError if the file is not a checkpoint; such a download is deleted.
     """
     if not weights.startswith(REMOTE):
         return _read_file(Path(weights).expanduser())
@@ -107,7 +107,7 @@ def _read_file(path: Path) -> dict[str, Tensor]:
 
 @contextmanager
 def weights_errors(where: str) -> Iterator[None]:
-    """Turns what the readers of checkpoints raise into WeightsError, but for OSError."""
+    """Converts exceptions from reading a checkpoint into WeightsError, except for OSError."""
     try:
         yield
     except OSError:

@@ -1,10 +1,10 @@
-"""Edges along the colours, by a graph cut (Boykov and Jolly, ICCV 2001).
+"""Aligns a mask with the image's colour edges by a graph cut (Boykov and Jolly, ICCV 2001).
 
 Pixels of which the network is sure keep their side. Three things decide about each of the others: the network's
-probability, how often its colour occurs in the object and in the background of the same picture, and its neighbours of
+probability, how often its colour occurs in the object and in the background of the same image, and its neighbours of
 like colour. GrabCut, which lacks the first and smooths more, cuts off legs and tails.
 
-Colours help as much where both sides have similar ones, so nothing asks how much they differ.
+The cut helps as much where object and background have similar colours, so it runs regardless of how they differ.
 """
 
 import cv2
@@ -17,22 +17,22 @@ from gwm_model.postprocessing.graph_cut import Edges, minimum_cut
 
 ALL_STEPS = RefineConfig()
 DOUBT = 0.15
-"""A pixel whose probability is nearer than this to 0 or 1 keeps its side."""
+"""A pixel whose probability is within this of 0 or 1 keeps its label in the graph cut."""
 SIDE_PX = 480
-"""Longest side of the picture that is cut; half of it would cost a point of J."""
+"""Longest side of the image on which the graph cut runs; half of it would cost a point of J."""
 NETWORK_WEIGHT = 2.0
-"""Weight of the network's log-odds, where those of the colours count once."""
+"""Weight of the network's log-odds in the unary term, relative to the colour model's log-odds."""
 LINK_COST, CONTRAST = 8.0, 1.15
 """The cost of separating neighbours of one colour, and how fast this falls with the contrast between them."""
 NEIGHBOURS = [(down, right) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right]
 BINS, SPREAD, RAREST = 32, 0.1, 1e-6
 """A histogram's bins for each channel, the fraction that spills into each neighbouring bin, and a bin's minimum."""
 SURE = 0.8
-"""Pieces are compared by their fraction of pixels with a higher probability."""
+"""A mask component's confidence is the fraction of its pixels whose probability exceeds this."""
 FAINT = 0.25
-"""A piece is faint if that fraction is less than this many times the main piece's."""
+"""A component is faint, and is removed, if its confidence is less than this times the main component's."""
 SPECK, PINHOLE = 0.01, 0.005
-"""A speck's largest fraction of the main piece, so that a crowd has none; and a pinhole's of the whole mask."""
+"""Size limits for removal: of specks, relative to the largest component (so crowds stay); of holes, to the mask."""
 
 
 def along_colours(
@@ -65,7 +65,7 @@ def along_colours(
 def _cut(
     probability: Float[np.ndarray, "H W"], picture: UInt8[np.ndarray, "H W 3"]
 ) -> Bool[np.ndarray, "H W"]:
-    """The object's pixels; the doubtful ones are the nodes of the graph."""
+    """Returns the object's mask from a graph cut whose nodes are the uncertain pixels."""
     mask, doubtful = probability > 0.5, abs(probability - 0.5) < 0.5 - DOUBT
     own = probability[doubtful]
     edges, pull = _edges(picture, doubtful, mask)
@@ -77,7 +77,7 @@ def _cut(
 def _colour_odds(
     probability: Float[np.ndarray, "H W"], picture: UInt8[np.ndarray, "H W 3"]
 ) -> Float[np.ndarray, "H W"]:
-    """The log ratio of each colour's fractions of the object and of the background; surer pixels count more."""
+    """Returns each pixel's log-odds from colour histograms of object and background, weighted by confidence."""
     red, green, blue = np.moveaxis(picture // (256 // BINS), 2, 0).astype(np.intp)
     bins, fractions = (red * BINS + green) * BINS + blue, []
     for weights in (probability - 0.5, 0.5 - probability):
@@ -92,7 +92,7 @@ def _colour_odds(
 def _edges(
     picture: UInt8[np.ndarray, "H W 3"], doubtful: Bool[np.ndarray, "H W"], mask: Bool[np.ndarray, "H W"]
 ) -> tuple[Edges, Float[np.ndarray, " N"]]:
-    """The edges between doubtful neighbours, and how much its sure neighbours pull each to the object."""
+    """Returns the graph's edges between uncertain pixels, and each one's unary term from its confident neighbours."""
     height, width = mask.shape
     colours = picture.astype(np.float32)
     usual = sum(float(np.square(np.diff(colours, axis=axis)).sum()) for axis in (0, 1)) / (2 * mask.size)
@@ -117,7 +117,7 @@ def _edges(
 def without_faint_pieces(
     mask: UInt8[np.ndarray, "H W"], probability: Float[np.ndarray, "H W"]
 ) -> Bool[np.ndarray, "H W"]:
-    """The mask without separate pieces, of any size, of which the network is far less sure than of the main one."""
+    """Removes components, of any size, in which the network is far less confident than in the main one."""
     count, labels = cv2.connectedComponents(mask)
     inside = mask > 0
     if count > 2:  # the background is one
@@ -129,7 +129,7 @@ def without_faint_pieces(
 
 
 def without_specks(mask: UInt8[np.ndarray, "H W"]) -> UInt8[np.ndarray, "H W"]:
-    """The mask, 0 and 1, without tiny pieces and holes."""
+    """Removes tiny components and fills tiny holes in a mask of 0s and 1s."""
     area = np.count_nonzero(mask)
     for fraction, of_holes in ((SPECK, 0), (PINHOLE, 1)):
         _, labels, stats, _ = cv2.connectedComponentsWithStats(mask ^ of_holes, connectivity=8 - 4 * of_holes)

@@ -13,7 +13,7 @@ Labels = Int32[np.ndarray, "h w"]
 
 NUM_POINTS = 3
 GRID = 256
-"""`inner_points` chooses on a grid of about this many cells to a side, because photographs have millions of pixels."""
+"""`inner_points` subsamples a mask to about this many cells per side, because images have millions of pixels."""
 
 
 def split_components(mask: Bool[np.ndarray, "H W"], min_area: float = MIN_AREA) -> Int32[np.ndarray, "H W"]:
@@ -31,13 +31,13 @@ def split_components(mask: Bool[np.ndarray, "H W"], min_area: float = MIN_AREA) 
 
 
 def separate_objects(mask: Bool[np.ndarray, "H W"]) -> list[Bool[np.ndarray, "H W"]]:
-    """The mask's components, each as a mask of its own, the largest first."""
+    """Returns the mask's components, each as a mask of its own, the largest first."""
     labels = split_components(mask)
     return [labels == number for number in range(1, int(labels.max(initial=0)) + 1)]
 
 
 def around(mask: Bool[np.ndarray, "H W"], margin_px: int = 0) -> tuple[slice, slice]:
-    """The rows and columns of a mask's box, with a margin."""
+    """Returns the row and column slices of a mask's bounding box, with a margin."""
     left, top, width, height = cv2.boundingRect(np.ascontiguousarray(mask).view(np.uint8))
     return (
         slice(max(0, top - margin_px), top + height + margin_px),
@@ -46,7 +46,7 @@ def around(mask: Bool[np.ndarray, "H W"], margin_px: int = 0) -> tuple[slice, sl
 
 
 def nearest_label(seeds: Int32[np.ndarray, "H W"]) -> Int32[np.ndarray, "H W"]:
-    """Each pixel's nearest label that is not 0; 0 everywhere if there is none."""
+    """Assigns each pixel the nearest nonzero label; returns all zeros if there is none."""
     if not seeds.any():
         return seeds
     free = (seeds == 0).astype(np.uint8)
@@ -59,7 +59,7 @@ def nearest_label(seeds: Int32[np.ndarray, "H W"]) -> Int32[np.ndarray, "H W"]:
 
 
 def inner_points(mask: Bool[np.ndarray, "H W"]) -> list[tuple[int, int]]:
-    """Pixels of an object, as x and y in its box [H, W]; an object of fewer than NUM_POINTS pixels repeats some.
+    """Returns NUM_POINTS (x, y) points inside a mask that is cropped to its box; a tiny mask repeats some.
 
     The first point is the innermost. Each other one has the largest product of its depth and its distance to the points
     before. So they spread over the object, but not into its thin parts, where a mask may be wrong.

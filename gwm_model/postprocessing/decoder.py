@@ -1,9 +1,9 @@
-"""The decoder: postprocessing as a part of the network, in batched tensor operations that export to ONNX.
+"""The mask refiner: postprocessing as a part of the network, in batched tensor operations that export to ONNX.
 
 It sees an image at the network's input size and the object's coarse probability, but no features, so it serves every
 head and probe.
 
-1. The guided filter enlarges the probability, and histograms say what each colour speaks for.
+1. The guided filter enlarges the probability, and colour histograms give each pixel's log-odds.
 2. A small U-Net corrects both, by what it sees around each pixel.
 3. A few steps towards the graph cut's minimum settle the edges (Chambolle and Pock, JMIV 2011).
 4. Specks, pinholes and faint pieces are removed (`pieces.py`).
@@ -33,26 +33,26 @@ from gwm_model.postprocessing.pieces import whole_lead, without_minor_pieces
 from gwm_model.postprocessing.upsampling import guided_upsample
 
 Images = Float[Tensor, "B 3 H W"]
-"""RGB in [0, 1]."""
+"""A batch of RGB images in [0, 1]."""
 Plane = Float[Tensor, "B 1 H W"]
 
 WEIGHTS_FILE = Path(__file__).with_name("decoder.safetensors")
 WIDTHS = (16, 24, 32, 48)
 LEAST_SIDE_PX = 2 ** len(WIDTHS) + 1
-"""Of the U-Net's input: an exported graph cannot serve both a deepest map of one cell and larger ones."""
+"""Smallest side of the U-Net's input: one exported graph cannot serve both a 1-cell deepest map and larger ones."""
 CUT_STEPS = 6
 DOUBTFUL_LOGIT = 1.7
-"""Beyond it, a logit counts far more: colours and neighbours no longer change the pixel's side."""
+"""Logits beyond this magnitude weigh far more in the cut, so that colours and neighbours cannot flip the pixel."""
 
 
 class Decoder(nn.Module):
-    """Images and coarse probabilities on any grid -> probabilities at the images' size."""
+    """The mask refiner: images and coarse probabilities on any grid -> probabilities at the images' size."""
 
     def __init__(self) -> None:
         super().__init__()
         self.network = SmallUNet(7, 8, WIDTHS).to(memory_format=torch.channels_last)
         self.log_weights = nn.Parameter(torch.tensor([2.0, 20.0, 1.0, 14.0, 1.0]).log())
-        """Of the logit, of its excess and of the colours; a link's cost, and how fast this falls with the contrast."""
+        """Logs of the cut's weights: logit, its excess over DOUBTFUL_LOGIT, colour odds, edge cost, contrast decay."""
         self.log_step_sizes = nn.Parameter(torch.tensor([[6.0, 0.036]] * CUT_STEPS).log())
 
     def forward(
@@ -61,7 +61,7 @@ class Decoder(nn.Module):
         coarse: Float[Tensor, "B h w"],
         config: RefineConfig = ALL_STEPS,
     ) -> Float[Tensor, "B H W"]:
-        """The mean of the enlarged probability and the mask: it is above one half exactly in that mask."""
+        """Returns the refined probability at the images' size; it is above one half exactly in the refined mask."""
         images = pixels.float().contiguous() / 255
         guided = enlarged(images, coarse, config)
         lead = _smoothed(self.logits(images, coarse, guided)) if config.runs("colour_cut") else 8 * guided - 4
@@ -70,7 +70,7 @@ class Decoder(nn.Module):
         return (0.5 + (guided - (~mask).float()) * lead.abs().clamp(0.1, 2.0) / 4)[:, 0]
 
     def logits(self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane) -> Plane:
-        """The mask's logits after the cut; `guided` is the `enlarged` probability."""
+        """Returns the mask's logits after the graph cut; `guided` is the probability upsampled by `enlarged`."""
         logits, odds = (guided / (1 - guided)).log(), _colour_odds(images, guided)
         change = self._change(torch.cat([images, logits.clamp(-4.5, 4.5), odds], 1), coarse)
         logits = logits + change[:, :1]
@@ -84,7 +84,7 @@ class Decoder(nn.Module):
     def _change(
         self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
     ) -> Float[Tensor, "B 2 H W"]:
-        """What the U-Net adds to the logits, and to the weight of the colours. At full size it is no better."""
+        """Returns the U-Net's corrections to the logits and the colour weight, run at half size, which is as good."""
         half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in maps.shape[2:]]
         images, logits, odds = torch.split(F.interpolate(maps, half, mode="bilinear"), [3, 1, 1], 1)
         prior = F.interpolate(coarse[:, None], images.shape[2:], mode="bilinear")
@@ -98,12 +98,10 @@ class Decoder(nn.Module):
         return F.interpolate(F.pixel_shuffle(change.float().contiguous(), 2), maps.shape[2:], mode="bilinear")
 
     def _cut(self, mask: Plane, unary: Plane, costs: list[Tensor]) -> Plane:
-        """Primal-dual steps on the relaxed cut: flows between neighbours, bounded by their costs, move the mask."""
-        bounds, flows, ahead = (
-            [(-each, each) for each in costs],
-            [torch.zeros_like(each) for each in costs],
-            mask,
-        )
+        """Runs a few primal-dual steps of the relaxed graph cut, starting from `mask`; returns logits."""
+        bounds = [(-each, each) for each in costs]
+        flows = [torch.zeros_like(each) for each in costs]
+        ahead = mask
         for dual, primal in self.log_step_sizes.exp():
             pushed = zip(flows, _differences(dual * ahead), bounds, strict=True)
             flows = down, right = [(flow + push).clamp(*bound) for flow, push, bound in pushed]
@@ -117,7 +115,7 @@ class Decoder(nn.Module):
 
 @cache
 def load_decoder(device: torch.device | str = "cpu") -> Decoder:
-    """The built-in decoder."""
+    """Loads the mask refiner that ships with gwm, once per device."""
     with torch.random.fork_rng([]), torch.inference_mode(False):
         decoder = Decoder()
         decoder.load_state_dict(load_file(WEIGHTS_FILE))
@@ -130,7 +128,7 @@ def decoded(
     config: RefineConfig,
     batch_size: int,
 ) -> list[Float[Tensor, "H W"]]:
-    """The decoder's probabilities for images of any shapes, on the device of the coarse ones."""
+    """Runs the mask refiner on images of any shapes; returns probabilities on the device of the coarse ones."""
     if not coarse:
         return []
     device, decoder = coarse[0].device, load_decoder(coarse[0].device)
@@ -152,19 +150,19 @@ def decoded(
 
 
 def enlarged(images: Images, coarse: Float[Tensor, "B h w"], config: RefineConfig = ALL_STEPS) -> Plane:
-    """The probability at the images' size, by the guided filter; never 0 or 1."""
+    """Upsamples the probability to the images' size with the guided filter, clamped away from 0 and 1."""
     return guided_upsample(coarse[:, None], images, config).clamp(1e-3, 1 - 1e-3)
 
 
 def _smoothed(logits: Plane) -> Plane:
-    """Over a pixel's neighbours: so few steps of the cut leave frayed edges."""
+    """Blurs logits with a 3x3 kernel, because the few steps of the cut leave frayed edges."""
     padded = F.pad(logits.clamp(-3.0, 3.0), (1, 1, 1, 1), mode="replicate")
     rows = padded[:, :, :-2] + 2 * padded[:, :, 1:-1] + padded[:, :, 2:]
     return (rows[..., :-2] + 2 * rows[..., 1:-1] + rows[..., 2:]) / 16
 
 
 def _differences(maps: Float[Tensor, "B C H W"]) -> list[Tensor]:
-    """Between neighbours, downwards and to the right, with zeros before the first pixel and after the last."""
+    """Returns the vertical and horizontal differences of neighbouring pixels, with a zero at both ends."""
     padded = F.pad(maps, (1, 1, 1, 1), mode="replicate")
     return [
         padded[:, :, 1:, 1:-1] - padded[:, :, :-1, 1:-1],
@@ -173,14 +171,14 @@ def _differences(maps: Float[Tensor, "B C H W"]) -> list[Tensor]:
 
 
 def _contrasts(images: Images) -> list[Tensor]:
-    """The squared differences of neighbours' colours, by their mean over the image."""
+    """Returns the squared colour differences of neighbouring pixels, divided by their mean over the image."""
     squares = [each.square().sum(1, keepdim=True) for each in _differences(images)]
     usual = (squares[0].mean((2, 3), keepdim=True) + squares[1].mean((2, 3), keepdim=True)) / 2
     return [(each / usual.clamp_min(255**-2)).clamp_max(10) for each in squares]
 
 
 def _colour_odds(images: Images, probability: Plane) -> Plane:
-    """The log ratio of each colour's fractions of the object and of the background; surer pixels count more."""
+    """Returns each pixel's log-odds from colour histograms of object and background, weighted by confidence."""
     steps = (images * (255.5 / 256 * BINS)).floor()
     bins = ((steps[:, 0] * BINS + steps[:, 1]) * BINS + steps[:, 2]).long().flatten(1)
     lead = whole_lead(probability).flatten(1)

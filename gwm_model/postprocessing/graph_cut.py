@@ -4,7 +4,7 @@ Sides may be anything from 0 to 1 here. That makes the problem convex, and its s
 (Chan, Esedoglu and Nikolova, 2006). It is approached in primal-dual steps (Pock and Chambolle, ICCV 2011).
 
 OpenCV's GrabCut takes no unary terms but those of its own colours. SciPy's maximum flow is exact, but holds Python's
-lock, so that threads could use one core only, and takes ten times as long for some pictures as for most.
+lock, so that threads could use one core only, and takes ten times as long for some images as for most.
 """
 
 from typing import NamedTuple
@@ -13,7 +13,7 @@ import numpy as np
 from jaxtyping import Bool, Float, Int
 
 STEPS = 80
-"""With 100, masks have the J of the exact cut; 40 cost half a point of F."""
+"""Number of primal-dual steps. With 100, masks have the J of the exact cut; 40 cost half a point of F."""
 
 
 class Edges(NamedTuple):
@@ -26,7 +26,7 @@ class Edges(NamedTuple):
 def minimum_cut(
     unary: Float[np.ndarray, " N"], edges: Edges, initial: Float[np.ndarray, " N"]
 ) -> Bool[np.ndarray, " N"]:
-    """The nodes that approximately maximise the sum of their unary terms minus the costs of the cut edges.
+    """Returns the nodes that approximately maximise the sum of their unary terms minus the costs of the cut edges.
 
     `initial` is the starting point, 0 to 1.
     """

@@ -1,13 +1,13 @@
-"""An object without its background: its opacity, soft along the edge, and its own colours there.
+"""Alpha matting for cut-outs: estimates an object's opacity and foreground colours along the edge of its mask.
 
 The opacity is fitted to the colours on both sides of the edge by a guided filter (He, Sun and Tang, TPAMI 2013). On
-pictures that were put together with a known opacity, its error along sharp edges and hair is smaller than that of
+synthetic composites with a known opacity, its error along sharp edges and hair is smaller than that of
 closed-form matting (Levin, Lischinski and Weiss, PAMI 2008); for wide blur it is larger.
 
 A half-transparent pixel shows the background too. This fraction is taken out with the mean colours of both sides around
 the pixel (Forte, ICIP 2021).
 
-Both are fitted on a small picture, and applied to the edge of the whole one. This module needs NumPy and OpenCV alone.
+Both are fitted on a downscaled image, and applied to the edge at full size. This module needs only NumPy and OpenCV.
 """
 
 from dataclasses import dataclass
@@ -21,15 +21,15 @@ from gwm_model.images import DOWNSCALED_SIDE_PX, Image, downscaled_size, resize_
 EDGE_SHARE = 6 / DOWNSCALED_SIDE_PX
 """Reach of a soft edge, as a fraction of the longest side: more suits blur, and less suits sharp edges."""
 EPSILON = 1e-4
-"""Keeps the filter's functions finite where all colours around are one; colours are 0 to 1 there."""
+"""The guided filter's regularisation, for colours in [0, 1]; it keeps the fit finite in uniform windows."""
 ROW_PX = 2**14
-"""OpenCV takes no rows that are much longer."""
+"""Row length into which lists of pixels are folded for `cv2.remap`, which rejects much longer rows."""
 
 Pixels = Float[np.ndarray, "... 3"]
 
 
 def soft_edges(image: Image, mask: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
-    """The object's opacity, 0 to 1: soft along its edge, as hair, fur and motion blur are."""
+    """Returns the object's alpha matte, 0 to 1, which is soft along its edge for hair, fur and motion blur."""
     edge = Edge.of(image, mask)
     opacity = mask.astype(np.float32)
     if len(edge.rows):
@@ -39,15 +39,15 @@ def soft_edges(image: Image, mask: Bool[np.ndarray, "H W"]) -> Float[np.ndarray,
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """The pixels along the edge of a mask, and what a small picture tells of them."""
+    """The pixels along a mask's edge, with a colour-to-opacity model that is fitted on the downscaled image."""
 
     rows: Int64[np.ndarray, " N"]
     columns: Int64[np.ndarray, " N"]
     scale: tuple[float, float]
-    """Height and width of the small picture, as fractions of the image's."""
+    """Height and width of the downscaled image, as fractions of the full image's."""
     picture: Pixels
     soft: Float[np.ndarray, "h w"]
-    """The opacity in the small picture."""
+    """The opacity at the size of the downscaled image."""
     functions: Float[np.ndarray, "h w 4"]
     """Linear functions from a pixel's colour to its opacity: slopes and offset."""
 
@@ -69,11 +69,11 @@ class Edge:
         return cls(rows, columns, scale, picture, soft, functions)
 
     def opacity(self, pixels: Pixels) -> Float[np.ndarray, " N"]:
-        """The opacity of the edge's pixels in the whole image."""
+        """Returns the opacity of the edge's pixels at full resolution, given their colours."""
         return _applied(self.sampled(self.functions), pixels)
 
     def sampled(self, maps: Float[np.ndarray, "h w C"]) -> Float[np.ndarray, "N C"]:
-        """Maps of the small picture at the edge's pixels, interpolated; at most four."""
+        """Samples downscaled maps of at most four channels at the edge's pixels, bilinearly."""
         shape = -(-len(self.rows) // ROW_PX), ROW_PX
         x, y = (
             np.resize((places + 0.5) * scale - 0.5, shape).astype(np.float32)
@@ -84,7 +84,7 @@ class Edge:
 
 
 def _fitted(colours: Pixels, hard: Float[np.ndarray, "h w"], reach: int) -> Float[np.ndarray, "h w 4"]:
-    """For each pixel the mean of the functions that fit the mask to the colours in the windows around it."""
+    """Returns the guided filter's coefficients: per pixel, the mean linear fit of mask to colour in nearby windows."""
     mean, fraction = window_mean(colours, reach), window_mean(hard, reach)
     functions = np.dstack([np.zeros_like(colours), fraction])
     where = (fraction > 0) & (fraction < 1)  # elsewhere, the mask has one value
@@ -97,11 +97,11 @@ def _fitted(colours: Pixels, hard: Float[np.ndarray, "h w"], reach: int) -> Floa
 
 
 def _applied(functions: Float[np.ndarray, "... 4"], pixels: Pixels) -> Float[np.ndarray, "..."]:
-    """The opacity of pixels, whose colours are 0 to 255."""
+    """Applies the fitted linear functions to colours in 0..255; returns the opacity."""
     opacity = (functions[..., :3] * pixels).sum(-1) / 255 + functions[..., 3]
     return np.asarray(opacity.clip(0, 1), np.float32)
 
 
 def window_mean(maps: Float[np.ndarray, "h w *C"], reach: int) -> Float[np.ndarray, "h w *C"]:
-    """Over windows of so many pixels to each side."""
+    """Applies a box filter that extends `reach` pixels to each side."""
     return np.asarray(cv2.blur(maps, (2 * reach + 1, 2 * reach + 1)))

@@ -1,4 +1,4 @@
-"""Removes specks, pinholes and faint components as `colour_cut.py` does, but in tensor operations of a fixed number."""
+"""Removes specks, pinholes and faint components like `colour_cut.py`, but in a fixed number of tensor operations."""
 
 import torch
 from jaxtyping import Bool, Float, Int64
@@ -16,7 +16,7 @@ ROUNDS = 5
 def without_minor_pieces(
     mask: Bool[Tensor, "B 1 H W"], probability: Float[Tensor, "B 1 H W"], config: RefineConfig
 ) -> Bool[Tensor, "B 1 H W"]:
-    """The mask without pinholes, and without pieces that are far smaller or far less sure than the main one."""
+    """Fills tiny holes, and removes components that are far smaller or far less confident than the main one."""
     if not (config.runs("remove_specks") or config.runs("remove_faint_components")):
         return mask
     inside, lead = mask.float(), whole_lead(probability)
@@ -35,12 +35,12 @@ def without_minor_pieces(
 
 
 def whole_lead(probability: Float[Tensor, "*B"]) -> Float[Tensor, "*B"]:
-    """How far a probability is above one half, in whole numbers: a GPU adds these alike in any order."""
+    """Returns 64 * (probability - 0.5), rounded to whole numbers so that a GPU's sums do not depend on their order."""
     return (64 * probability - 32).round()
 
 
 def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
-    """The labels of the cells in which the first map is not 0, and the sums of all maps by label."""
+    """Labels the connected components of the first map's cells; returns the labels, and each map's sum per label."""
     cells = _sums(maps)
     labels, values = component_labels(cells[:, 0] > 0), cells.flatten(2)
     totals = torch.zeros_like(values).scatter_add(2, labels[:, None].expand_as(values), values)
@@ -50,7 +50,7 @@ def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"],
 def _spread(
     chosen: Bool[Tensor, "B N"], labels: Int64[Tensor, "B h w"], like: Tensor
 ) -> Bool[Tensor, "B 1 H W"]:
-    """The pixels of the chosen labels."""
+    """Returns a mask, at the size of `like`, of the pixels whose component is chosen."""
     cells = chosen.float().gather(1, labels.flatten(1)).view_as(labels)[:, None]
     # Enlarging and cropping would tie an exported graph to the example's remainders.
     rows, columns = (torch.arange(side, device=like.device) // CELL_PX for side in like.shape[2:])
@@ -58,7 +58,7 @@ def _spread(
 
 
 def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:
-    """For each cell, the index of the last cell of its 8-connected component (Shiloach and Vishkin, 1982).
+    """Labels each cell with the index of the last cell of its 8-connected component (Shiloach and Vishkin, 1982).
 
     In each round, a component takes the highest label that it touches. A maze may stay in several parts.
     """
@@ -75,6 +75,6 @@ def component_labels(mask: Bool[Tensor, "B h w"]) -> Int64[Tensor, "B N"]:
 
 
 def _sums(maps: Float[Tensor, "B C H W"]) -> Float[Tensor, "B C h w"]:
-    """Over each cell."""
+    """Sums each map over cells of CELL_PX by CELL_PX pixels."""
     ones = maps.new_ones(maps.shape[1], 1, CELL_PX, CELL_PX)
     return F.conv2d(F.pad(maps, (0, CELL_PX - 1, 0, CELL_PX - 1)), ones, stride=CELL_PX, groups=maps.shape[1])

@@ -5,7 +5,7 @@
 3. By option, SAM 2 redraws it (`sam.py`).
 4. It is enlarged to the original size, and thresholded at one half.
 
-`RefineConfig` has a switch for each step. After the decoder (`decoder.py`), only the last one is left.
+`RefineConfig` has a switch for each step. After the mask refiner (`decoder.py`), only the last one is left.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from gwm_model.postprocessing.sam import load_sam
 from gwm_model.postprocessing.upsampling import upsample
 
 SURE, POSSIBLE = 0.8, 0.2
-"""The two thresholds of `quality_of`."""
+"""The probabilities above which `quality_of` counts a pixel as surely, and as possibly, part of the object."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,18 +38,18 @@ class NetworkOutput:
     features: Float[Tensor, "C i j"]
     """The feature map by which patches are compared; empty unless features were asked for."""
     probability: Float[Tensor, "g l"]
-    """The object's probability, on a finer grid after crop refinement, and at the input size after the decoder."""
+    """The object's probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
     maps: tuple[Tensor, ...] = ()
     """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
     is_refined: bool = False
     """Whether `probability` follows the image's edges already, and has only to be enlarged."""
     object_score: Float[Tensor, ""] | None = None
-    """As in `Prediction`."""
+    """How strongly the image resembles the trained objects, 0 to 1; None for models without an object probe."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Prediction:
-    """The object of one image, at the image's size."""
+    """The segmentation of one image: the object's mask at the image's size, and its scores."""
 
     mask: Bool[np.ndarray, "H W"]
     """True where the object is."""
@@ -123,7 +123,7 @@ def postprocess(
 
 
 def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:
-    """The probability with zeros far from a region: what lies outside could make specks of what lies inside."""
+    """Zeroes the probability far outside the region `within`, so that objects there cannot make inner ones specks."""
     if within is None:
         return coarse
     near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
@@ -143,7 +143,7 @@ def _refined(
 
 
 def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
-    """A mask's sharpness: the fraction of sure pixels among the possible ones, as SAM's stability score.
+    """Returns a mask's sharpness: the fraction of sure pixels among the possible ones, like SAM's stability score.
 
     It falls to 0 as the mask goes from covering half of the image's border to covering all of it.
     """
@@ -157,5 +157,5 @@ def _covered(mask: Bool[np.ndarray, "H W"], size: Sequence[int]) -> Float[np.nda
 
 
 def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:
-    """Bilinear interpolation; torch's takes nine times as long."""
+    """Resizes bilinearly with OpenCV; torch takes nine times as long."""
     return np.asarray(cv2.resize(probability, size_px[::-1], interpolation=cv2.INTER_LINEAR))

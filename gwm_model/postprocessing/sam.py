@@ -1,4 +1,4 @@
-"""SAM 2 (Ravi et al., 2024) draws masks from boxes and clicks, and redraws gwm's own. It has learned from labels.
+"""SAM 2 (Ravi et al., 2024) predicts masks from boxes and clicks, and redraws gwm's own. It was trained on labels.
 
 It comes from the package transformers, the extra `sam`.
 """
@@ -23,22 +23,22 @@ from gwm_model.postprocessing.components import inner_points, iou
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
 SIDE_PX = 1024
 SMALLEST_PIECE = 0.02
-"""A piece with a smaller fraction of the mask is not redrawn."""
+"""A component that is a smaller fraction of the mask than this is not redrawn."""
 SAME_PIECE = 0.7
-"""A redrawn piece must overlap the given one by this much; otherwise SAM has seen another object."""
+"""Minimum IoU of a redrawn component with the original; below it, SAM has segmented another object."""
 OWN_WEIGHT = 0.3
-"""Of gwm's logits, beside SAM's: they decide where SAM is unsure."""
+"""Weight of gwm's logits when they are added to SAM's; they decide where SAM is unsure."""
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the image's width and height."""
 Click = tuple[float, float, bool]
-"""x and y as such fractions, and whether the object is there."""
+"""A point prompt: x and y as fractions of the image's width and height, and whether it lies on the object."""
 
 _loading = Lock()
 
 
 class Sam:
-    """The smallest SAM 2.1; ValueError if it cannot be had."""
+    """The smallest SAM 2.1 model. Raises ValueError if its weights are not cached and cannot be downloaded."""
 
     def __init__(self, device: str) -> None:
         from transformers import Sam2Model
@@ -56,7 +56,7 @@ class Sam:
 
     @torch.inference_mode()
     def embed(self, image: Image) -> list[Tensor]:
-        """An image's features, which take nearly all of the time; every prompt after that is quick."""
+        """Returns an image's embedding. This takes nearly all of the time; every prompt after it is quick."""
         square = cv2.resize(image, (SIDE_PX, SIDE_PX), interpolation=cv2.INTER_LINEAR)
         pixels = (torch.from_numpy(square).float() / 255 - torch.tensor(MEAN)) / torch.tensor(STD)
         return [*self._model.get_image_embeddings(pixels.permute(2, 0, 1)[None].to(self._device))]
@@ -65,7 +65,7 @@ class Sam:
     def offers(
         self, embedding: list[Tensor], size_px: Sequence[int], box: Box | None, clicks: Sequence[Click] = ()
     ) -> Float[np.ndarray, "3 H W"]:
-        """The logits of three masks that a prompt may mean, the likeliest first."""
+        """Returns the logits of SAM's three candidate masks for a prompt, the likeliest first."""
         prompt = {} if box is None else {"input_boxes": SIDE_PX * torch.tensor([[box]])}
         if clicks:
             prompt["input_points"] = SIDE_PX * torch.tensor([[[click[:2] for click in clicks]]])
@@ -76,7 +76,7 @@ class Sam:
         return F.interpolate(logits[None].float(), tuple(size_px), mode="bilinear")[0].cpu().numpy()
 
     def redraw(self, probability: Float[np.ndarray, "H W"], image: Image) -> Float[np.ndarray, "H W"]:
-        """The probability with each large piece as SAM draws it; as from `along_colours`."""
+        """Redraws each large component with SAM; returns the mean of the given probability and the new mask."""
         mask = probability > 0.5
         if not mask.any():
             return probability
@@ -92,7 +92,7 @@ class Sam:
         return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
 
     def _closest(self, embedding: list[Tensor], piece: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
-        """Of the offers for a piece's box, with points and without, the logits of that which is most like the piece."""
+        """Prompts SAM with a component's box, with and without points; returns the logits of the closest candidate."""
         (rows, columns), (x, y, width, height) = piece.shape, cv2.boundingRect(piece.astype(np.uint8))
         box = x / columns, y / rows, (x + width) / columns, (y + height) / rows
         points = inner_points(piece[y : y + height, x : x + width])
@@ -105,7 +105,7 @@ class Sam:
 
 
 def load_sam(device: str = "cpu") -> Sam:
-    """This process's one SAM on a device."""
+    """Returns the SAM model for a device, loading it once per process."""
     with _loading:
         return _loaded(device)
 

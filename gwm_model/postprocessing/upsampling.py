@@ -1,4 +1,4 @@
-"""Masks that follow the image's edges, at the image's size: by the guided filter, or by a fully connected CRF.
+"""Upsamples masks to the image's size along its edges, with the guided filter or a fully connected CRF.
 
 The guided filter (He, Sun and Tang, TPAMI 2013) has a guide in colour here. As in the fast guided filter (He and Sun,
 2015) its local models are fitted on the grid of the masks and applied to the whole image, so that filtering and
@@ -30,13 +30,13 @@ NEAR_REACH_PX, NEAR_WEIGHT = 1.0, 3.0
 COLOUR_REACH_PX, COLOUR_REACH_LEVELS, COLOUR_WEIGHT = 67.0, 3.0, 4.0
 """Reach in position, reach in colour (0 to 255) and weight of the kernel that joins pixels by position and colour."""
 MIN_PROBABILITY = 1e-5
-"""No region is impossible anywhere, so that its energy (the negative logarithm) is finite."""
+"""Lower bound on probabilities, so that the CRF's unary energy (their negative logarithm) is finite."""
 
 
 def upsample(
     masks: Float[Tensor, "K h w"], image: Image | None, config: RefineConfig
 ) -> Float[Tensor, "K H W"]:
-    """Probabilities at the size of their downscaled image, by `config.method`; the CRF needs them to sum to 1.
+    """Upsamples probabilities to the downscaled image's size by `config.method`; the CRF needs them to sum to 1.
 
     They stay on their grid if no step needs the image.
     """
@@ -54,7 +54,7 @@ def upsample(
 def guided_upsample(
     masks: Float[Tensor, "B K h w"], images: Float[Tensor, "B 3 H W"], config: RefineConfig
 ) -> Float[Tensor, "B K H W"]:
-    """The masks, from the network's grid, at the size of their images (RGB in [0, 1]), by the guided filter.
+    """Upsamples masks from the network's grid to the size of their images (RGB in [0, 1]) with the guided filter.
 
     Around every cell a mask is fitted by a linear function of the colour, in a window of `radius_cells` to each side
     (Eqs. 19 and 20); a pixel takes the mean of the functions that cover it (Eq. 21). The filter is linear in the masks
@@ -74,12 +74,12 @@ def guided_upsample(
 
 
 def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, "B *C h w"]:
-    """Means over windows of (2 * radius + 1) squared cells; at the border over what is there of them."""
+    """Averages over square windows of side 2 * radius + 1, which are truncated at the border."""
     return _window_sum(maps, radius) / _window_sum(maps.new_ones(maps.shape[-2:]), radius)
 
 
 def _window_sum(maps: Float[Tensor, "*C h w"], radius: int) -> Float[Tensor, "*C h w"]:
-    """Sums over windows, rounded as by `avg_pool2d`, which a CPU does not vectorise."""
+    """Sums over square windows, with the same rounding as `avg_pool2d`, which a CPU does not vectorise."""
     (height, width), padded, sums = maps.shape[-2:], F.pad(maps, [radius] * 4), torch.zeros_like(maps)
     for top, left in product(range(2 * radius + 1), repeat=2):
         sums += padded[..., top : top + height, left : left + width]
@@ -87,12 +87,12 @@ def _window_sum(maps: Float[Tensor, "*C h w"], radius: int) -> Float[Tensor, "*C
 
 
 def _products(left: Float[Tensor, "B K h w"], right: Float[Tensor, "B C h w"]) -> Float[Tensor, "B K C h w"]:
-    """Every plane of one times every plane of the other."""
+    """Returns the per-pixel outer product of two maps' channels."""
     return left[:, :, None] * right[:, None]
 
 
 def _inverse(variance: Float[Tensor, "B 3 3 h w"], epsilon: float) -> Float[Tensor, "B 3 3 h w"]:
-    """The inverse of variance + epsilon in every cell: symmetric, so by the cross products of its rows."""
+    """Inverts the symmetric 3x3 matrix variance + epsilon * I in every cell, by the cross products of its rows."""
     matrix = variance + epsilon * torch.eye(3, device=variance.device)[:, :, None, None]
     first, second, third = matrix.unbind(1)
     cofactors = [
@@ -107,7 +107,7 @@ def _inverse(variance: Float[Tensor, "B 3 3 h w"], epsilon: float) -> Float[Tens
 def crf_upsample(
     masks: Float[Tensor, "B K h w"], images: Float[Tensor, "B 3 H W"]
 ) -> Float[Tensor, "B K H W"]:
-    """The masks, which sum to 1 over K, at the size of their images (RGB in [0, 1]): the marginals of a CRF.
+    """Upsamples masks that sum to 1 over K to the size of their images (RGB in [0, 1]), as a CRF's marginals.
 
     They sum to 1 again, and are interpolated from the grid on which the CRF is solved. Its parameters are usual for
     unsupervised segmentation by spectral methods (Melas-Kyriazi et al., CVPR 2022). Raises ModuleNotFoundError where
@@ -125,7 +125,6 @@ def crf_upsample(
 def _marginals(
     prior: Float[np.ndarray, "K h w"], colours: UInt8[np.ndarray, "h w 3"]
 ) -> Float[np.ndarray, "K h w"]:
-    """Each pixel's region probabilities after inference."""
     from pydensecrf.densecrf import DenseCRF2D
 
     regions, height, width = prior.shape

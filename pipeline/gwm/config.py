@@ -67,7 +67,7 @@ class ReportConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecodeLimits:
-    """How inputs are read. A file that exceeds the limits is broken or hostile, or they are too low for it."""
+    """How inputs are read, with limits on time and memory that guard against broken or hostile files."""
 
     timeout_s: float = 600.0
     """Longest time that one clip, run of frames or image may take to decode."""
@@ -110,7 +110,7 @@ class DecodeLimits:
 
     @property
     def max_pixels(self) -> int:
-        """Largest frame or image: three bytes a pixel here, and about eight when its mask is computed."""
+        """The most pixels in a frame or image: decoding takes three bytes per pixel, and its mask about eight."""
         return self.max_bytes // 8
 
 
@@ -148,13 +148,13 @@ class FrameSelection(DecodeLimits):
 
     @staticmethod
     def of(limits: DecodeLimits) -> "FrameSelection":
-        """Limits as a selection; plain ones select everything."""
+        """Returns `limits` as a `FrameSelection`; plain `DecodeLimits` select all frames."""
         return limits if isinstance(limits, FrameSelection) else FrameSelection(**asdict(limits))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecodeConfig(FrameSelection):
-    """Which frames of a video, and at what size flow is estimated."""
+    """Which frames of a video get optical flow, and at what size it is estimated."""
 
     short_side_px: int | None = 240
     """The frames' shorter side for flow estimation, where neither height nor width is given; none keeps the source's
@@ -203,7 +203,7 @@ class ClockConfig:
             require(is_whole, f"pattern needs a year, a day and an hour (%I with %p), unlike {self.pattern}")
 
     def zone(self) -> tzinfo | None:
-        """The `time_zone`."""
+        """Returns `time_zone` as a tzinfo, or None if it is unset. Raises ValueError if it is unknown."""
         try:
             if fixed := re.fullmatch(r"UTC|(?:UTC)?([-+]\d\d:?\d\d)", self.time_zone or ""):
                 return datetime.strptime(fixed[1] or "Z", "%z").tzinfo
@@ -231,7 +231,7 @@ class EventsConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TracksConfig:
-    """How the objects in a video's frames are linked."""
+    """How the objects in a video's frames are linked into tracks."""
 
     max_hidden_s: float = 4.0
     """The longest time for which an object may be hidden and still keep its track ID."""
@@ -264,7 +264,7 @@ class EstimateFlowConfig(FlowEstimatorConfig):
 
     @property
     def has_network(self) -> bool:
-        """Whether a network finds the flow, for which a GPU is of use."""
+        """Whether a neural network estimates the flow, so that a GPU helps."""
         return self.estimator != "dis" and self.files is None
 
 
@@ -273,7 +273,7 @@ class StoreConfig:
     """The size at which frames and flow are stored."""
 
     height_px: int | None = None
-    """None keeps the size at which flow was estimated."""
+    """The height of stored frames and flow; none keeps the size at which flow was estimated."""
     width_px: int | None = None
 
     def __post_init__(self) -> None:
@@ -379,7 +379,7 @@ class TrainConfig:
     """With precision=auto, a frozen backbone computes in int8 where that is faster, as in gwm segment."""
     seed: int = 0
     num_workers: int = 1
-    """DDP workers; without a cluster a single one trains in the command's own process."""
+    """The number of DDP workers; without a cluster, a single worker trains in the command's own process."""
     max_bad_batches: int = 20
     """Batches whose loss or gradient is not finite are skipped; more than this many end the run."""
     checkpoint_every_steps: int = 500
@@ -431,7 +431,7 @@ class AdaptConfig:
     """The optical flow estimator: auto is raft_large on a GPU, and on CPUs raft_small, which takes a third of the time
     and finds worse masks; or the network whose weights GWM_RAFT_WEIGHTS names."""
     segmenter: SegmenterConfig = SegmenterConfig()
-    """The network to train, without `model`."""
+    """The network to train if no `model` is given."""
     precision: InferencePrecision = "auto"
     """The precision for still images, as in gwm segment. With auto or int8, training on videos uses int8_features."""
     decode: FrameSelection = FrameSelection()
@@ -546,7 +546,7 @@ class SegmentConfig:
 
     @property
     def needs_full_model(self) -> str:
-        """The first option that asks for more than a student gives; empty if none does."""
+        """The first option that is set and that a per-camera network cannot serve; empty if there is none."""
         asked = {
             "write_segments=true": self.write_segments,
             "write_alpha=true": self.write_alpha,
@@ -558,12 +558,12 @@ class SegmentConfig:
 
     @property
     def loads_pictures(self) -> bool:
-        """Whether the images themselves are needed beside the network's input."""
+        """Whether postprocessing needs the downscaled images, in addition to the network's input."""
         return self.refine.needs_image or self.write_alpha
 
     @property
     def refines_apart(self) -> bool:
-        """Whether postprocessing is a stage of its own: for the CRF, and beside a GPU unless SAM 2 needs that."""
+        """Whether postprocessing is a separate stage: always for the CRF, and with a GPU unless SAM 2 runs on it."""
         is_beside_gpu = bool(self.placement.segment_images.num_gpus) and self.refine.method != "sam2"
         return is_beside_gpu or self.refine.method == "crf"
 
@@ -679,7 +679,7 @@ class ServeConfig:
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     decode: DecodeLimits = DecodeLimits()
     max_bytes: int = 2**26
-    """The largest upload."""
+    """The largest upload, in bytes."""
     max_requests: int = 32
     """The most concurrent uploads; more get status 503."""
     timeout_s: float = 60.0

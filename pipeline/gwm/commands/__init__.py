@@ -1,1 +1,1 @@
-"""The commands of the three jobs. Each reads from top to bottom, and joins its job with the `extras/` it needs."""
+"""The commands prepare, train and segment. Each one combines its job with the `extras/` that it needs."""

@@ -33,10 +33,8 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
         summary = compute_flow(run, job, videos, workload)
     if not summary["dataset"]["num_shards"] and not summary["units"]["quarantined"] and config.part is None:
         raise GwmError(
-            (
-                f"No motion was detected in {config.videos}, so all clips were skipped: skip_motionless=false computes "
-                "their flow anyway."
-            )
+            f"No motion was detected in {config.videos}, so all clips were skipped: skip_motionless=false computes "
+            "their flow anyway."
             if summary["motionless_clips"]
             else f"There is no video in {config.videos}."
         )

@@ -67,7 +67,7 @@ def segment_with_model(
 
 
 def file_writers(job: Job[SegmentConfig]) -> list[FileWriter]:
-    """The writers of each still image's files: its mask as a PNG, and its cut-out, as the config asks."""
+    """Returns the writers of the per-image files that the config asks for: PNG masks and cut-outs."""
     asked = {FileWriter: job.config.write_files, CutoutWriter: job.config.cutouts}
     return [writer(job) for writer, is_asked in asked.items() if is_asked]
 
@@ -101,7 +101,7 @@ def obtain_model(
 
 
 def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) -> None:
-    """Raises GwmError if the inputs held nothing to segment, and warns of regions that fit no video."""
+    """Raises GwmError if the inputs held nothing to segment, and warns of regions of interest that match no video."""
     config = plan.config
     if config.part is not None:
         return
@@ -114,7 +114,7 @@ def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) 
 
 
 def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dict[str, Any]:
-    """The checks of the output's videos, or else that of its model, unless this is about videos that have gone."""
+    """Returns the output's validation results, or else its model's, unless those concern videos since removed."""
     of_model = read_validation(str(job.config.model))
     has_lost = job.config.model == own_model(job.config) and not any(entry.is_video for entry in entries)
     return read_validation(job.output.url) or ({} if has_lost and "examples" not in of_model else of_model)

@@ -36,15 +36,15 @@ class SegmentPlan:
     """What one `gwm segment` command will do."""
 
     config: SegmentConfig
-    """As the user gave it."""
+    """The config as the user gave it, before the job resolves its defaults."""
     inputs: JobInputs
     job: Job[SegmentConfig]
-    """The masks job. It has no model while there is `learning` to do."""
+    """The masks job. It has no model yet if `learning` is set, that is, if one must be trained first."""
     learning: "LearningPlan | None" = None
     contents: Mapping[str, Scalar]
-    """As in `masks_job`."""
+    """Values besides the config and the model that determine the masks; see `masks_job`."""
     kept_types: list[tuple[str, str]]
-    """As in `Dataset`."""
+    """The names and types of the input columns that are copied to the masks' rows (`keep_columns`)."""
     roi: RegionsOfInterest
 
     @property
@@ -54,13 +54,13 @@ class SegmentPlan:
 
     @cached_property
     def workload(self) -> Workload:
-        """The masks and tracks that are missing."""
+        """The remaining work: the masks and tracks that the output still lacks."""
         masks = Workload.left_of(self.job, self.inputs)
         return with_tracking(masks, self.config, partial(videos_of, self.inputs))
 
 
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
-    """Returns the plan, or raises a GwmError for whatever cannot work."""
+    """Validates the config and the inputs, and returns the plan. Raises GwmError if the command cannot work."""
     inputs = JobInputs(config) if inputs is None else inputs
     config = inputs.config = with_chunk_size(config, inputs)
     check_refinement(config.refine)
@@ -96,7 +96,7 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
 
 
 def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
-    """Takes larger chunks for a large corpus, unless the config states a size: the driver pays by the chunk."""
+    """Raises the default chunk size for a large set of images, because the driver's overhead is per chunk."""
     if config.chunk_images != SegmentConfig(images="", output="").chunk_images:
         return config
     if begun := inputs.output:
@@ -107,7 +107,7 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
-    """The values that decide the masks beside the config and the model: the examples, and per-camera training."""
+    """Returns what determines the masks besides config and model: the examples' digest, and per-camera training."""
     examples_sha256 = config.examples and examples_digest(read_example_masks(config.examples, config.decode))
     if config.makes_model:
         check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
@@ -118,7 +118,7 @@ def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -
 
 
 def _existing_model(config: SegmentConfig, inputs: JobInputs, *, has_served: bool) -> Model | None:
-    """The given model, or the one that an earlier run has made; None if the command has yet to make it."""
+    """Returns the given model, or the one that an earlier run trained; None if it has yet to be trained."""
     if not config.makes_model:
         url = model_folder(str(config.model), config.tracking, config.output)
     elif storage.exists(storage.join(url := own_model(config), CONFIG_FILE)):

@@ -22,7 +22,7 @@ from gwm.training.loop import published_state
 
 
 def train(config: TrainConfig) -> dict[str, Any]:
-    """Trains a segmenter on a flow dataset; returns the summary. A rerun goes on from the last checkpoint."""
+    """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
     images = None if config.validation is None else ValidationImages.open(config.validation)
     training = begin_training(config)
     job = training.job

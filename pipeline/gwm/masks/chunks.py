@@ -39,10 +39,10 @@ class FrameSpec:
 
 
 class Predictor(Protocol):
-    """Makes the masks of chunks. It holds no weights, travels with each chunk, and compares by value."""
+    """Describes how to segment chunks. It holds no weights, is sent along with each chunk, and compares by value."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
-        """How to load the frames of a video of this size."""
+        """Returns how to load the frames of a video of this size."""
         ...
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> "Network":
@@ -64,9 +64,9 @@ class _BaseChunk(Unit):
     """Where the images are. For a video these are the frames of the chunk's whole window."""
     predictor: Predictor
     inputs: Sequence[Source] = ()
-    """The images or the video, with their keys and columns."""
+    """The chunk's input images or its video, with their keys and columns."""
     archive: str | None = None
-    """The name of the archive that holds them."""
+    """The name of the archive that holds the inputs, if any."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -75,7 +75,7 @@ class ImageChunk(_BaseChunk):
 
     is_video: ClassVar[bool] = False
     ahead: Sequence[str] = ()
-    """In the first of several consecutive chunks, the URLs of the others, so that they can be downloaded ahead."""
+    """URLs of the following chunks' images, to be prefetched; only set in the first of several consecutive chunks."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -90,16 +90,16 @@ class VideoChunk(_BaseChunk):
     height_px: int
     width_px: int
     start: int = 0
-    """The position of its first frame among the frames that are segmented."""
+    """The position of the chunk's first frame among the video's selected frames."""
     window_start: int = 0
-    """The position of its window's first frame."""
+    """The position of the first frame of the chunk's decoding window among the video's selected frames."""
     chunk_images: int | None = None
-    """The size at which the window is cut into chunks; None takes that of the config."""
+    """Frames per chunk in this window; None uses the config's `chunk_images`."""
     pts_s: Sequence[float] = ()
-    """The times of its frames; empty for a folder of frames."""
+    """The frames' presentation times in seconds; empty for a folder of frames."""
     clock: Clock | None = None
     look: Look | None = None
-    """How a player shows the video; None for a folder of frames."""
+    """The video's display properties, which a player applies; None for a folder of frames."""
     is_continued: bool = False
     """Whether the worker that decodes this chunk also decodes the next one."""
 
@@ -109,14 +109,14 @@ Chunk = ImageChunk | VideoChunk
 
 @dataclass(slots=True, kw_only=True)
 class LoadedImages:
-    """A chunk's images, and what decides which object they show."""
+    """A chunk's decoded images, with the shots, anchor frames and flow that inference on a video may need."""
 
     images: Frames | None = None
     """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
     sizes_px: Sequence[tuple[int, int]]
-    """Displayed height and width of every image; an image is turned as its EXIF data asks."""
+    """Height and width of every image, after rotation by its EXIF orientation."""
     errors: Sequence[str]
-    """For every image why it cannot be read, or an empty text."""
+    """Each image's error message, or an empty string if it is readable."""
     pictures: Sequence[bytes] = ()
     """The readable images, downscaled, as JPEGs."""
     decoded: Sequence[npt.NDArray[np.uint8]] = ()
@@ -124,21 +124,21 @@ class LoadedImages:
     resized: Sequence[npt.NDArray[np.uint8]] | None = None
     """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
     shots: Sequence[int] = ()
-    """The number of each frame's shot; empty if the model needs no anchors."""
+    """The index of each frame's shot; empty if the model needs no anchor frames."""
     anchors: Frames | None = None
-    """The frames that decide what the object is in these shots."""
+    """Anchor frames: samples of each shot, from which the foreground regions are chosen."""
     anchor_shots: Sequence[int] = ()
-    """The shot of each anchor."""
+    """The index of each anchor frame's shot."""
     flow: VideoFlow | None = None
     """The frames' optical flow, where masks are refined by it."""
 
     @property
     def frames(self) -> list[npt.NDArray[np.uint8]]:
-        """A video's `images`, one by one."""
+        """The video frames in `images` as a list; empty for still images."""
         return [] if self.images is None else [*self.images]
 
     def readable(self, values: Iterable[T]) -> list[T]:
-        """Filters values, one for each image, to those of the readable images."""
+        """Given one value per image, returns the values of the readable images."""
         return [value for value, error in zip(values, self.errors, strict=True) if not error]
 
 
@@ -147,11 +147,11 @@ class Regions:
     """The network's outputs for a chunk, as arrays that travel to the postprocessing stage."""
 
     masks: Sequence[npt.NDArray[np.float32]]
-    """[K, h, w] of each image: the regions' probabilities; K is 0 unless they are written."""
+    """Each image's region probabilities [K, h, w]; K is 0 unless `write_segments` is set."""
     object_probability: Sequence[npt.NDArray[np.float32]]
-    """[h, w] of each image."""
+    """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()
-    """Empty for a model without one."""
+    """Each image's `object_score`; empty if the model computes none."""
 
 
 @dataclass(slots=True)
@@ -162,7 +162,7 @@ class ChunkWithData(WithData):
 
     @property
     def work_unit(self) -> Unit:
-        """The chunk."""
+        """The chunk to which the data belongs."""
         return self.chunk
 
 
@@ -195,13 +195,13 @@ Network = Callable[[LoadedChunk], PredictedChunk]
 
 
 def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:
-    """The region of interest of each readable image; None where that is the whole image."""
+    """Returns the region of interest of each readable image; None where that is the whole image."""
     names = loaded.readable([*chunk.names] * (len(loaded.errors) if chunk.is_video else 1))
     return [*map(roi.watched, names, loaded.readable(loaded.sizes_px))]
 
 
 def rows_of(chunk: Chunk, loaded: LoadedImages, columns: Iterable[Mapping[str, Any]]) -> list[MaskRow]:
-    """A chunk's rows in order: the `columns` of each readable image, and the error of each other one."""
+    """Returns a chunk's shard rows in order: `columns` for each readable image, and the error for each other one."""
     readable, rows = iter(columns), []
     for number, error in enumerate(loaded.errors):
         source = chunk.names[0 if chunk.is_video else number]

@@ -53,7 +53,7 @@ class WriteLostFiles(Stage[LostFiles, str]):
 
     @cached_property
     def _inputs(self) -> Inputs:
-        """The job's inputs. They are kept for all units, because a list has to be read whole."""
+        """The job's inputs, cached across units because a list of inputs has to be read in full."""
         return Inputs(self._job.config.images, self._job.config.decode, self._job.output.root)
 
     def work(self, unit: LostFiles) -> Iterator[str]:

@@ -40,13 +40,13 @@ from gwm_model.postprocessing.matting import soft_edges
 from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 
 PASSES = 2.3
-"""The work on an image, in passes through the network: itself, its crop, and postprocessing."""
+"""Estimated cost of one image in forward passes, for progress: the image, its crop, and postprocessing."""
 OPACITIES = 16
-"""Steps from nothing to opaque, so that the edges of an object take few bytes."""
+"""Number of alpha levels in `alpha_png`; few levels keep soft edges small when compressed."""
 
 
 def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectFinder:
-    """The job's model on a worker's device."""
+    """Loads the job's model onto a worker's device, as an `ObjectFinder`."""
     config, model, output = job.config, job.model, job.output
     if model is None:
         raise ValueError("segmenting needs a model")
@@ -69,7 +69,7 @@ class ModelNetwork:
         self._finder = replace(finder_of(job, device, num_threads), progress=self._count)
         self._num_images = self._num_passes = 0
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
-        """The last window of a video, and what the object is in its shots: the window's other chunks need it too."""
+        """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
 
     def __call__(self, unit: LoadedChunk) -> PredictedChunk:
         """Runs the network, and drops the images that postprocessing does not read."""
@@ -88,7 +88,6 @@ class ModelNetwork:
         Progress.within_unit(self._num_passes / (PASSES * self._num_images))
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
-        """The network's outputs for a chunk's readable images."""
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
         if not isinstance(chunk, VideoChunk):
             return self._finder.predict(images, loaded.resized, within=watched)
@@ -101,7 +100,7 @@ class ModelNetwork:
         return outputs
 
     def _decisions(self, chunk: VideoChunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
-        """A chunk's frames in order, in groups in which the same regions are the object."""
+        """Yields slices of a chunk's frames, one per shot, each with the decision which regions are foreground."""
         if loaded.frames and not self._finder.needs_anchors:
             yield slice(None), VideoDecision.second_region(self._finder.device)
             return
@@ -111,7 +110,6 @@ class ModelNetwork:
             yield slice(start, stop), self._decision(chunk, loaded, shot)
 
     def _decision(self, chunk: VideoChunk, loaded: LoadedImages, shot: int) -> VideoDecision:
-        """Decides by a shot's anchors which regions are its object."""
         window = chunk.video, chunk.window_start
         if self._decided[0] != window:
             self._decided = window, {}
@@ -123,7 +121,7 @@ class ModelNetwork:
 
 
 def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) -> Regions:
-    """A network's outputs as arrays, which can travel to a worker on another machine."""
+    """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
     return Regions(
         masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
         object_probability=[each.probability.numpy() for each in outputs],
@@ -147,9 +145,7 @@ def postprocess_chunk(
         outputs[place] = replace(outputs[place], probability=probability, object_score=torch.tensor(score))
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
     rows = rows_of(chunk, loaded, object_masks(outputs, sizes_px, loaded.pictures, config, watched))
-    if (
-        config.write_objects and not chunk.is_video
-    ):  # the objects of videos are tracked when all masks are there
+    if config.write_objects and not chunk.is_video:  # videos are tracked once all masks exist
         rows = [row if row.error else replace(row, **object_columns(_pixels(row))) for row in rows]
     return MaskedChunk(chunk, rows)
 
@@ -161,9 +157,9 @@ def object_masks(
     config: SegmentConfig,
     watched: Sequence[Mask | None] = (),
 ) -> Iterator[dict[str, Any]]:
-    """Postprocesses images on all cores, and gives the columns of their rows; `images` may be empty if not needed.
+    """Postprocesses network outputs on all cores, and yields the shard columns of each image.
 
-    Each mask stays within what is `watched` of its image.
+    `images` may be empty if no step needs them. Each mask is confined to its region of interest in `watched`.
     """
     device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
 
@@ -198,6 +194,6 @@ def _pixels(row: MaskRow) -> Mask:
 
 
 def object_columns(mask: Mask) -> dict[str, Any]:
-    """The separate objects of a photograph: the components of its mask, the largest first."""
+    """Returns the columns `object_ids` and `objects_rle` of a still image: its mask's components, the largest first."""
     rles = [*map(encode_mask, separate_objects(mask))]
     return {"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles}

@@ -1,4 +1,4 @@
-"""The masks job segments images and videos with a model, and writes mask shards and the files that people open."""
+"""The masks job segments images and videos with a model, and writes mask shards and per-image files such as PNGs."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -63,7 +63,7 @@ def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> Seg
 
 
 def with_recorded_values(job: Job[SegmentConfig], existing: DatasetRecord | None) -> Job[SegmentConfig]:
-    """Keeps an output's first chunk sizes in the job's values: a rerun may change them, but they name its units."""
+    """Keeps an existing output's original chunk sizes in the job's values, as unit ids depend on them."""
     sizes = {key: value for key, value in existing.values.items() if key in WORK_SIZES} if existing else {}
     fast = {"fast_path": True} if job.config.fast_path else {}
     return replace(job, values={**job.without("fast_path").values, **sizes, **fast})
@@ -77,14 +77,14 @@ def with_original_refinement(refine: RefineConfig, existing: DatasetRecord | Non
 
 
 def own_model(config: SegmentConfig) -> str:
-    """The folder in the output for a model that the command makes itself."""
+    """Returns the folder inside the output where `gwm segment` saves a model that it trains itself."""
     return storage.join(storage.absolute(config.output), "model")
 
 
 def stages_of(
     job: Job[SegmentConfig], router: Router | None = None, writers: Sequence[FileWriter] = ()
 ) -> list[Stage[Any, Any]]:
-    """The stages from an image or a video to its shard of masks."""
+    """Returns the stages that turn images and videos into mask shards."""
     refine = [RefineMasks(job)] if job.config.refines_apart else []
     return [
         PlanChunks(job, router),  # images or a video -> chunks; reads packets

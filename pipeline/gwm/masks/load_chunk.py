@@ -1,4 +1,4 @@
-"""A chunk's photographs; or its frames at the segmenter's input size, and those that decide which object they show."""
+"""Loads a chunk's still images, or its video frames at the segmenter's input size along with their anchor frames."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -27,21 +27,21 @@ from gwm_model.flow.shots import find_shots
 from gwm_model.images import Image, InputSize, decode_image, downscaled_size, encode_image
 
 OBJECTS_AHEAD = 8
-"""Photographs that are requested while others are decoded; a client of S3 has ten connections."""
+"""Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
-    """Gives a chunk its images."""
+    """The stage that reads and decodes a chunk's images or frames."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._loader = job.config, ChunkLoader(job)
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Nothing; with a machine of its own, it reads photographs on all cores."""
+        """Stores the number of threads for reading still images; there is no model to load."""
         self._loader.num_threads = num_threads
 
     def works_ahead(self, unit: Chunk) -> bool:
-        """A video decodes on one core, and no later stage calls the sandbox that holds it open."""
+        """Lets videos be decoded ahead: decoding takes one core, and no later stage uses the decoder's sandbox."""
         return unit.is_video
 
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
@@ -53,10 +53,10 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
 
 
 class ChunkLoader:
-    """Loads chunks; for a model that needs anchors, it holds the window of the video to which the last one belongs.
+    """Loads chunks. If the model needs anchor frames, it decodes and caches the chunk's whole window of the video.
 
-    A chunk's anchors may lie in later ones, and to read these apart would mean to decode the video twice, where
-    keyframes are rare.
+    A chunk's anchor frames may lie in later chunks, and where keyframes are rare, reading them separately would decode
+    the video twice.
     """
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
@@ -65,12 +65,12 @@ class ChunkLoader:
         self._job, self._config, self._model = job, job.config, job.model
         self._held: tuple[str, int] = "", 0
         self._chunks: dict[int, LoadedImages | UnitError] = {}
-        """The chunks of the window, by their first frame there."""
+        """The decoded chunks of the cached window, by the position of their first frame in it."""
         self._ahead = _begun((), job.config.decode)
         self.num_threads = 1
 
     def load(self, chunk: Chunk) -> LoadedImages:
-        """The images of a chunk. UnitError if none of a video's frames can be decoded."""
+        """Returns a chunk's images. Raises UnitError if none of a video chunk's frames can be decoded."""
         if isinstance(chunk, ImageChunk):
             return self._load_images(chunk)
         start = chunk.start - chunk.window_start
@@ -79,17 +79,16 @@ class ChunkLoader:
             if self._held != (chunk.video, chunk.window_start):
                 self._held = chunk.video, chunk.window_start
                 self._chunks = self._load_window(chunk, spec)
-            frames = self._chunks[start]
+            loaded = self._chunks[start]
         else:
-            frames = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
+            loaded = self._load_frames(chunk, spec, range(start, start + len(chunk.frame_index)))
         chunk.notes = [*chunk.notes, *chunk.files.notes(chunk.source, self._config.decode)]
         if not chunk.is_continued:
             self._held, self._chunks = ("", 0), {}
             if chunk.files.kind == "video":
                 sandboxed(self._config.decode, close_video)
-        if isinstance(frames, UnitError):
-            raise frames
-        loaded = frames
+        if isinstance(loaded, UnitError):
+            raise loaded
         if self._config.flow is not None:
             positions = loaded.readable(chunk.frame_index)
             loaded.flow = read_video_flow(self._config.flow, chunk.names[0], positions)
@@ -98,7 +97,7 @@ class ChunkLoader:
         return loaded
 
     def _load_images(self, chunk: ImageChunk) -> LoadedImages:
-        """Reads still images, and gives the chunk the `versions` of those that are files of their own."""
+        """Reads still images, and records their checksums in the chunk's `versions` unless they are in an archive."""
         if chunk.ahead:
             self._ahead.close()
             self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
@@ -111,7 +110,7 @@ class ChunkLoader:
         return loaded
 
     def for_gpu(self, loaded: LoadedImages) -> LoadedImages:
-        """Decodes and resizes here what a GPU's worker would otherwise have to: one JPEG takes it 3 to 5 ms."""
+        """Decodes and resizes images ahead of the GPU's worker, which would spend 3 to 5 ms on each JPEG."""
         decoded, resized = [*map(decode_image, loaded.pictures)], None
         if loaded.images is None:
             resized = [np.ascontiguousarray(self._model.inputs.resize(each)) for each in decoded]
@@ -133,7 +132,7 @@ class ChunkLoader:
         return chunks
 
     def _load_frames(self, chunk: VideoChunk, spec: FrameSpec, positions: range) -> LoadedImages | UnitError:
-        """Some frames of a window, or why they cannot be decoded; its video stays open for the next ones."""
+        """Returns some frames of a window, or the decoding error; the video stays open for the next frames."""
         try:
             return load_frames(
                 chunk.files.pick(positions),
@@ -155,10 +154,10 @@ def load_stills(
     ahead: Downloads | None = None,
     checksums: dict[str, int] | None = None,
 ) -> LoadedImages:
-    """Reads still images, downscaled; one that cannot be read has its error.
+    """Reads and downscales still images; an unreadable image gets an entry in `errors`.
 
-    Those on the web are fetched all at once, unless they are the next ones `ahead`. Those in buckets are read ahead.
-    `checksums` receives that of each file, by its URL.
+    Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
+    prefetched. `checksums` is filled with each file's checksum, by URL.
     """
     downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
@@ -169,9 +168,7 @@ def load_stills(
             checksums[url] = checksum_of_bytes(content) if isinstance(content, bytes) else checksum(source)
         return url, content
 
-    num_ahead = (
-        OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0
-    )  # an archive is read in its order
+    num_ahead = OBJECTS_AHEAD if any(map(is_bucket_object, files.urls)) else 0  # archives are read in order
     read = each_sandboxed(
         limits,
         downscale_fetched,
@@ -206,7 +203,7 @@ def load_frames(
     keep_open: bool = False,
     num_threads: int = 1,
 ) -> LoadedImages:
-    """Reads frames of a video of this size, at the input size and downscaled. UnitError if a video file fails."""
+    """Reads video frames, both at the network's input size and downscaled. Raises UnitError if a video file fails."""
     input_px = inputs.for_image(*size_px) if isinstance(inputs, InputSize) else inputs
     if files.kind == "files":
         read = each_sandboxed(
@@ -258,7 +255,7 @@ def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedIm
 def _add_shots(
     chunks: dict[int, LoadedImages | UnitError], images: dict[int, Image], anchor_frames: int
 ) -> None:
-    """Gives the chunks of a window their shots and anchors; `images` are those of the window by their frame."""
+    """Finds a window's shots and anchor frames, and stores them in its chunks; `images` maps positions to frames."""
     positions = sorted(images)
     shots = find_shots((images[position].transpose(1, 2, 0) for position in positions), anchor_frames)
     shot_of = {position: number for number, shot in enumerate(shots) for position in positions[shot.frames]}

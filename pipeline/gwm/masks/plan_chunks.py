@@ -1,4 +1,4 @@
-"""Images and videos become chunks, the units of work: a run of photographs, or a run of one video's frames."""
+"""Splits the inputs into chunks, the units of work: groups of still images, or consecutive frames of one video."""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -41,15 +41,15 @@ from gwm.resume.units import Input, InputVideo, Outcome, Unit
 from gwm.roi import RegionsOfInterest
 
 WHOLE_VIDEO = 2**31
-"""The size of chunks with which earlier versions tracked objects."""
+"""The chunk size, covering a whole video, that earlier versions used when tracking objects."""
 
 
 class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
-    """Makes the chunks that are still to do.
+    """The stage that splits inputs into chunks, and yields the chunks that are not finished yet.
 
-    A chunk of a video knows all frames of its window, some chunks that are decoded at once (`LoadChunk`). A video that
-    cannot be read is a unit itself and fails as a whole; so does the missing end of a cut file, while the frames before
-    it are used. A video that the router defers comes back as `waiting`.
+    A video's chunk lists all frames of its window, a group of chunks that are decoded together (`LoadChunk`). An
+    unreadable video fails as one unit; so does the missing end of a truncated file, whose earlier frames are used. A
+    video that the router defers is returned as `waiting`.
     """
 
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
@@ -59,7 +59,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
-        """The chunk of some photographs, or those of a video or an archive, in runs."""
+        """Yields the chunks of a group of still images, a video or an archive, in groups of consecutive chunks."""
         if not unit.is_video:
             yield self._of_files(unit)
             return
@@ -89,7 +89,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         yield from in_runs(self.name(), whole, plans, unit.settled)
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
-        """A video or an archive that was begun keeps the size of its chunks: those of another size would overlap."""
+        """Plans a video or an archive with the chunk size of its existing shards, as other sizes would overlap them."""
         tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
         for size in chunk_sizes(self._job):
             config = replace(
@@ -128,7 +128,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         )
 
     def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
-        """A run of photographs is long enough that little is read in vain to reach its first one."""
+        """Plans an archive's chunks. Image chunks are grouped so that seeking to each group's start costs little."""
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
         )
@@ -200,7 +200,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
     def _is_routed(self, chunks: Sequence[VideoChunk], keys: bytes) -> bool:
-        """Gives a video's chunks their predictors; False if the router defers the video."""
+        """Assigns a predictor to each of a video's chunks; returns False if the router defers the video."""
         predictors = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
         if predictors is None:
             return False
@@ -209,21 +209,21 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         return True
 
     def _delete_overlays(self, source: Source) -> None:
-        """Removes what was drawn of a video before more of its masks are made: it is drawn anew."""
+        """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
             if storage.exists(url):
                 storage.delete(url)
 
 
 def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
-    """The name of an input as a unit: that of some photographs, or part of those of a video's chunks."""
+    """Returns the unit id of a group of images, or the id from which those of a video's chunks are derived."""
     kind = "images" if sources[0].kind == "image" else sources[0].kind
     sizes = (-1 if source.size_bytes is None else source.size_bytes for source in sources)
     return unit_id(fingerprint, kind, *(source.name for source in sources), *sizes)
 
 
 def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
-    """A video's index with the times and the selection of its masks."""
+    """Returns a video's frame index, with the same timestamps and frame selection as its existing masks."""
 
     def units(index: VideoIndex) -> Iterator[str]:
         video = numbered_unit(input_unit([with_size(source)], job.unit_fingerprint), index)
@@ -236,12 +236,12 @@ def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
 
 
 def numbered_unit(video: str, index: VideoIndex) -> str:
-    """The part of the names of a video's chunks that stands for its frames."""
+    """Returns a video's unit id, extended by the revision of its frame index if it has one."""
     return unit_id(video, *revision(index)) if revision(index) else video
 
 
 def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
-    """This run's `chunk_images`, then those of the output's other runs."""
+    """Yields this run's `chunk_images`, then the chunk sizes that other runs have used for this output."""
     own = job.config.chunk_images
     yield own
     yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
@@ -250,13 +250,13 @@ def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
 
 
 def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:
-    """The chunks of a video: their units, each with the frames [start, stop) that it owns."""
+    """Returns the unit id and the frame range [start, stop) of each chunk of a video."""
     spans = clip_spans(num_frames, config.chunk_images)
     return [(unit_id(video, start, stop), start, stop) for start, stop in spans]
 
 
 def window_spans(num_frames: int, config: SegmentConfig) -> list[tuple[int, int]]:
-    """Frames [start, stop) of each window of a video: up to RUN_FRAMES, and a little more in the last one."""
+    """Returns the frame range [start, stop) of each decoding window: up to RUN_FRAMES, or a little more in the last."""
     chunks = clip_spans(num_frames, config.chunk_images)
     num_chunks = min(WINDOW_CHUNKS, max(1, RUN_FRAMES // config.chunk_images))
     return [(chunks[first][0], chunks[last - 1][1]) for first, last in clip_spans(len(chunks), num_chunks)]

@@ -1,4 +1,4 @@
-"""The default predictor, which is the job's model, and the router that can give chunks of videos another one."""
+"""Defines the default predictor (the job's model), and the router that can assign other predictors to video chunks."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ class ModelPredictor:
     """Messages for the user, shown if any chunk uses this predictor."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
-        """Frames at the model's input size."""
+        """Returns a spec for loading frames at the model's input size."""
         model = cast("Model", job.model)
         return FrameSpec(
             input_px=model.inputs.for_image(*size_px),
@@ -38,7 +38,7 @@ class ModelPredictor:
     def encode(
         self, job: Job[SegmentConfig], predicted: PredictedChunk, roi: RegionsOfInterest
     ) -> MaskedChunk:
-        """Postprocesses as the config says."""
+        """Postprocesses the network's outputs into shard rows, as configured."""
         from gwm.masks.inference import postprocess_chunk
 
         is_refined = job.config.refine.uses_decoder(still=not predicted.chunk.is_video)
@@ -59,5 +59,5 @@ class Router:
         return True
 
     def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:  # noqa: ARG002
-        """A predictor for each of a video's chunks; or None to defer the video, which `write_masks` then hands back."""
+        """Returns a predictor for each of a video's chunks, or None to defer the video (see `write_masks`)."""
         return [self.default] * len(chunks)

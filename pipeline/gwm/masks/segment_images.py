@@ -1,7 +1,7 @@
 """The two inference stages: `SegmentImages` runs each chunk's network, and `RefineMasks` postprocesses its outputs.
 
-A worker on a CPU does both in the first stage. Beside a GPU they run apart, so that Ray scales each by itself;
-after the decoder, the second one only enlarges masks and encodes them.
+A CPU worker does both in the first stage. With a GPU they are separate, so that Ray scales them independently; after
+the mask refiner, the second stage only upsamples and encodes masks.
 """
 
 from collections.abc import Iterator
@@ -55,7 +55,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
 
 
 class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
-    """Postprocesses a chunk on a CPU. GwmError: the CRF is asked for and not installed."""
+    """Postprocesses a chunk on a CPU. Raises GwmError if the CRF is requested but not installed."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job, self._roi = job, RegionsOfInterest.of(job.output)

@@ -28,7 +28,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         self._config, self._writers, self._num_threads = job.config, writers, 1
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Nothing; with a machine of its own, it writes files on all cores."""
+        """Stores the number of threads for writing image files; there is no model to load."""
         self._num_threads = num_threads
 
     def work(self, unit: MaskedChunk) -> Iterator[Outcome]:

@@ -1,1 +1,1 @@
-"""The second job: a segmenter is trained on flow shards, in one process or with Ray Train. Begin with `job.py`."""
+"""The training job: trains a segmenter on flow shards, in one process or with Ray Train. Start at `job.py`."""

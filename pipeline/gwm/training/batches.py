@@ -1,4 +1,4 @@
-"""Training batches: frames drawn in the deterministic order, read or taken from the cache, stacked on the device."""
+"""Builds training batches: draws frames in a deterministic order, reads or looks them up, and stacks them."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -35,7 +35,7 @@ from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter
 
 READERS = 16
-"""Threads that read frames ahead: as many requests to a bucket are under way at once."""
+"""Minimum number of threads that prefetch frames, and so of concurrent requests to a bucket."""
 SHAPES_COMPARED = 15
 
 T = TypeVar("T")
@@ -49,25 +49,25 @@ class Share:
     world_size: int = 1
 
     def part(self, of_batch: Sequence[int]) -> Sequence[int]:
-        """This rank's part of what belongs to a global batch."""
+        """Returns this rank's slice of a list that has one item per frame of the global batch."""
         return of_batch[self.rank :: self.world_size]
 
 
 def num_readers() -> int:
-    """READERS, or one for each core of a larger machine: beside a GPU, these threads also compute backgrounds."""
+    """Returns the number of reader threads: at least one per core, as with a GPU they also compute backgrounds."""
     return max(READERS, int(joblib.cpu_count()))
 
 
 Frames = Mapping[int, Future[Frame]]
-"""Frames by id that are being read, or have been."""
+"""Pending or finished frame reads, by frame id."""
 NO_FRAMES: Frames = MappingProxyType({})
 
 
 class BatchLoader:
-    """Batches of one rank from a flow dataset, whose frames are read ahead; on a GPU, the next batch is made meanwhile.
+    """Loads one rank's batches from a flow dataset. Frames are prefetched, and on a GPU so is the next batch.
 
-    On CPUs making a batch and training take turns in one thread: each would have a pool of OpenMP threads of its own,
-    and libgomp lets threads sleep at every barrier, where they are more than the cores.
+    On CPUs, batching and training alternate in one thread. Two threads would each have their own OpenMP pool, and
+    libgomp puts threads to sleep at every barrier when they outnumber the cores.
     """
 
     def __init__(
@@ -94,17 +94,17 @@ class BatchLoader:
         store = LabelStore(config.output if stores_labels else None, self.mask_size)
         self.pseudo_labels = PseudoLabels(self.reader, self.mask_size, self.device, store)
         self._cues: dict[int, Cues] = {}
-        """Of the frames that were read ahead for a GPU."""
+        """The labeller's input cues of frames that were prefetched for a GPU, by frame id."""
         self._reading: dict[int, Future[Frame]] = {}
         self._roi = {each.url: RegionsOfInterest.of(each) for each in flow.datasets if each.record.has_roi}
         self.general_probe = segmenter.general_probe()
         self.held_out: Set[int] = frozenset()
-        """Frames for validation; a batch has the frame before instead. Single frames have none, and are trained on."""
+        """Ids of validation frames; batches use the preceding frame instead, except in datasets of single frames."""
         self.probe_weights: npt.NDArray[np.float32] | None = None
-        """As in `VideoSplit`."""
+        """Each video's loss weight for each validation probe; see `VideoSplit.probe_weights`."""
 
     def _usual_input_size(self) -> tuple[int, int]:
-        """The input size for the frames' median aspect ratio: inference keeps that ratio too."""
+        """Returns the input size for the frames' median aspect ratio: inference keeps that ratio too."""
         images = (
             self.reader.read(id_).image for id_ in anchor_positions(self.flow.num_frames, SHAPES_COMPARED)
         )
@@ -114,7 +114,7 @@ class BatchLoader:
         return sorted(sizes)[len(sizes) // 2]
 
     def batches(self, batch_size: int, first_step: int, share: Share) -> Iterator[TrainBatch]:
-        """Endless batches from `first_step` on; rank r of w takes frames r, r + w, ... of each global batch."""
+        """Yields batches endlessly from `first_step`; rank r of w takes frames r, r + w, ... of each global batch."""
         readers = ThreadPoolExecutor(num_readers(), thread_name_prefix="reader")
         try:
             drawn = self.frame_ids(batch_size, first_step)
@@ -131,7 +131,7 @@ class BatchLoader:
             self._reading.clear()
 
     def frame_ids(self, batch_size: int, first_step: int) -> Iterator[list[int]]:
-        """The frames of the global batches from `first_step` on."""
+        """Yields the frame ids of each global batch from `first_step` on."""
         by_video = self.config.sampling.frames == "by_video"
         drawn = self.flow.batches(self.config.seed, batch_size, first_step, by_video=by_video)
         if self.flow.is_sampled:
@@ -139,25 +139,25 @@ class BatchLoader:
         return ([id_ - (id_ in self.held_out) for id_ in ids] for ids in drawn)
 
     def videos_of(self, ids: Sequence[int]) -> npt.NDArray[np.int32]:
-        """The number of each frame's video."""
+        """Returns the index of the video to which each frame belongs."""
         return self.flow.index.videos[[*map(self.reader.shard_of, ids)]]
 
     def begin_reading(self, ids: Sequence[int], readers: ThreadPoolExecutor) -> Frames:
-        """The frames that the cache lacks, while they are being read."""
+        """Starts reading the frames that are not cached; returns their futures by frame id."""
         frames = {}
         for id_ in (id_ for id_ in dict.fromkeys(ids) if not self.cache.holds(id_)):
             frames[id_] = self._reading[id_] = self._reading.get(id_) or readers.submit(self._read, id_)
         return frames
 
     def _read(self, frame_id: int) -> Frame:
-        """Reads a frame. Beside a GPU, the reading thread also computes its background and the labeller's cues."""
+        """Reads a frame. When training on a GPU, also computes its background and the labeller's cues."""
         frame, labels = self.reader.read(frame_id), self.pseudo_labels
         if self.device.type != "cpu" and self._gets_label(frame, frame_id) and frame_id not in labels.store:
             self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
         return frame
 
     def batch(self, ids: list[int], step: int, share: Share, frames: Frames = NO_FRAMES) -> TrainBatch:
-        """One rank's part of the batch of `step`, on the CPU; frames that are not among `frames` are read now."""
+        """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
         own = share.part(ids)
         missing = [id_ for id_ in dict.fromkeys(own) if not self.cache.holds(id_)]
         ready = dict(zip(missing, self._made(missing, frames), strict=True)) if missing else {}
@@ -183,7 +183,7 @@ class BatchLoader:
     def shown_flow(
         self, sample: Sample, step: int, place: int
     ) -> np.ndarray[tuple[int, ...], np.dtype[np.float16]]:
-        """The flow [G, 2, H, W] that a frame shows. Where one is missing, another comes twice; zeros teach nothing."""
+        """Returns a frame's training flows [G, 2, H, W]; a missing gap repeats another, as zeros give no signal."""
         existing = np.flatnonzero(sample.has_flow)
         if not len(existing):
             existing = np.zeros(1, np.int64)
@@ -193,9 +193,10 @@ class BatchLoader:
         return sample.flow[np.resize(existing, len(sample.flow))]
 
     def _made(self, ids: Sequence[int], frames: Frames) -> list[Sample]:
-        """The samples of these frames: together on a GPU, and on a CPU each alone, in one thread.
+        """Computes the samples of these frames: as one batch on a GPU, and one frame per thread on CPUs.
 
-        So the labeller uses all cores too, and no bit depends on a frame's company, which differs in a resumed run.
+        On CPUs, the labeller thus uses all cores too, and results do not depend on how frames are batched, which
+        differs in a resumed run.
         """
 
         def read(id_: int) -> Frame:
@@ -208,20 +209,18 @@ class BatchLoader:
             return [*on_cores(lambda id_: self.sample(read(id_), id_), ids)]
 
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
-        """`samples` for one frame."""
+        """Turns one frame into a training sample; see `samples`."""
         return self.samples([frame], [frame_id])[0]
 
     @torch.no_grad()
     def samples(self, frames: Sequence[Frame], ids: Sequence[int | None]) -> list[Sample]:
-        """Frames without bars, resized and passed through the frozen backbone; those with an id get a pseudo-label."""
+        """Crops letterboxing, resizes frames and computes their features; frames with an id get a pseudo-label."""
         contents = [_content(each, self.config) for each in frames]
         pictures = [content.crop(frame.image) for content, frame in zip(contents, frames, strict=True)]
         images, maps = self.backbone_pass(pictures)
         # Contiguous as in the cache: from another layout a convolution computes other last bits.
-        features, pixels = (
-            [each.half().cpu().contiguous().numpy() for each in maps],
-            images.byte().cpu().numpy(),
-        )
+        features = [each.half().cpu().contiguous().numpy() for each in maps]
+        pixels = images.byte().cpu().numpy()
         samples, is_residual = [], self.segmenter.residual_head is not None
         for place, (frame, frame_id) in enumerate(zip(frames, ids, strict=True)):
             stored = torch.from_numpy(contents[place].crop_maps(frame.flow))
@@ -253,37 +252,29 @@ class BatchLoader:
         )
 
     def _watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
-        """The region of interest in a frame, if its flow dataset has any: the rest is scenery, whatever moves there."""
+        """Returns a frame's region of interest, or None. Anything outside it counts as background, even if it moves."""
         if not self._roi:
             return None
-        (dataset, video), (height_px, width_px) = (
-            self.flow.origin(self.reader.shard_of(frame_id)),
-            frame.image.shape[:2],
-        )
-        roi = self._roi.get(dataset.url)
-        return (
-            None
-            if roi is None
-            else roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
-        )
+        dataset, video = self.flow.origin(self.reader.shard_of(frame_id))
+        height_px, width_px = frame.image.shape[:2]
+        if (roi := self._roi.get(dataset.url)) is None:
+            return None
+        return roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
 
 
 class BackbonePass:
     """Resizes frames to one input size, and passes them through the backbone if that is frozen."""
 
     def __init__(self, segmenter: Segmenter, config: TrainConfig, input_size: tuple[int, int]) -> None:
-        self.segmenter, self.input_size, self.device = (
-            segmenter,
-            input_size,
-            next(segmenter.parameters()).device,
-        )
+        self.segmenter, self.input_size = segmenter, input_size
+        self.device = next(segmenter.parameters()).device
         self.precision: InferencePrecision = config.precision
         if config.int8_features:
             self.precision = inference_precision(segmenter, self.device, config.precision)
 
     @torch.no_grad()
     def __call__(self, pictures: Sequence[Image]) -> tuple[Tensor, list[Tensor]]:
-        """The images [N, 3, h, w] in whole levels, and their feature maps."""
+        """Returns the resized images [N, 3, h, w], rounded to 0..255, and a frozen backbone's feature maps."""
         images, backbone = torch.cat([*map(self._resized, pictures)]), self.segmenter.backbone
         with autocast(self.device, self.precision):
             return images, self.segmenter.features(
@@ -296,7 +287,7 @@ class BackbonePass:
 
 
 def without_bars(frame: Frame, config: TrainConfig) -> tuple[Image, np.ndarray]:
-    """The picture of a frame and the flows that it has, as the labeller takes them."""
+    """Returns a frame's image and its available flows with letterboxing cropped, as input for the labeller."""
     content = _content(frame, config)
     return content.crop(frame.image), content.crop_maps(frame.flow)[frame.has_flow]
 
@@ -306,7 +297,7 @@ def _content(frame: Frame, config: TrainConfig) -> Content:
 
 
 def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
-    """Endless items, each one given when `num_ahead` later ones have been drawn."""
+    """Yields the items of an endless iterator, while staying `num_ahead` items ahead of the consumer."""
     waiting = deque(islice(items, num_ahead))
     for item in items:
         waiting.append(item)
@@ -314,7 +305,7 @@ def drawn_ahead(items: Iterator[T], num_ahead: int) -> Iterator[T]:
 
 
 def made_ahead(batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
-    """Endless batches, the next one made by a thread while its neighbour is in use."""
+    """Yields the batches of an endless iterator, while a thread prepares the next one."""
     with ThreadPoolExecutor(1, thread_name_prefix="next-batch") as pool:
         upcoming = pool.submit(next, batches)
         while True:
@@ -326,7 +317,7 @@ def made_ahead(batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
 def flow_for_loss(
     flow: Float[Tensor, "G 2 H W"], mask_size: tuple[int, int], objective: ObjectiveConfig
 ) -> Float[Tensor, "G 2 h w"]:
-    """Stored flow on the grid of the masks, as it is; or on the objective's own grid, in its pixels."""
+    """Resizes flow to the mask grid without scaling its vectors, or to the objective's own size with scaling."""
     size = mask_size
     if objective.height_px and objective.width_px:
         size = objective.height_px, objective.width_px
@@ -338,7 +329,7 @@ def flow_for_loss(
 
 @torch.no_grad()
 def output_size(segmenter: Segmenter, input_size: tuple[int, int] | None = None) -> tuple[int, int]:
-    """Height and width of the segmenter's logits."""
+    """Returns the height and width of the segmenter's logits."""
     device = next(segmenter.parameters()).device
     logits, _ = segmenter.forward_resized(
         torch.zeros(1, 3, *(input_size or segmenter.input_size()), device=device)

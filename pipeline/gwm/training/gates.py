@@ -1,4 +1,4 @@
-"""Before the first step, the default head's gates learn what the training scenes and their objects look like."""
+"""Fits the default head's gates to the features of the training scenes and their objects, before the first step."""
 
 import math
 from collections.abc import Callable
@@ -18,15 +18,15 @@ from gwm_model.networks.heads import joined
 from gwm_model.networks.residual_head import ResidualHead
 
 GATE_FRAMES, GATE_PATCHES = 192, 128
-"""The frames to which the gates are fitted, and the patches of each for the scene gate."""
+"""Number of frames to which the gates are fitted, and of patches per frame for the scene gate."""
 OBJECT_PATCHES, OBJECT_LABEL = 16, 0.5
-"""At most this many patches of a frame stand for its objects: those whose pseudo-label is above the second number."""
+"""Most object patches sampled per frame, and the pseudo-label value above which a patch counts as object."""
 SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
-"""The same for its scenery, whose pseudo-label is below the second number."""
+"""Most background patches sampled per frame, and the pseudo-label value below which a patch counts as background."""
 
 
 def gate_frames(loader: BatchLoader) -> list[int]:
-    """The frames to which the gates are fitted."""
+    """Returns the ids of the frames to which the gates are fitted, spread evenly over the dataset."""
     config = loader.config
     return anchor_positions(loader.flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
 
@@ -81,7 +81,7 @@ def fit_gates(
 
 
 def _covered(label: Tensor, features: Tensor) -> np.ndarray:
-    """The share of each patch that a pseudo-label marks; NaN where the frame has no label."""
+    """Returns the fraction of each patch that a pseudo-label covers; NaN where the frame has no label."""
     shares = torch.where(label == NO_LABEL, torch.nan, label.float() / SURE)
     return F.adaptive_avg_pool2d(shares[None], (features.shape[2], features.shape[3])).numpy()
 
@@ -94,7 +94,7 @@ def _fit_object_gates(
     num_videos: int,
     split: VideoSplit | None,
 ) -> None:
-    """`samples` has each frame's patches of objects and of scenery, padded with zeros, and `videos` its video."""
+    """Fits the probes' prototypes to `samples`: each frame's object and background patches, padded with zeros."""
     if head.probe is None:
         return
     if not head.probe.weight.any():  # the weights of an initial model rest on its own centre

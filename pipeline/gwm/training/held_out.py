@@ -1,6 +1,6 @@
 """Compares the trained and the built-in model on videos that were not trained on, by their overlap with pseudo-labels.
 
-This tells a large gain from a small one, and is no estimate of J: pseudo-labels miss what stands still.
+This tells a large gain from a small one, but does not estimate J: pseudo-labels miss stationary objects.
 """
 
 from collections import defaultdict
@@ -50,10 +50,10 @@ class _Compared:
 
 
 class HeldOutVideos:
-    """The validation frames of a split, which are labelled when they are first needed."""
+    """Evaluates the model on the validation videos of a split, whose frames get pseudo-labels on first use."""
 
     def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
-        """`loader` is that of the training, and `flow` the whole dataset."""
+        """Takes the training's own `loader`, and the whole dataset, including held-out videos, as `flow`."""
         self._split, self._loader = split, loader
         self._latest: list[_Compared] = []
         if split.holds_out:
@@ -64,7 +64,7 @@ class HeldOutVideos:
 
     @cached_property
     def _frames(self) -> dict[int, TrainBatch]:
-        """The frames in which something moves, by their ids."""
+        """The validation frames in which something moves, by frame id."""
         loader, size = self._loader, self._loader.config.batch_size
         ids = anchor_positions(loader.flow.num_frames, min(MAX_FRAMES, loader.config.num_steps * size))
         if self._split.holds_out:
@@ -78,7 +78,7 @@ class HeldOutVideos:
         return frames
 
     def compare(self) -> Comparison | None:
-        """The comparison of the model as it is now; None if nothing moves in the held-out frames."""
+        """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""
         frames = self._latest = self._compared()
         videos = defaultdict[str, list[list[float]]](list)
         for frame in frames:
@@ -102,7 +102,7 @@ class HeldOutVideos:
         )
 
     def pictures(self, count: int) -> Iterator[HeldOutFrame]:
-        """Frames of the latest comparison with their three masks drawn in, from the worst trained mask to the best."""
+        """Yields frames of the latest comparison, worst first, with overlays of the pseudo-label and both models."""
         frames = sorted(self._latest, key=lambda frame: iou(frame.trained, frame.label, both_empty=0))
         for frame in (frames[place] for place in anchor_positions(len(frames), count)):
             image = np.ascontiguousarray(frame.image.permute(1, 2, 0))

@@ -1,4 +1,4 @@
-"""The segmenter with which a training begins: a fresh one, or a copy of `initial_model` with that model's options."""
+"""Builds the segmenter that training starts from: a fresh one, or a copy of `initial_model` with its options."""
 
 import copy
 from dataclasses import replace
@@ -14,11 +14,11 @@ from gwm_model.config import SegmenterConfig
 from gwm_model.networks.segmenter import Segmenter, reconfigured
 
 MAY_DIFFER = ("height_px", "width_px", "backbone.frozen", "backbone.patch_stride_px")
-"""The options of a segmenter on which the shapes and the meaning of its weights do not depend."""
+"""Segmenter options that may differ from `initial_model`, as its weights' shapes and meaning do not depend on them."""
 
 
 def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
-    """The segmenter before its first step. GwmError if a given option does not fit the model's weights."""
+    """Returns the segmenter to start from. Raises GwmError if a given option does not fit the model's weights."""
     if model is None:
         with torch.random.fork_rng([]):
             torch.manual_seed(config.seed)

@@ -1,4 +1,4 @@
-"""The job that trains a segmenter on flow shards: all of `gwm train`, and the end of learning motion."""
+"""The job that trains a segmenter on flow shards: all of `gwm train`, and the last step of adapting to videos."""
 
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -34,25 +34,25 @@ from gwm_model.networks.segmenter import Segmenter
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Training:
-    """A training that was checked, and whose output is begun."""
+    """A validated training job whose output has been created or reopened."""
 
     job: Job[TrainConfig]
-    """With the number of its steps."""
+    """The job, with `num_steps` resolved."""
     flow: FlowDataset
     segmenter: Segmenter
-    """As it is before the first step."""
+    """The initial segmenter, before any training step."""
     workload: Workload
     is_finished: bool
-    """By an earlier run."""
+    """Whether an earlier run has already completed this training."""
 
     @property
     def fraction_read(self) -> float:
-        """The share of the flow's frames that it reads."""
+        """The fraction of the flow dataset's frames that this training reads."""
         return fraction_read(self.flow.num_frames, self.job.config.num_steps, self.job.config.batch_size)
 
 
 def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
-    """Opens the flow and the output, and builds the segmenter; unfit weights are refused before anything is written.
+    """Opens the flow and the output, and builds the segmenter; rejects mismatched weights before writing anything.
 
     A default head needs its probe only for new scenes, so a job that segments its own training videos adds none.
     """
@@ -97,10 +97,9 @@ def start_of(
 def _continue_output(
     job: Job[TrainConfig], existing: DatasetRecord, flow: FlowDataset, *, is_extended: bool
 ) -> FlowDataset:
-    """Checks that an existing output fits the job, and records what may change; returns the flow that it trains on."""
-    job.check_output(
-        unknown=["flow", *["num_steps"] * is_extended]
-    )  # the flow may have moved: its shards count
+    """Checks that an existing output fits the job, and updates its record; returns the flow dataset to train on."""
+    # The flow may have moved: only its shards count.
+    job.check_output(unknown=["flow", *["num_steps"] * is_extended])
     flow = flow_of_training(job.output.url, flow)
     if is_extended:
         _reopen(job)
@@ -110,7 +109,7 @@ def _continue_output(
 
 
 def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
-    """The number of steps without `num_steps`, as far as that is known without a download or a copy of a model."""
+    """Returns the default `num_steps`, as far as it can be determined without downloading or copying a model."""
     initial, segmenter = config.initial_model, config.segmenter
     if initial and not is_named(initial) and storage.exists(storage.join(initial, CONFIG_FILE)):
         is_residual = Model.open(initial).segmenter().residual_head is not None
@@ -134,7 +133,7 @@ def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDa
 
 
 def _reopen(job: Job[TrainConfig]) -> None:
-    """Makes a finished training an unfinished one. Its model is kept in a folder of its own."""
+    """Marks a finished training as unfinished so that it can be extended; copies its model to `step-N/`."""
     output = job.output.url
     if not storage.exists(storage.join(output, CONFIG_FILE)):
         return
@@ -154,10 +153,8 @@ def training_job(
     """Resolves the job, with its architecture and the model that it starts from, if any; writes nothing."""
     segmenter, initial_model = config.segmenter, config.initial_model
     if is_builtin(initial_model) and segmenter.architecture in ("auto", "residual"):
-        segmenter, initial_model = (
-            replace(segmenter, architecture="residual"),
-            None,
-        )  # which starts as that model
+        # A residual head starts as the built-in model.
+        segmenter, initial_model = replace(segmenter, architecture="residual"), None
     if segmenter.architecture == "auto" and not config.objective.suits_residual_head:
         segmenter = replace(segmenter, architecture="maskformer")
     segmenter = with_original_architecture(segmenter, existing)
@@ -173,7 +170,7 @@ def training_job(
 
 
 def video_split(training: Training) -> VideoSplit | None:
-    """The videos to validate on; None where the model cannot be compared with the built-in one on any."""
+    """Returns the split into training and validation videos; None if the built-in model is not comparable."""
     segmenter, job = training.segmenter, training.job
     is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
     if not (job.output.record.has_probe and is_comparable) or job.config.objective.is_published:

@@ -1,6 +1,6 @@
 """On Ray, a training's pseudo-labels are computed before its workers start: each once, and on all CPUs of the cluster.
 
-This costs a second pass of the backbone, which takes a GPU little time. One process labels while it trains instead.
+This costs a second backbone pass, which is cheap on a GPU. Without Ray, labels are made while training.
 """
 
 from collections.abc import Iterable, Iterator
@@ -30,21 +30,21 @@ from gwm_model.learning.labeller import label_of_cues, prior_of
 from gwm_model.networks.segmenter import Segmenter
 
 UNIT_FRAMES = 16
-"""A unit ends with the first shard that brings it to this many frames; the cues of one take 2 MB."""
+"""Minimum frames in a unit, which always ends at a shard boundary; one frame's cues take 2 MB."""
 
 
 @dataclass(slots=True, kw_only=True)
 class FramesToLabel(Timed):
-    """Frames of some shards, and what the stages have made of them."""
+    """A unit of pseudo-labelling: frames of a few shards, with their cues and labels once these are computed."""
 
     source: str
     flow: FlowDataset
-    """Only the shards that their backgrounds need."""
+    """The part of the flow dataset that is needed to read these frames and compute their backgrounds."""
     ids: dict[int, int]
     """Each frame's id in the training, by its id in `flow`."""
     cues: dict[int, tuple[Image, Cues]] | None = None
     labels: dict[int, bytes] = field(default_factory=dict)
-    """Both by the id in the training; frames without flow have none."""
+    """Encoded pseudo-labels, keyed like `cues` by the frame's id in the training; frames without flow have none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,7 +60,7 @@ class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
         self._config, self._mask_size = config, mask_size
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
-        """The unit with its `cues`."""
+        """Fills in the unit's `cues`, and yields the unit."""
         labels, unit.cues = PseudoLabels(FrameReader(unit.flow), self._mask_size, torch.device("cpu")), {}
         for own, frame_id in unit.ids.items():
             if (frame := labels.reader.read(own)).has_flow.any():
@@ -70,7 +70,7 @@ class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
 
 
 class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
-    """Passes frames through the backbone and the labeller. Without a stage before it, it computes the cues too."""
+    """Computes pseudo-labels with the backbone and the labeller, and their cues too if no earlier stage has."""
 
     has_network = True
 
@@ -84,7 +84,7 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
         self._pass = BackbonePass(self._segmenter.to(device), self._config, self._input_size)
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
-        """The unit with its `labels`, and without its cues."""
+        """Fills in the unit's `labels`, drops its cues, and yields the unit."""
         if unit.cues is None:
             (unit,) = ComputeCues(self._config, self._mask_size).work(unit)
         frames, device = iter((unit.cues or {}).items()), self._pass.device

@@ -1,4 +1,4 @@
-"""The pseudo-labels of one training: in memory, and in its output until it has finished, so that a kill loses few.
+"""Caches a training's pseudo-labels in memory and, until it finishes, in its output, so that a killed run loses few.
 
 <output>/labels/<hash>.parquet     frame ids with their compressed labels, about 1 kB each
 """
@@ -21,16 +21,16 @@ from gwm_model.learning.labeller import FrameLabel
 FOLDER = "labels"
 SECONDS_BETWEEN_FILES = 30.0
 MAX_LABELS = 1_000_000
-"""Labels beyond these are computed again when their frame is drawn again."""
+"""Most labels that are cached; further ones are recomputed whenever their frame is drawn."""
 
 
 def encode_label(label: FrameLabel) -> bytes:
-    """A label as it is stored."""
+    """Compresses a pseudo-label into the bytes that `LabelStore` keeps."""
     return zlib.compress(np.stack(label, dtype=np.int8).tobytes())
 
 
 class LabelStore:
-    """Labels by frame id; several threads and several ranks may add to it."""
+    """A cache of pseudo-labels by frame id; several threads and several ranks may add to it."""
 
     def __init__(self, output: str | None, mask_size: tuple[int, int]) -> None:
         """Without an `output`, the labels are kept only in memory."""
@@ -38,9 +38,7 @@ class LabelStore:
         self._known, self._unwritten = dict[int, bytes](), dict[int, bytes]()
         self._written_s, self._lock = time.monotonic(), Lock()
         for content in in_order(storage.read_bytes, storage.list_folder(self._url) if self._url else ()):
-            with suppress(
-                pa.ArrowException, OSError, KeyError
-            ):  # the labels of a damaged file are computed again
+            with suppress(pa.ArrowException, OSError, KeyError):  # a damaged file's labels are recomputed
                 file = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True)
                 columns = file.read(use_threads=False).to_pydict()
                 self._known.update(zip(columns["frame_id"], columns["label"], strict=True))
@@ -55,7 +53,7 @@ class LabelStore:
         return FrameLabel(label.copy(), is_overlay > 0)
 
     def add(self, frame_id: int, encoded: bytes) -> None:
-        """Keeps a frame's label, and now and then writes the new ones."""
+        """Caches a frame's label, and periodically writes the new labels to the output."""
         with self._lock:
             if len(self._known) < MAX_LABELS:
                 self._known[frame_id] = self._unwritten[frame_id] = encoded

@@ -1,4 +1,4 @@
-"""Logs the events of training workers on the driver: progress, MLflow metrics, pictures and warnings."""
+"""Logs the events of training workers on the driver: progress, MLflow metrics, preview images and warnings."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -15,11 +15,11 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 Event = dict[str, Any]
 LEAST_LOSS = 0.05
 LOGS_AVERAGED, DIVERGED = 3, 2.0
-"""A loss has diverged if the median of its last logged values is this many times its lowest, and above the first."""
+"""The loss has diverged if the median of its last 3 logged values is twice its lowest, and above the first value."""
 
 
 def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:
-    """A warning if the loss of these logged values has risen far and stayed there; else empty."""
+    """Returns a warning if the logged loss has risen far and stayed high; otherwise an empty string."""
     losses = [values.get("loss", math.inf) for values in history]
     if len(losses) < 2:
         return ""
@@ -34,22 +34,22 @@ def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:
 
 
 class Outbox(Protocol):
-    """Where a training worker puts its news."""
+    """The channel through which a training worker sends events to the driver."""
 
     def put(self, event: Event) -> None:
-        """Adds one event."""
+        """Sends one event to the driver."""
         ...
 
 
 class Listener:
-    """Hears each event at once, in the process that makes it."""
+    """An `Outbox` for training without Ray: it passes each event straight to a callback."""
 
     def __init__(self, hear: Callable[[Event], None]) -> None:
         self.put = hear
 
 
 class TrainingLog:
-    """Follows one run through restarts of its workers: each step and each sentence is recorded once."""
+    """Logs one training run across restarts of its workers, recording each step and each message only once."""
 
     def __init__(self, output: str, logger: MlflowLogger, progress: Progress):
         self.output = output
@@ -63,7 +63,7 @@ class TrainingLog:
         self._history, self._has_warned = list[dict[str, float]](), False
 
     def take(self, event: Event) -> None:
-        """Records one event."""
+        """Handles one event from a worker: a state, progress, metrics, a saved checkpoint or a preview image."""
         if "state" in event:
             self._follow(event["state"])
             if event.get("begins") and self.state.step:
@@ -83,12 +83,12 @@ class TrainingLog:
             self.logger.log_picture("regions", event["picture"], step=event["step"])
 
     def check_finished(self) -> None:
-        """GwmError where the workers ended the run before its last step."""
+        """Raises GwmError if the workers stopped the run before its last step."""
         if self.state.stopped:
             raise GwmError(self.state.stopped)
 
     def _prepare(self, done: int, total: int) -> None:
-        """Before the first step, frames get their features and pseudo-labels."""
+        """Shows the progress of computing features and pseudo-labels before the first step."""
         self._frames = self._frames or self.nested.enter_context(
             Progress("pseudo-labels", unit="frames", total=total)
         )
@@ -98,7 +98,7 @@ class TrainingLog:
             self._frames = None
 
     def _follow(self, state: TrainingState) -> None:
-        """A state arrives when workers start and when they end; its history holds what a killed driver lost."""
+        """Takes the state that workers send at their start and end; logs any history that a killed driver missed."""
         self.state = state
         for values in state.history:
             self._log(values)
@@ -109,7 +109,7 @@ class TrainingLog:
                 self.said.add(sentence)
 
     def _log(self, values: dict[str, float]) -> None:
-        """Workers that start again from a checkpoint repeat the steps after it."""
+        """Logs a step's metrics, unless workers that resumed from a checkpoint are repeating that step."""
         step = int(values["step"])
         if step > self.logged_step:
             self.logged_step = step

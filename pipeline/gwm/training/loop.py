@@ -1,4 +1,4 @@
-"""The training loop of one rank: in a command's own process, or of several that Ray Train has started."""
+"""The training loop of one rank, which runs in the command's own process or in a Ray Train worker."""
 
 import json
 import math
@@ -53,7 +53,7 @@ HEIGHT_PX = 120
 
 @torch.no_grad()
 def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
-    """A JPEG with one row for each of a few frames spread over the dataset, always the same ones."""
+    """Returns a preview JPEG with the image, flow and predicted regions of a few fixed frames, one row for each."""
     was_training = segmenter.training
     segmenter.eval()
     rows = []
@@ -71,20 +71,20 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
 
 
 APPEARANCE_FRAMES = 64
-"""Frames that teach what patches look like."""
+"""Number of frames to which the feature whitening (`Appearance`) is fitted."""
 VALIDATE_EVERY_LOGS = 5
 LOOK_EVERY_STEPS = 10
-"""Steps between looks for a preemption notice, at which the ranks wait for each other."""
+"""Steps between checks for a preemption notice; each check synchronises the ranks."""
 METRICS_FILE = "metrics.json"
-"""In the output: the values logged on the way."""
+"""The file in the output that holds the metrics logged during training."""
 SECONDS_BETWEEN_NEWS = 2.0
-"""A step of a large network on a CPU takes as long, and somebody may be watching."""
+"""Minimum time between progress events; one step of a large network on a CPU takes about as long."""
 SOURCES_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainJob:
-    """What every worker is given."""
+    """The config, data and event channel that every training worker receives."""
 
     config: TrainConfig
     flow: FlowDataset
@@ -94,28 +94,28 @@ class TrainJob:
     segmenter: Segmenter | None = None
     """The initial segmenter, if the driver has built it: then no worker downloads weights."""
     split: VideoSplit | None = None
-    """The videos to validate on; none skips that."""
+    """The split into training and validation videos; None skips validation on other videos."""
 
 
 class Ranks:
-    """The ranks of a run, as one of them sees them: here it is alone."""
+    """A rank's interface to the other ranks. This base class is for training in a single process."""
 
     share = Share(rank=0, world_size=1)
 
     def wrap(self, module: torch.nn.Module) -> torch.nn.Module:
-        """The module to be trained."""
+        """Wraps the module for distributed training; a single process returns it unchanged."""
         return module
 
     def broadcast(self, name: str | None) -> str | None:
-        """The first rank's value."""
+        """Returns rank 0's value of `name`."""
         return name
 
     def cache_file(self, own: FileIO) -> FileIO:
-        """The file of the sample cache."""
+        """Returns the file to use for the sample cache; a single process uses its `own`."""
         return own
 
     def preemption(self) -> object:
-        """A notice that a machine of this run will be taken away."""
+        """Returns the latest preemption notice for a machine of this run; always None for a single process."""
         return None
 
     def is_asked_to_stop(self) -> bool:
@@ -125,7 +125,7 @@ class Ranks:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Holds Ctrl-C and SIGTERM back until the block has ended, so that no checkpoint has half a step."""
+    """Defers Ctrl-C and SIGTERM until the block ends, so that no checkpoint holds a half-applied step."""
     arrived: list[int] = []
     numbers = (signal.SIGINT, signal.SIGTERM) if current_thread() is main_thread() else ()
     before = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
@@ -141,7 +141,7 @@ def uninterrupted() -> Iterator[None]:
 
 
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
-    """Trains until `num_steps`, from the newest whole checkpoint on; rank 0 then writes the segmenter to `output`.
+    """Trains from the newest intact checkpoint to `num_steps`; rank 0 then writes the segmenter to `output`.
 
     The run also ends, on all ranks at once, when too many batches were bad; the last event's state says so.
     Ctrl-C and SIGTERM end it after the current step, with a checkpoint.
@@ -215,12 +215,12 @@ class Rank:
         self.notice: object = None
         self.told_s, self.must_stop = 0.0, False
         self.is_whole = True
-        """False within a step, when the weights and the optimiser do not belong together."""
+        """False during a step, when the weights and the optimiser state are inconsistent and must not be saved."""
         self.idle_since_s = time.monotonic()
         """When this rank began to wait for its next batch."""
 
     def restored_state(self) -> TrainingState:
-        """The state of the newest whole checkpoint, weights and optimiser restored; a fresh one if there is none.
+        """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one.
 
         Rank 0 chooses: a run that was killed a moment ago may still be writing.
         """
@@ -254,14 +254,14 @@ class Rank:
         self.idle_since_s = time.monotonic()
 
     def validate(self) -> dict[str, float]:
-        """The metrics of both validations."""
+        """Returns the metrics of both validations: agreement with motion, and IoU on held-out videos."""
         values = {name: value for name, value in self.validation.run().items() if isinstance(value, float)}
         if comparison := self.held_out and self.held_out.compare():
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
         return values
 
     def finish(self) -> None:
-        """Writes the validations, and then the model."""
+        """Writes the validation results, and then the model."""
         config = self.config
         write_validation(config.output, self.validation.run())
         if self.held_out and (comparison := self.held_out.compare()):
@@ -271,9 +271,9 @@ class Rank:
         publish(self.segmenter, self.state, config.output)
 
     def learning_appearance(self, batches: Iterator[TrainBatch]) -> Iterator[TrainBatch]:
-        """The same batches; the first ones teach what patches look like, if the segmenter does not know it yet.
+        """Fits the feature whitening to the first batches if it is still unfitted; returns all batches unchanged.
 
-        Each rank sees other frames. What the first one learns counts, because it writes the model.
+        Each rank sees different frames. Only rank 0's fit is kept, because that rank writes the model.
         """
         appearance = self.segmenter.appearance
         if appearance is None or not appearance.is_new:
@@ -286,7 +286,7 @@ class Rank:
         return chain(first, batches)
 
     def step(self, batch: TrainBatch) -> None:
-        """Trains on one batch and notes its values, which are the means over all ranks."""
+        """Trains on one batch and records its metrics, averaged over all ranks."""
         began, config, state = time.monotonic(), self.config, self.state
         learning_rate = learning_rate_at(state.step, config.num_steps, config.optimizer)
         torch.manual_seed(step_seed(config.seed, state.step, self.share.rank))
@@ -307,7 +307,7 @@ class Rank:
         self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < config.num_steps
 
     def after_step(self) -> None:
-        """Once in a while: log, look at pictures, keep a checkpoint. Every rank comes here equally often."""
+        """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
         config, state = self.config, self.state
         last = state.step == config.num_steps
         if self.share.rank == 0 and time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
@@ -331,26 +331,26 @@ class Rank:
         self.idle_since_s = time.monotonic()
 
     def is_preempted(self) -> bool:
-        """Whether a notice came since the last look that a machine of this run will be taken away."""
+        """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
         if self.state.step % LOOK_EVERY_STEPS:
             return False
         before, self.notice = self.notice, self.ranks.preemption()
         return self.notice is not None and self.notice != before
 
     def write_checkpoint(self) -> None:
-        """Rank 0 writes the state, which is the same on all ranks."""
+        """Saves new pseudo-labels, and on rank 0 a checkpoint of the state, which is the same on all ranks."""
         self.loader.pseudo_labels.store.write()
         if self.share.rank == 0 and self.state.step:
             self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 
     def tell(self, event: dict[str, object]) -> None:
-        """Rank 0's news to the driver."""
+        """Sends an event to the driver if this is rank 0."""
         self.told_s = time.monotonic()
         if self.share.rank == 0:
             self.job.events.put(event)
 
     def why_stopped(self) -> str:
-        """The sentence that ends a run with too many bad batches."""
+        """Returns the error message for a run that stopped after too many non-finite batches."""
         state, flow = self.state, self.loader.flow
         ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
         sources = flow.sources(ids)
@@ -364,14 +364,14 @@ class Rank:
 
 
 def set_up_training(place: WorkerPlacement) -> None:
-    """Before anything else is computed: threads that torch has started keep their settings."""
+    """Configures torch for training. Call it before any computation, as running threads keep their old settings."""
     set_up_torch(torch_threads(place), torch_device(place))
     # Saturated masks have denormal gradients, which a CPU computes very slowly.
     torch.set_flush_denormal(True)
 
 
 def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
-    """The mean of each value over the ranks."""
+    """Returns the mean of each value over all ranks."""
     if share.world_size == 1:
         return values
     means = torch.tensor(list(values.values()), dtype=torch.float64)
@@ -381,13 +381,13 @@ def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
 
 
 def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
-    """The mean of each value over the steps that are finite in all of them; empty if there are none."""
+    """Averages each metric over the steps whose metrics are all finite; empty if there is no such step."""
     good = [values for values in recent if all(map(math.isfinite, values.values()))]
     return {name: float(np.mean([values[name] for values in good])) for name in recent[0]} if good else {}
 
 
 def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> None:
-    """Gives a head with a probe the copies of it that are trained on only some of the videos."""
+    """Adds validation copies of the head's probe, if it has one; each is trained on a subset of the videos."""
     head = segmenter.residual_head
     if split is not None and head is not None and head.probe is not None:
         head.validation_probes = head.probe.selected([0] * split.probe_weights.shape[1])
@@ -400,7 +400,7 @@ def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
 
 
 def published_state(output: str) -> TrainingState:
-    """The state of a finished training, as far as `publish` has kept it; a fresh one if that cannot be read."""
+    """Returns a finished training's state from its metrics.json, or a fresh state if that cannot be read."""
     url = storage.join(output, METRICS_FILE)
     with suppress(ValueError, TypeError, LookupError, RecursionError):
         history = (
@@ -411,5 +411,5 @@ def published_state(output: str) -> TrainingState:
 
 
 def step_seed(seed: int, step: int, rank: int) -> int:
-    """The seed of one step's dropout, so that a resumed run draws what an uninterrupted one would."""
+    """Returns the seed of one step's dropout, so that a resumed run draws what an uninterrupted one would."""
     return int(np.random.SeedSequence([seed, step, rank]).generate_state(1)[0])

@@ -31,13 +31,13 @@ from gwm.training.sample_cache import shared_by_machine
 
 SECONDS_BETWEEN_LOOKS = 0.5
 SECONDS_TO_SAVE = 25.0
-"""An interrupted driver waits so long for a checkpoint; Kubernetes and spot machines allow 30 s or more."""
+"""How long an interrupted driver waits for a checkpoint; Kubernetes and spot machines allow 30 s or more."""
 
 
 class ClusterMailbox:
-    """Events on their way to the driver, in a queue on its machine: a machine that leaves does not take them along.
+    """A queue of events from workers to the driver. It lives on the driver's machine, so a lost worker loses none.
 
-    They travel as bytes, so that the queue's actor need not import what they are made of, torch among it.
+    Events are pickled to bytes, so that the queue's actor need not import their classes, and with them torch.
     """
 
     def __init__(self) -> None:
@@ -46,18 +46,18 @@ class ClusterMailbox:
         self._requests = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
 
     def ask_to_stop(self) -> None:
-        """On the driver: lets the ranks write a checkpoint and end."""
+        """Asks the ranks to write a checkpoint and stop. Called on the driver."""
         self._requests.put(True)
 
     def wait_for_request(self, is_asked: Flag) -> None:
-        """In a thread of the first rank: sets the flag once the driver asks the ranks to stop."""
+        """Blocks a thread of rank 0 until the driver asks the ranks to stop, and then sets `is_asked`."""
         with suppress(Exception):  # the queue ends with the job
             while self._requests.empty():
                 time.sleep(SECONDS_BETWEEN_LOOKS)
             is_asked.set()
 
     def put(self, event: Event) -> None:
-        """Adds one event."""
+        """Sends one event to the driver."""
         self._queue.put(cloudpickle.dumps(event))  # type: ignore[no-untyped-call]
 
     def take(self) -> list[Event]:
@@ -66,7 +66,7 @@ class ClusterMailbox:
 
 
 class RayRanks(Ranks):
-    """Those that Ray Train has started."""
+    """A rank's interface to the other ranks of a Ray Train run."""
 
     def __init__(self, mailbox: object = None) -> None:
         context = ray.train.get_context()
@@ -76,25 +76,25 @@ class RayRanks(Ranks):
             Thread(target=mailbox.wait_for_request, args=[self._is_asked], daemon=True).start()
 
     def is_asked_to_stop(self) -> bool:
-        """Whether the driver was interrupted; only the first rank hears of it."""
+        """Returns whether the driver was interrupted; only rank 0 is notified."""
         return self._is_asked.is_set()
 
     def wrap(self, module: Module) -> Module:
-        """The module, which from now on learns from the gradients of all ranks."""
+        """Wraps the module in DistributedDataParallel if there are several ranks."""
         return prepare_model(module) if self.share.world_size > 1 else module
 
     def broadcast(self, name: str | None) -> str | None:
-        """The first rank's value; every rank must call this."""
+        """Returns rank 0's value of `name`; every rank must call this."""
         return broadcast_from_rank_zero(name) if self.share.world_size > 1 else name
 
     def cache_file(self, own: FileIO) -> FileIO:
-        """One file for all ranks of a machine."""
+        """Returns the sample cache's file, which all ranks on one machine share."""
         if self.share.world_size == 1:
             return own
         return shared_by_machine(own, ray.train.get_context().get_node_rank())
 
     def preemption(self) -> object:
-        """The latest notice that a machine of this run will be taken away, if any came."""
+        """Returns the latest preemption notice for a machine of this run, if there is one."""
         return ray.train.get_preemption_info()
 
 
@@ -106,7 +106,7 @@ def train_rank(job: "TrainJob | ray.ObjectRef[TrainJob]") -> None:
 
 
 def _placement_groups() -> set[str]:
-    """Those that hold their resources. A new one is probably this training's, whose workers are still starting."""
+    """Returns the placement groups that hold resources. A new one is probably this training's, still starting up."""
     return {name for name, group in ray.util.placement_group_table().items() if group["state"] == "CREATED"}
 
 
@@ -135,9 +135,10 @@ def train_on_ray(job: TrainJob) -> None:
 
 
 def trainer(job: TrainJob) -> TorchTrainer:
-    """Ray Train around `train_worker`: it starts the ranks again when one dies or its machine is taken away.
+    """Returns a Ray trainer for `train_worker`, which restarts the ranks when one dies or its machine is preempted.
 
-    Checkpoints are the workers' own: Ray's list of them is written in place, and one cut short stops every rerun.
+    Workers manage their own checkpoints: Ray rewrites its checkpoint list in place, and a truncated list would block
+    every rerun.
     """
     config, place = job.config, job.config.placement.train_worker
     gpus = {"GPU": place.num_gpus} if place.num_gpus else {}
@@ -175,7 +176,7 @@ def in_background(training: TorchTrainer) -> Future[None]:
 
 
 def news(events: ClusterMailbox, fit: Future[None]) -> Iterator[Event]:
-    """The workers' events until training has ended; raises what ended it."""
+    """Yields the workers' events until training ends; re-raises the training's exception, if any."""
     while not fit.done():
         wait([fit], timeout=SECONDS_BETWEEN_LOOKS)
         yield from events.take()

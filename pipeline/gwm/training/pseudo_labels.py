@@ -1,4 +1,4 @@
-"""Reads the other frames that the labeller needs to label one; the method is `gwm_model/learning/labeller.py`."""
+"""Computes pseudo-labels, reading the other frames that a background needs; see `gwm_model/learning/labeller.py`."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -20,9 +20,9 @@ from gwm_model.learning.labeller import SCALE, FrameLabel, label_of_cues, motion
 from gwm_model.scene.background import Background, Map, NumberedFrame, alignment, temporal_variation
 
 VIDEO_FRAMES, CLIP_FRAMES = 16, 8
-"""Frames of one background, from all of the video; and spare ones from the clip, for a camera that has moved on."""
+"""Frames sampled for a background from the whole video, and from the clip in case the camera has moved."""
 MOST_VIDEO_FRAMES = 24
-"""A long video gives a frame of each clip, up to so many: the few that show an empty scene must be among them."""
+"""Most frames sampled from a long video, one per clip; they must include the few that show an empty scene."""
 KNOWN_VIDEOS = 128
 
 Cues = npt.NDArray[np.float32]
@@ -30,14 +30,14 @@ T = TypeVar("T")
 
 
 class Once(Generic[T]):
-    """Remembers a function's latest results. Threads that ask for the same one wait for the first of them."""
+    """A thread-safe LRU cache of a function. Concurrent calls with the same key compute the result only once."""
 
     def __init__(self, function: Callable[[int], T], maxsize: int) -> None:
         self._function, self._lock = function, Lock()
         self._cell = lru_cache(maxsize=maxsize)(lambda _: (Lock(), list[T]()))
 
     def __call__(self, key: int) -> T:
-        """The function's result."""
+        """Returns the function's result for `key`, computing it unless it is cached."""
         with self._lock:
             lock, result = self._cell(key)
         with lock:
@@ -47,7 +47,7 @@ class Once(Generic[T]):
 
 
 class PseudoLabels:
-    """Labels the frames of a flow dataset. Each clip, or each single frame, gets a background when it needs one."""
+    """Computes pseudo-labels for a flow dataset's frames, estimating each clip's or frame's background on demand."""
 
     def __init__(
         self,
@@ -62,12 +62,12 @@ class PseudoLabels:
         self.of_sampled_clip = Once(self._of_sampled_clip, KNOWN_VIDEOS)
         self.of_clip = Once(self._of_clip, KNOWN_SHARDS)
         self._cores = Semaphore(joblib.cpu_count())
-        """Many threads read at once, but those beyond the cores would only evict each other's arrays from the cache."""
+        """Limits computing threads to the number of cores; more would only evict each other's data from CPU caches."""
 
     def label(
         self, frame_id: int, picture: Image, flows: np.ndarray, prior: Map, cues: Cues | None = None
     ) -> FrameLabel:
-        """What moves in a frame without its bars; `flows` [G, 2, H, W] are those that it has, as they are stored."""
+        """Returns the pseudo-label of a frame without letterboxing, given its available stored `flows` [G, 2, H, W]."""
         if frame_id in self.store:
             return self.store[frame_id]
         label = label_of_cues(
@@ -77,7 +77,7 @@ class PseudoLabels:
         return label
 
     def cues(self, frame_id: int, picture: Image, flows: np.ndarray) -> Cues:
-        """The part of labelling a frame that needs no network, so that threads or other machines can do it."""
+        """Returns the labeller's input cues for a frame. This needs no network, so any thread or machine can do it."""
         frame, shard = resize_image(picture, *self.size), self.reader.shard_of(frame_id)
         if self.reader.flow.is_sampled_at(shard):
             of_video, variation = self.of_sampled_clip(shard)
@@ -92,7 +92,7 @@ class PseudoLabels:
             return motion_cues(frame, background, variation, flows)
 
     def _of_sampled_clip(self, shard: int) -> tuple[list[NumberedFrame], Map]:
-        """The frames from all over its video that a shard of single frames has, and their `temporal_variation`."""
+        """Returns the background frames stored in a shard of single frames, and their `temporal_variation`."""
         frames = [
             *map(self._decoded, self.reader.read_context(int(self.reader.first_ids[shard]), BACKGROUND))
         ]
@@ -102,7 +102,7 @@ class PseudoLabels:
         return self._without_bars(decode_image(stored.image), stored.frame_index)
 
     def _of_clip(self, shard: int) -> tuple[Image, Background, Map]:
-        """The clip's middle frame, the background in that view, and the video's `temporal_variation`."""
+        """Returns the clip's middle frame, the background in that view, and the video's `temporal_variation`."""
         frames, variation = self.of_video(int(self.reader.flow.index.videos[shard]))
         own = self._pictures(np.array([shard]), CLIP_FRAMES)
         view = own[len(own) // 2]
@@ -115,7 +115,6 @@ class PseudoLabels:
         return frames, temporal_variation(np.stack([frame.picture for frame in frames]))
 
     def _pictures(self, shards: np.ndarray, count: int) -> list[NumberedFrame]:
-        """So many frames, spread over these shards."""
         first_ids, num_rows = self.reader.first_ids, self.reader.flow.index.num_rows
         ids = np.concatenate([first_ids[shard] + np.arange(num_rows[shard]) for shard in shards])
         with ThreadPoolExecutor(count) as threads:

@@ -1,4 +1,4 @@
-"""Samples of training, kept on this machine's disk for as long as the run's processes live.
+"""Caches training samples on the local disk for the lifetime of the run's processes.
 
 Features of the backbone are kept here and not in the flow shards, which would tie a dataset to one backbone. A frame
 takes 1.3 MB with the default network. A run that continues after a kill computes its frames again.
@@ -22,7 +22,7 @@ from gwm.io.storage_errors import DISK_ERRORS, explained
 from gwm_model.learning.pseudo_labels import NO_LABEL
 
 BLOCK_BYTES = 512
-"""In which the kernel counts what a file takes of its disk."""
+"""The unit of `st_blocks`, in which the kernel reports a file's disk usage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,29 +30,29 @@ class Sample:
     """One frame, ready for a batch."""
 
     image: npt.NDArray[np.uint8]
-    """[3, h, w] at the segmenter's input size."""
+    """The RGB image [3, h, w] at the segmenter's input size."""
     features: list[npt.NDArray[np.float16]]
-    """[C, i, j] each; empty if the backbone is trained or there is none."""
+    """The backbone's feature maps, each [C, i, j]; empty if the backbone is fine-tuned or there is none."""
     flow: npt.NDArray[np.float16]
-    """[G, 2, H, W] on the grid of the masks, px of the stored size."""
+    """The flow [G, 2, H, W] for G frame gaps, on the mask grid, in pixels of the stored size."""
     has_flow: npt.NDArray[np.bool_]
-    """[G]."""
+    """Whether the flow exists, for each of the G frame gaps."""
     pseudo_label: npt.NDArray[np.int8] = field(default_factory=lambda: np.full((1, 1), NO_LABEL, np.int8))
-    """[H, W] on the grid of the masks, as in `TrainBatch`."""
+    """The pseudo-label [H, W] on the mask grid, encoded as in `TrainBatch`."""
 
     def arrays(self) -> list[npt.NDArray[np.generic]]:
-        """All arrays of the sample; `Sample.of` takes them back."""
+        """Returns the sample's arrays as a flat list; `Sample.of` is the inverse."""
         return [self.image, self.flow, self.has_flow, self.pseudo_label, *self.features]
 
     @staticmethod
     def of(arrays: list[npt.NDArray[np.generic]]) -> "Sample":
-        """The sample with these arrays."""
+        """Rebuilds a sample from the list that `arrays` returns."""
         image, flow, has_flow, pseudo_label, *features = arrays
         return Sample(image, features, flow, has_flow, pseudo_label)  # type: ignore[arg-type]
 
 
 class SampleCache:
-    """Samples by frame id in a file, for the first frames that fit into `max_bytes` and onto the disk.
+    """A file-backed cache of samples by frame id; it holds the first frames that fit `max_bytes` and the disk.
 
     Frame i lies at i times a frame's size, with a mark behind it that is written last. The file is written and read,
     not mapped into memory, where a full disk would end the process. Several threads may use the cache at once.
@@ -62,13 +62,13 @@ class SampleCache:
         self.file = file
         self.max_bytes = max_bytes
         self.like: list[npt.NDArray[np.generic]] = []
-        """The arrays of a sample: all have the same shapes."""
+        """The first sample's arrays, as a template for the shapes and dtypes of all others."""
         self.sample_bytes = 0
         self._lock = Lock()
-        """Threads share the file's position, and Windows has no `pread`."""
+        """Guards the file position, which threads share because Windows has no `pread`."""
 
     def get(self, frame_id: int, make: Callable[[int], Sample]) -> Sample:
-        """The kept sample, or the one that `make` computes, which is then kept if there is room."""
+        """Returns the cached sample, or computes it with `make` and caches it if there is room."""
         if self.holds(frame_id):
             arrays = [np.empty_like(array) for array in self.like]
             with self._lock:
@@ -86,11 +86,11 @@ class SampleCache:
         return sample
 
     def has_place(self, frame_id: int) -> bool:
-        """Whether `max_bytes` reach as far as this frame; that is known once there was a first sample."""
+        """Returns whether this frame's slot lies within `max_bytes`; only meaningful after the first sample."""
         return self._start(frame_id + 1) <= self.max_bytes
 
     def holds(self, frame_id: int) -> bool:
-        """Whether the sample is kept; never before this process has made a first one."""
+        """Returns whether the frame is cached; always False until this process has computed its first sample."""
         with self._lock:
             if not self.like or not self.has_place(frame_id):  # file systems refuse to seek very far
                 return False
@@ -101,7 +101,7 @@ class SampleCache:
         return frame_id * (self.sample_bytes + 1)
 
     def _has_room(self) -> bool:
-        """Whether the disk has as much left as the file takes: checkpoints and other programs need some, too."""
+        """Returns whether free disk space still exceeds the cache's size; checkpoints and other programs need some."""
         file = os.fstat(self.file.fileno())
         taken = file.st_blocks * BLOCK_BYTES if hasattr(file, "st_blocks") else file.st_size  # Windows
         return taken + self.sample_bytes <= shutil.disk_usage(self.file.name).free
@@ -118,10 +118,10 @@ class SampleCache:
 
 
 def nameless_file(directory: str | None) -> FileIO:
-    """A new file that has no name: its owner alone can open it, and it ends with the last process that has it open.
+    """Creates an unnamed temporary file, which only its owner can open and which is deleted when last closed.
 
-    It lies in `directory` (GwmError where that cannot be), or in the user's cache folder, or where that cannot be
-    written, in the system's temporary folder.
+    It is created in `directory` if given (GwmError if that fails). Otherwise it is in the user's cache folder, or if
+    that is not writable, in the system's temporary folder.
     """
     if directory is not None:
         with explained(directory):
@@ -138,7 +138,7 @@ def _new_file(folder: Path) -> FileIO:
 
 
 def shared_by_machine(own: FileIO, machine: int) -> FileIO:
-    """The file of the first rank on this machine, for all ranks there; every rank must call it with its own.
+    """Returns the cache file of this machine's first rank, to be shared. Every rank must call it with its `own` file.
 
     The first rank keeps it open, and the others open it through the kernel's list of that rank's open files.
     """

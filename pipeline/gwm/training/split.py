@@ -14,11 +14,11 @@ import numpy.typing as npt
 from gwm.formats.flow_reader import FlowDataset
 
 MANY_VIDEOS = 64
-"""Gains flatten at about 30 videos, so from here on a model loses little by those that are held out."""
+"""From this many videos on, some are held out of training; that costs little, as gains flatten at about 30 videos."""
 HELD_OUT_SHARE, MAX_HELD_OUT = 1 / 8, 128
 NUM_FOLDS = 4
 SHARES = (0.25, 0.5, 1.0)
-"""The shares of a fold's training videos that its probes see."""
+"""The fractions of a fold's training videos on which its validation probes are trained."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,21 +28,21 @@ class VideoSplit:
     fold: npt.NDArray[np.int64]
     """The fold in which each video is validated; -1 for none."""
     probe_weights: npt.NDArray[np.float32]
-    """[videos, folds * len(SHARES)]: 0 for a probe that never sees the video. A probe's mean over frames is 1."""
+    """Loss weights [videos, folds * len(SHARES)]: 0 where a probe skips the video; each averages 1 over frames."""
     holds_out: bool
-    """Whether the validated videos are kept from the model too."""
+    """Whether validation videos are also excluded from training the model, and not only from the probes."""
 
     def training_flow(self, flow: FlowDataset) -> FlowDataset:
-        """The part of the dataset that the model is trained on."""
+        """Returns the part of the dataset that the model is trained on."""
         return flow.of_videos(self.fold < 0) if self.holds_out else flow
 
     def probes_of(self, video: int) -> list[int]:
-        """The probes that are validated on a video, in the order of SHARES."""
+        """Returns the indices of the probes that are validated on a video, in the order of SHARES."""
         return [int(self.fold[video]) * len(SHARES) + place for place in range(len(SHARES))]
 
 
 def split_videos(flow: FlowDataset) -> VideoSplit | None:
-    """The split of a dataset, the same in every run; None for a single video."""
+    """Splits a dataset's videos into validation folds, deterministically; returns None for a single video."""
     numbers = flow.index.videos
     videos = np.random.default_rng(0).permutation(numbers[np.sort(np.unique(numbers, return_index=True)[1])])
     if len(videos) < 2:

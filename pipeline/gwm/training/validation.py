@@ -15,11 +15,11 @@ from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import Segmenter
 
 MOST_HELD_OUT, ONE_IN = 64, 8
-"""At most so many frames are held out, and at most one in so many."""
+"""Most frames held out for validation, and the limit on their share of the dataset (one in ONE_IN)."""
 
 
 class Validation:
-    """Measures `motion_agreement` on some of a loader's frames, which it holds out if they have neighbours."""
+    """Measures `motion_agreement` on sample frames, which are held out of training if they come from clips."""
 
     def __init__(self, loader: BatchLoader):
         self.loader, num_frames = loader, loader.flow.num_frames
@@ -29,7 +29,7 @@ class Validation:
         self._videos = defaultdict[str, list[TrainBatch]](list)
 
     def run(self) -> dict[str, Any]:
-        """The summary's `motion_agreement`, `video_agreements`, `disagreeing_videos` and `warning`, if any."""
+        """Returns the summary's `motion_agreement`, `video_agreements`, `disagreeing_videos` and `warning`, if any."""
         loader, segmenter = self.loader, self.loader.segmenter
         if not self._videos:
             for frame_id in sorted(loader.held_out):
@@ -42,7 +42,7 @@ class Validation:
 
     @torch.no_grad()
     def _scores(self, frames: list[TrainBatch]) -> list[float]:
-        """The agreement of those frames of one video in which something moves."""
+        """Returns the motion agreement of each of one video's frames, skipping frames in which nothing moves."""
         segmenter, batches = self.loader.segmenter, [each.to(self.loader.device) for each in frames]
         masks = object_masks(segmenter, batches)
         scores = (
@@ -56,7 +56,7 @@ class Validation:
 
 @torch.no_grad()
 def object_masks(segmenter: Segmenter, batches: list[TrainBatch]) -> torch.Tensor:
-    """The masks [N, h, w] of frames of one video, without postprocessing."""
+    """Returns the predicted object masks [N, h, w] for frames of one video, without postprocessing."""
     outputs = [
         (segmenter.logits(each.features, each.images), each.features)
         if each.features
@@ -69,7 +69,7 @@ def object_masks(segmenter: Segmenter, batches: list[TrainBatch]) -> torch.Tenso
 
 
 def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]:
-    """The result of a validation, from the agreement of each video in which something moves."""
+    """Returns the summary fields of a validation, given the motion agreement of each video in which something moves."""
     if not scores:
         return {
             "warning": (
@@ -81,7 +81,7 @@ def summarised(scores: dict[str, float], *, is_residual: bool) -> dict[str, Any]
 
 
 def advice_for(*, is_residual: bool) -> str:
-    """What to try where a segmenter fails on videos that it has learned from."""
+    """Returns advice for the user whose segmenter fails on its own training videos."""
     if not is_residual:
         return "train again with the default architecture, and without a model to start from"
     return (
