@@ -1,4 +1,4 @@
-"""Guess What Moves: regions whose optical flow fits a simple motion, learned from video, found in single images.
+"""Guess What Moves: trains on video to find regions whose flow fits a simple motion, and segments single images.
 
 Tensors in, tensors out, on one device. The names below are the public interface; they are imported when first
 used, so that reading the configuration classes of `gwm_model.config` needs no torch.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gwm_model.postprocessing.postprocess import Prediction, postprocess
 
 IMPORTED_BY_PID = os.getpid()
-"""In any other process, the package was inherited by a fork."""
+"""The id of the process that imported this package; a process with another id inherited it through a fork."""
 
 __all__ = [
     "ObjectFinder",

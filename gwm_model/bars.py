@@ -1,8 +1,8 @@
-"""Finds the picture inside bars, padding, a plain frame or a vignette. Like `images.py`, it needs no torch.
+"""Finds an image's content inside letterboxing, padding, a plain frame or a vignette, without importing torch.
 
 Bars have one colour and end in a straight edge. The plain background of a product does not, unless the product is a
 rectangle: so margins on all sides count only if they are even or black, and leave much of the image. A vignette is the
-black around a round picture that reaches from edge to edge, as in an endoscope or a fisheye lens.
+black around round content that reaches from edge to edge, as in an endoscope or a fisheye lens.
 """
 
 from typing import NamedTuple, TypeVar
@@ -17,40 +17,40 @@ from gwm_model.images import Image
 Value = TypeVar("Value", bound=np.generic)
 
 TOLERANCE = 10
-"""Levels by which compression changes a bar's colour."""
+"""How far compression may change the colour of a letterbox bar, in 8-bit levels."""
 BLACK = 24
 FLAT = 0.03
-"""The fraction of a bar's line that may have other colours."""
+"""The fraction of pixels in one row or column of a letterbox bar that may differ from the bar's colour."""
 THINNEST, SMALLEST = 0.015, 0.2
-"""The least fractions of a side that bars take together, and that they leave."""
+"""The smallest fraction of an image's side that two bars cover together, and the smallest that they leave."""
 SMALLEST_FRAMED = 0.4
-"""The least fraction of the area that a frame leaves."""
+"""The smallest fraction of the image's area that a plain frame must leave as content."""
 EDGE_PX = 3
-"""Within so many lines, a bar's edge is complete."""
+"""The most rows or columns over which a letterbox bar may blend into the content."""
 STRAIGHT = 0.5
-"""The least fraction of the picture's edge that differs from the bar."""
+"""The smallest fraction of the content's edge that must differ from the bar's colour, to count as a straight edge."""
 MOST_TEXT = 0.2
 """The fraction of a black bar that subtitles and logos may cover."""
 LEAST_SPAN, MOST_OFFSET = 0.9, 0.05
-"""A round picture spans this fraction of the image's height or width, and is so near to its centre."""
+"""Inside a vignette, the content's least span and its largest offset from the centre, as fractions of the image."""
 LEAST_LIT, BOX_FRACTIONS = 0.85, (0.72, 0.98)
-"""It is not black in this fraction of its convex hull, and the hull covers so much of its box (an ellipse: 0.79)."""
+"""Least non-black fraction of a round content's convex hull, and the hull's range of box coverage (ellipse: 0.79)."""
 RIM = 0.03
-"""The fraction of its radius in which it fades to black."""
+"""The outer fraction of a vignette's radius, in which the content fades to black."""
 
 
 class Content(NamedTuple):
-    """The edges of the picture, as fractions of the image's height and width."""
+    """The box of an image's content inside any letterboxing, as fractions of the image's height and width."""
 
     top: float = 0.0
     bottom: float = 1.0
     left: float = 0.0
     right: float = 1.0
     outline: tuple[tuple[float, float], ...] = ()
-    """The corners (x, y) of a convex polygon outside of which lies a vignette, as fractions of the picture's box."""
+    """The corners (x, y) of the convex polygon that a vignette surrounds, as fractions of the content's box."""
 
     def crop(self, image: npt.NDArray[Value]) -> npt.NDArray[Value]:
-        """The picture in an array [H, W, ...] of any size; its mirror image takes the place of a vignette."""
+        """Crops an array [H, W, ...] of any size to the content, and fills a vignette with reflected content."""
         height, width = image.shape[:2]
         top, left = min(round(self.top * height), height - 1), min(round(self.left * width), width - 1)
         bottom, right = max(top + 1, round(self.bottom * height)), max(left + 1, round(self.right * width))
@@ -58,14 +58,14 @@ class Content(NamedTuple):
         return box[*_mirrored(self.is_picture(*box.shape[:2]))] if self.outline else box
 
     def crop_maps(self, maps: npt.NDArray[Value]) -> npt.NDArray[Value]:
-        """`crop` for an array [..., H, W], such as flow."""
+        """Crops an array [..., H, W], such as flow, to the content; see `crop`."""
         if self == WHOLE:
             return maps
         cropped = self.crop(np.moveaxis(maps, (-2, -1), (0, 1)))
         return np.ascontiguousarray(np.moveaxis(cropped, (0, 1), (-2, -1)))
 
     def is_picture(self, height: int, width: int) -> Bool[np.ndarray, "H W"]:
-        """The cells of a grid on the picture's box that are no vignette."""
+        """Returns a mask of this size over the content's box, which is False on the vignette."""
         if not self.outline:
             return np.ones((height, width), np.bool_)
         corners = np.rint(np.multiply(self.outline, (width - 1, height - 1))).astype(np.int32)
@@ -76,7 +76,7 @@ WHOLE = Content()
 
 
 def find_content(image: Image) -> Content:
-    """The part of an image that is neither bar, frame nor vignette; these may be nested."""
+    """Returns the part of an image inside its letterboxing, frame and vignette; these may be nested."""
     height, width = image.shape[:2]
     box = np.array([0, height, 0, width])
     while margins := _margins(image[box[0] : box[1], box[2] : box[3]]):
@@ -94,14 +94,12 @@ def find_content(image: Image) -> Content:
 
 
 def _round_picture(image: Image) -> npt.NDArray[np.int32] | None:
-    """The convex hull [N, 2] of what a vignette surrounds; None if there is no vignette."""
+    """Returns the convex hull [N, 2] of the content inside a vignette; None if there is no vignette."""
     size = np.array(image.shape[1::-1])
     if size.min() * SMALLEST <= 2 * EDGE_PX or image[np.ix_([0, -1], [0, -1])].max() > BLACK:
         return None
     is_lit = cv2.inRange(np.ascontiguousarray(image), np.zeros(3), np.full(3, float(BLACK))) == 0
-    solid = cv2.morphologyEx(
-        is_lit.astype(np.uint8), cv2.MORPH_OPEN, np.ones((5, 5), np.uint8)
-    )  # without text
+    solid = cv2.morphologyEx(is_lit.astype(np.uint8), cv2.MORPH_OPEN, np.ones((5, 5), np.uint8))  # drops text
     if not solid.any():
         return None
     hull = np.asarray(cv2.convexHull(cv2.findNonZero(solid)), np.int32).reshape(-1, 2)
@@ -113,7 +111,7 @@ def _round_picture(image: Image) -> npt.NDArray[np.int32] | None:
 
 
 def _mirrored(inside: Bool[np.ndarray, "H W"]) -> npt.NDArray[np.intp]:
-    """Row and column [2, H, W] of each cell inside, and for all others those of their reflection at the rim."""
+    """Returns indices [2, H, W] that keep the pixels `inside`, and map all others to their reflection at the rim."""
     _, labels = cv2.distanceTransformWithLabels(
         (~inside).astype(np.uint8), cv2.DIST_L2, cv2.DIST_MASK_5, labelType=cv2.DIST_LABEL_PIXEL
     )
@@ -124,7 +122,7 @@ def _mirrored(inside: Bool[np.ndarray, "H W"]) -> npt.NDArray[np.intp]:
 
 
 def _margins(image: Image) -> tuple[int, int, int, int] | None:
-    """The outermost bars' thickness at the top, bottom, left and right; None if there are none."""
+    """Returns the outermost bars' thickness at the top, bottom, left and right; None if there are none."""
     if min(image.shape[:2]) * SMALLEST <= 2 * EDGE_PX:
         return None
     for line in (image[-1], image[:, -1], image[0], image[:, 0]):
@@ -137,7 +135,7 @@ def _margins(image: Image) -> tuple[int, int, int, int] | None:
 
 
 def _bars(differs: Bool[np.ndarray, "H W"], *, is_black: bool) -> tuple[int, int, int, int] | None:
-    """The margins of one colour, if they are bars or a frame."""
+    """Returns the top, bottom, left and right margins where `differs` is False, if they look like bars or a frame."""
     (top, bottom), (left, right) = (_flat_ends(differs.mean(axis), is_black=is_black) for axis in (1, 0))
     (height, width), margins = differs.shape, (top, bottom, left, right)
     inside = differs[top : height - bottom, left : width - right]
@@ -160,7 +158,7 @@ def _bars(differs: Bool[np.ndarray, "H W"], *, is_black: bool) -> tuple[int, int
 
 
 def _flat_ends(differing: np.ndarray, *, is_black: bool) -> tuple[int, int]:
-    """The numbers of flat lines at both ends, each with the line that blends into the picture."""
+    """Counts the uniform rows or columns at both ends, each including the one that blends into the content."""
     ends = differing, differing[::-1]
     first, last = (int((each > FLAT).argmax()) for each in ends)
     thicker = max(first, last)

@@ -1,4 +1,4 @@
-"""Parallel work on CPUs: one item for each core, because threads that share a small item mostly wait."""
+"""Runs work in parallel on CPUs with one item per core, because threads that share a small item mostly wait."""
 
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -18,16 +18,16 @@ Made = TypeVar("Made")
 Mapper = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 MOST_AT_ONCE = 8
-"""Batches that are in memory at a time; where there are more cores, each batch has some."""
+"""Most batches that are processed, and so in memory, at once; with more cores, each batch gets several threads."""
 
 _dividing = Lock()
-"""Held while torch's threads are divided: a second caller would restore the divided number afterwards."""
+"""Held while torch's thread count is lowered, because a second caller would restore the lowered count afterwards."""
 
 
 def survive_fork(device: str = "cpu") -> None:
-    """In a forked process, makes torch compute in one thread: it would wait for ever for those of its parent.
+    """Limits torch to one thread in a forked process, where it would wait forever for its parent's threads.
 
-    RuntimeError for a GPU, which cannot be used there.
+    Raises RuntimeError if `device` is a GPU, which a forked process cannot use.
     """
     if os.getpid() != gwm_model.IMPORTED_BY_PID:
         if device != "cpu" and torch.cuda._is_in_bad_fork():
@@ -38,17 +38,14 @@ def survive_fork(device: str = "cpu") -> None:
 
 
 def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> Iterator[Made]:
-    """Maps `compute` over the items, in order; several at a time, which share torch's threads.
-
-    The numbers are the same as one after another.
-    """
+    """Maps `compute` over items in parallel, sharing torch's threads; results and order match a sequential map."""
     return chained_on_all_cores(lambda item: [compute(item)], given)
 
 
 def chained_on_all_cores(
     compute: Callable[[Given], Iterable[Made]], given: Iterable[Given]
 ) -> Iterator[Made]:
-    """As `on_all_cores`, where an item makes many results: each comes as soon as those before it have."""
+    """Like `on_all_cores`, but `compute` yields many results per item; each is passed on as soon as it is next."""
     every, num_threads = [*given], torch.get_num_threads()
     at_once = min(len(every), num_threads, MOST_AT_ONCE)
     if at_once < 2 or not _dividing.acquire(blocking=False):
@@ -83,13 +80,13 @@ def chained_on_all_cores(
 def on_device(
     device: torch.device, compute: Callable[[Given], Made], given: Iterable[Given]
 ) -> Iterator[Made]:
-    """Maps over batches, in order: on all cores of a CPU, and one after another on a GPU."""
+    """Maps `compute` over batches, in order: in parallel on a CPU, and one after another on a GPU."""
     return on_all_cores(compute, given) if device.type == "cpu" else map(compute, given)
 
 
 @contextmanager
 def one_thread_each(device: torch.device) -> Iterator[Mapper]:
-    """A `map` over all cores, while torch itself computes in one thread: sums then do not depend on their number."""
+    """Yields a parallel `map` in which torch uses one thread per item, so that sums do not depend on the core count."""
     num_threads = torch.get_num_threads()
     if device.type != "cpu" or num_threads == 1:
         yield map

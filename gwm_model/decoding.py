@@ -1,4 +1,4 @@
-"""The decoder of image files, for commands, servers and Python alike: any format and bit depth -> 8 bits, upright."""
+"""Decodes image files of any format and bit depth to upright 8-bit pixels, for commands, servers and the API."""
 
 import io
 import re
@@ -17,23 +17,23 @@ from gwm_model.originals import TURNED, Original, described, looks_as_stored, op
 
 JPEG_MARK, PNG_MARK = b"\xff\xd8\xff", b"\x89PNG"
 MARKS = {JPEG_MARK: b"\xff\xd9", PNG_MARK: b"IEND"}
-"""How images begin and end."""
+"""The end marker of JPEG and PNG files, by their start marker; used to recognise truncated files."""
 LAST_BYTES = 64
 HEIF_MARK = re.compile(rb"....ftyp(?:avi[fs]|hei[cxms]|hev[cxms]|mif1|msf1)", re.DOTALL)
-"""HEIC, as phones write it, and AVIF."""
+"""Matches the first bytes of HEIC files, as phones write them, and of AVIF files."""
 IN_COLOUR = cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH
 AS_STORED = cv2.IMREAD_ANYCOLOR | cv2.IMREAD_ANYDEPTH
 ENDS = (0.1, 99.9)
-"""Percentiles of the values that become black and white; the others may be a camera's broken pixels."""
+"""Percentiles that map to black and white in high-bit-depth images; values beyond may be a camera's broken pixels."""
 FAR_BEYOND = 8
-"""Times the range of the others: an image that has such values is of another kind, and would be white."""
+"""An image whose values span this many times the expected range is rejected, because it would come out white."""
 FULL_RANGE = 2**14
-"""16-bit pictures that reach this value use their whole range; those of 12 or 14 bits do not."""
+"""A 16-bit image that reaches this value is taken to use its whole range, unlike 12-bit or 14-bit data."""
 MAX_PIXELS = 2**30
-"""OpenCV's own limit."""
+"""The default limit on an image's pixels, which is OpenCV's own."""
 
 Values = tuple[str, float, float]
-"""The kind of an image's values, and their lowest and highest."""
+"""An image's dtype name, with its lowest and highest value apart from outliers."""
 
 
 class UnreadableImageError(ValueError):
@@ -63,23 +63,21 @@ def decode_file(
 def decode_original(
     name: str, encoded: bytes, value_range: Sequence[float] | None = None, max_pixels: int = MAX_PIXELS
 ) -> Original:
-    """Decodes a file's bytes to its own values, with all that it says about them; otherwise as `decode_file`."""
-    pixels, picture = (
-        swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels)),
-        open_header(encoded),
-    )
+    """Decodes a file to its stored colour values, with alpha, profile and metadata; otherwise like `decode_file`."""
+    pixels = swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels))
+    picture = open_header(encoded)
     deep = _with_16_bits(encoded, picture)
     deep = deep if deep is not None and deep.shape[:2] == pixels.shape[:2] else None
     return Original(pixels=pixels, deep=deep) if picture is None else described(pixels, picture, deep)
 
 
 def swapped(image: Image) -> Image:
-    """RGB as BGR, or BGR as RGB: in a tenth of the time that NumPy takes to turn them round."""
+    """Swaps RGB and BGR channel order, ten times as fast as NumPy."""
     return np.asarray(cv2.cvtColor(image, cv2.COLOR_BGR2RGB), np.uint8)
 
 
 def _with_16_bits(encoded: bytes, picture: PIL.Image.Image | None) -> npt.NDArray[np.uint16] | None:
-    """The upright RGB or RGBA pixels of a file that has more than 8 bits in whole numbers; else None."""
+    """Returns the upright 16-bit RGB or RGBA pixels of an integer image with more than 8 bits; otherwise None."""
     if picture is not None and picture.format == "HEIF" and picture.info.get("bit_depth", 8) > 8:
         from pillow_heif import open_heif
 
@@ -93,9 +91,8 @@ def _with_16_bits(encoded: bytes, picture: PIL.Image.Image | None) -> npt.NDArra
         return None
     channels = [0, 0, 0] if stored.ndim == 2 else [2, 1, 0, 3][: stored.shape[2]]
     found = np.atleast_3d(stored)[..., channels]
-    orientation = (
-        picture.getexif().get(Base.Orientation, 1) if picture and kind == "PNG" else 1
-    )  # OpenCV turns TIFFs
+    # OpenCV rotates TIFFs itself.
+    orientation = picture.getexif().get(Base.Orientation, 1) if picture and kind == "PNG" else 1
     found = found.swapaxes(0, 1) if orientation in TURNED else found
     found = found[:: -1 if orientation in (3, 4, 7, 8) else 1, :: -1 if orientation in (2, 3, 6, 7) else 1]
     return np.ascontiguousarray(found, np.uint16)
@@ -124,7 +121,7 @@ def _as_stored(
 
 
 def _problem(encoded: bytes) -> str:
-    """The reason why a file is no readable image, as far as its bytes tell."""
+    """Returns a suffix for the error message that says why a file is not a readable image, if its bytes tell."""
     if not encoded:
         return ": it is empty"
     if encoded.startswith(b"version https://git-lfs"):
@@ -138,7 +135,7 @@ def _problem(encoded: bytes) -> str:
 
 
 def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image | None:
-    """The image of a HEIC or AVIF file, which OpenCV cannot read, or does not turn; None if it is damaged."""
+    """Decodes a HEIC or AVIF file, which OpenCV cannot read or does not rotate; returns None if it is damaged."""
     import pillow_heif  # noqa: F401  if it is missing, that is not the file's fault
 
     if (header := open_header(encoded)) is None:
@@ -156,7 +153,7 @@ def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image 
 
 
 def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[float] | None) -> Image | None:
-    """An image with more than 8 bits, in blue, green and red; None if it cannot be read."""
+    """Decodes an image with more than 8 bits, and scales it to 8-bit BGR; returns None if it cannot be read."""
     image = cv2.imdecode(data, AS_STORED)
     if image is None or image.dtype == np.uint8:
         return None
@@ -175,20 +172,20 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
 
 
 def between(image: npt.NDArray[Any], black: float, white: float) -> Image:
-    """The values in 8 bits, from black to white; those beyond are clipped."""
+    """Scales values linearly to 8 bits, so that `black` is 0 and `white` is 255; values beyond are clipped."""
     scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))
     return np.asarray(np.rint(scaled.clip(0, 255)), np.uint8)
 
 
 def values_of(image: npt.NDArray[Any]) -> Values:
-    """The dtype of an image and the range of its values, without outliers."""
+    """Returns the dtype of an image and the range of its values, without outliers."""
     finite = image[np.isfinite(image)]
     lowest, highest = np.percentile(finite, ENDS) if finite.size else (0.0, 0.0)
     return str(image.dtype), float(f"{lowest:.4g}"), float(f"{highest:.4g}")
 
 
 def common_range(found: Sequence[Values]) -> tuple[float, float] | None:
-    """Black and white for several images; None if they use their whole range, or differ in dtype."""
+    """Returns common black and white levels for images; None if they use their full range or differ in dtype."""
     kinds, lowest, highest = ({*each} for each in zip(*found, strict=True)) if found else ((), (), ())
     if len(kinds) != 1 or (kinds == {"uint16"} and max(highest) >= FULL_RANGE):
         return None

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 Image = npt.NDArray[np.uint8]
-"""RGB [H, W, 3]."""
+"""An 8-bit RGB image [H, W, 3]."""
 Downscaled = Image | bytes
 """A downscaled image, or its JPEG from `encode_downscaled`, which is decoded only if it is needed."""
 DOWNSCALED_SIDE_PX = 854
@@ -26,39 +26,39 @@ JPEG_OPTIONS = [
     cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444,
 ]
 LONGEST_SHAPE = 4.0
-"""A longer side of an image counts as so many times the shorter one: beyond that, its patches would be too few."""
+"""The most extreme aspect ratio of a network's input; beyond it, the shorter side would have too few patches."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputSize:
-    """The size at which a network sees images: each in its own shape, with about as many patches as `size` has."""
+    """Chooses a network's input size for each image: its own aspect ratio, with about as many patches as `size`."""
 
     size: tuple[int, int]
     """Height and width in pixels, for images of the configured shape."""
     multiple_px: int
-    """Side of a patch."""
+    """The patch size, of which both sides of the input are multiples."""
 
     def for_image(self, height_px: int, width_px: int) -> tuple[int, int]:
-        """Height and width of the input for an image of this size."""
+        """Returns the network's input height and width for an image of this size."""
         shape = min(max(height_px / width_px, 1 / LONGEST_SHAPE), LONGEST_SHAPE)
         stretch = (shape * self.size[1] / self.size[0]) ** 0.5
         own = scaled_size((self.size[0] * stretch, self.size[1] / stretch), 1.0, self.multiple_px)
         return self.size if own == scaled_size(self.size, 1.0, self.multiple_px) else own
 
     def resize(self, image: Downscaled) -> npt.NDArray[np.uint8]:
-        """The network's input [3, h, w] for an image."""
+        """Resizes an image to the network's input size; returns it as [3, h, w]."""
         pixels = as_pixels(image)
         return resize_image(pixels, *self.for_image(*pixels.shape[:2])).transpose(2, 0, 1)
 
 
 def scaled_size(size: tuple[float, float], scale: float, multiple_px: int) -> tuple[int, int]:
-    """Height and width times the scale, each the nearest multiple of `multiple_px`, but not 0."""
+    """Scales a height and width, rounding each to the nearest nonzero multiple of `multiple_px`."""
     height_px, width_px = (max(1, round(scale * side / multiple_px)) * multiple_px for side in size)
     return height_px, width_px
 
 
 def resize_image(image: Image, height_px: int, width_px: int) -> Image:
-    """The image [H, W, C] at another size: an area average when it shrinks, bicubic when it grows."""
+    """Resizes an image [H, W, C]: by area averaging when it shrinks, and bicubically when it grows."""
     if image.shape[:2] == (height_px, width_px):
         return image
     shrinks = height_px <= image.shape[0] and width_px <= image.shape[1]
@@ -67,7 +67,7 @@ def resize_image(image: Image, height_px: int, width_px: int) -> Image:
 
 
 def batches_by_key(keys: Mapping[int, Hashable], batch_size: int) -> Iterator[list[int]]:
-    """Yields indices, in batches whose keys are equal."""
+    """Yields the indices in `keys` in batches of up to `batch_size`, each of which shares one key, such as a shape."""
     by_key = defaultdict[Hashable, list[int]](list)
     for index, key in keys.items():
         by_key[key].append(index)
@@ -76,17 +76,17 @@ def batches_by_key(keys: Mapping[int, Hashable], batch_size: int) -> Iterator[li
 
 
 def digest_of(image: npt.NDArray[np.uint8]) -> str:
-    """A hash of an image's pixels."""
+    """Returns a hash of an image's pixels."""
     return hashlib.blake2b(np.ascontiguousarray(image).data, digest_size=16).hexdigest()
 
 
 def encode_image(image: Image) -> bytes:
-    """The image as JPEG, quality 95 without chroma subsampling."""
+    """Encodes an image as JPEG, at quality 95 without chroma subsampling."""
     return encode_pixels(".jpg", image, JPEG_OPTIONS)
 
 
 def encode_pixels(suffix: str, image: npt.NDArray[Any], options: Sequence[int] = ()) -> bytes:
-    """A grey, RGB or RGBA image as a file with this suffix; `options` are OpenCV's."""
+    """Encodes a grey, RGB or RGBA image in the file format of this suffix; `options` are OpenCV's."""
     if image.ndim == 3:
         image = cv2.cvtColor(image, cv2.COLOR_RGB2BGR if image.shape[2] == 3 else cv2.COLOR_RGBA2BGRA)
     done, encoded = cv2.imencode(suffix, image, options)
@@ -96,7 +96,7 @@ def encode_pixels(suffix: str, image: npt.NDArray[Any], options: Sequence[int] =
 
 
 def decode_image(encoded: bytes) -> Image:
-    """The RGB image of a JPEG, PNG or WebP; ValueError for other bytes."""
+    """Decodes a JPEG, PNG or WebP to RGB. Raises ValueError for other bytes."""
     image = cv2.imdecode(np.frombuffer(encoded, dtype=np.uint8), cv2.IMREAD_COLOR_RGB)
     if image is None:
         raise ValueError("the bytes are not an image")
@@ -104,26 +104,25 @@ def decode_image(encoded: bytes) -> Image:
 
 
 def as_pixels(image: Downscaled) -> Image:
-    """The pixels of an image that may still be encoded."""
+    """Returns the pixels of an image that may still be encoded."""
     return decode_image(image) if isinstance(image, bytes) else image
 
 
 def downscaled_size(height_px: int, width_px: int, side_px: int = DOWNSCALED_SIDE_PX) -> tuple[int, int]:
-    """An image's height and width, scaled down so that no side is longer than `side_px`."""
+    """Returns an image's height and width, scaled down so that no side is longer than `side_px`."""
     scale = min(1.0, side_px / max(height_px, width_px))
     return max(1, round(height_px * scale)), max(1, round(width_px * scale))
 
 
 def encode_downscaled(image: Image) -> bytes:
-    """The downscaled image as a JPEG, the form in which it travels between processes.
+    """Downscales an image and encodes it as JPEG, the form in which it is sent between processes.
 
-    The loss of quality changes single pixels along the edges. So every caller goes through it: equal images have
-    equal masks.
+    The compression changes single pixels along a mask's edges, so every caller uses it: equal images get equal masks.
     """
     return encode_image(resize_image(image, *downscaled_size(*image.shape[:2])))
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:
-    """At most `anchor_frames` positions spread evenly over a video, each in the middle of its span."""
+    """Returns at most `anchor_frames` positions spread evenly over `num_frames`, each in the middle of its span."""
     count = min(num_frames, anchor_frames)
     return [(2 * span + 1) * num_frames // (2 * count) for span in range(count)]

@@ -1,4 +1,4 @@
-"""Batches that are too large for a device's memory."""
+"""Splits batches that are too large for a device's memory."""
 
 from collections.abc import Callable, Iterator
 from typing import TypeVar

@@ -1,6 +1,6 @@
-"""What a file says about its pixels beyond their values: transparency, colour profile, resolution and copyright.
+"""Reads an image file's metadata: transparency, colour profile, resolution and copyright.
 
-The network gets an image as a viewer shows it (`Original.shown`). A cut-out gets the file's own values and these notes.
+The network gets an image as a viewer shows it (`Original.shown`). Cut-outs keep the stored values and this metadata.
 """
 
 import html
@@ -24,22 +24,22 @@ from gwm_model.images import Image
 TURNED = (5, 6, 7, 8)
 """Values of EXIF's orientation that exchange height and width."""
 NEARLY_WHITE = 225
-"""What is mostly so bright is shown before black, and all else before white."""
+"""A transparent image whose visible pixels are mostly brighter than this is composited on black, any other on white."""
 XMP_RIGHTS = re.compile(rb"<dc:rights>.*?<rdf:li[^>]*>([^<]+)<", re.DOTALL)
 MODES = {"RGB": "RGB", "GRAY": "L", "CMYK": "CMYK"}
-"""Pillow's names of a profile's colour spaces."""
+"""Pillow's image mode for each colour space of an ICC profile."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Original:
-    """An upright image as its file has it."""
+    """An upright image with its stored colour values, transparency, colour profile and metadata."""
 
     pixels: Image
-    """In the colours of `profile`, and not mixed with any background."""
+    """The RGB pixels in the colour space of `profile`, not composited on any background."""
     alpha: npt.NDArray[np.uint8] | None = None
     """The opacity [H, W]; None if all is opaque."""
     deep: npt.NDArray[np.uint16] | None = None
-    """The same pixels with 16 bits, [H, W, 3] or with their opacity [H, W, 4], if the file has so many."""
+    """The pixels in 16 bits, as RGB [H, W, 3] or RGBA [H, W, 4]; None unless the file has more than 8 bits."""
     profile: bytes | None = None
     """An ICC profile of RGB colours; None for sRGB."""
     dpi: tuple[float, float] | None = None
@@ -48,17 +48,17 @@ class Original:
 
     @staticmethod
     def of(pixels: npt.NDArray[np.uint8]) -> "Original":
-        """That of sRGB pixels [H, W, 3], or with their opacity [H, W, 4]."""
+        """Builds an `Original` from sRGB pixels, either RGB [H, W, 3] or RGBA [H, W, 4]."""
         has_alpha = pixels.shape[2] == 4 and pixels[..., 3].min() < 255
         alpha = np.ascontiguousarray(pixels[..., 3]) if has_alpha else None
         return Original(pixels=np.ascontiguousarray(pixels[..., :3]), alpha=alpha)
 
     def shown(self) -> Image:
-        """The image in sRGB before a plain background."""
+        """Returns the image as a viewer shows it: in sRGB, composited on a plain background."""
         return self.on_background(in_srgb(self.pixels, self.profile))
 
     def on_background(self, pixels: Image) -> Image:
-        """These colours, where the image is opaque."""
+        """Composites `pixels` with this image's alpha on white, or on black if they are mostly white."""
         if self.alpha is None:
             return pixels
         visible = pixels[::4, ::4][self.alpha[::4, ::4] > 127]
@@ -69,7 +69,7 @@ class Original:
 
 
 def open_header(encoded: bytes) -> PIL.Image.Image | None:
-    """A file in Pillow, of which no pixel is decoded yet; None if its header cannot be read."""
+    """Opens a file in Pillow without decoding its pixels; returns None if its header cannot be read."""
     from PIL import AvifImagePlugin, Jpeg2KImagePlugin, TiffImagePlugin, WebPImagePlugin  # noqa: F401
 
     PIL.Image.preinit()
@@ -87,7 +87,7 @@ def open_header(encoded: bytes) -> PIL.Image.Image | None:
 
 
 def looks_as_stored(picture: PIL.Image.Image) -> bool:
-    """Whether a viewer shows a picture's values as they are."""
+    """Returns whether a viewer shows the stored values unchanged: no transparency, and no profile other than sRGB."""
     profile = picture.info.get("icc_profile")
     return not picture.has_transparency_data and (not profile or _transform(profile) is None)
 
@@ -95,7 +95,7 @@ def looks_as_stored(picture: PIL.Image.Image) -> bool:
 def described(
     pixels: Image, picture: PIL.Image.Image, deep: npt.NDArray[np.uint16] | None = None
 ) -> Original:
-    """The upright pixels of a file with what Pillow knows of it. What is damaged of that is left out."""
+    """Combines a file's upright pixels with the alpha, profile and metadata that Pillow reads; skips damaged ones."""
     found = Original(pixels=pixels, deep=deep)
     with suppress(Exception):
         found = _with_notes(found, picture)
@@ -133,7 +133,7 @@ def _with_notes(found: Original, picture: PIL.Image.Image) -> Original:
 
 
 def _text(value: object) -> str:
-    """A text of EXIF, which Pillow takes for Latin-1 and most programs write as UTF-8."""
+    """Decodes an EXIF string, which Pillow reads as Latin-1 although most programs write UTF-8."""
     text = value.strip("\0 ") if isinstance(value, str) else ""
     with suppress(UnicodeError):
         return text.encode("latin-1").decode()
@@ -141,7 +141,7 @@ def _text(value: object) -> str:
 
 
 def _with_profile(found: Original, picture: PIL.Image.Image) -> Original:
-    """A profile of RGB colours is kept. Grey and CMYK become sRGB, for a cut-out has neither."""
+    """Attaches an RGB colour profile, or converts grey and CMYK profiles to sRGB, because cut-outs are always RGB."""
     profile = picture.info.get("icc_profile")
     mode = MODES.get(profile[16:20].decode("latin-1").strip()) if isinstance(profile, bytes) else None
     if mode == "RGB":
@@ -162,14 +162,14 @@ def _with_profile(found: Original, picture: PIL.Image.Image) -> Original:
 
 
 def in_srgb(pixels: Image, profile: bytes | None, *, backwards: bool = False) -> Image:
-    """Colours of an RGB profile as those of sRGB, or `backwards`."""
+    """Converts pixels from an RGB profile to sRGB, or with `backwards`, from sRGB to that profile."""
     transform = profile and _transform(profile, backwards=backwards)
     return np.array(transform.apply(PIL.Image.fromarray(pixels))) if transform else pixels
 
 
 @lru_cache(maxsize=16)
 def _transform(profile: bytes, *, backwards: bool = False) -> ImageCms.ImageCmsTransform | None:
-    """From a profile's colours to sRGB; None if it is damaged, or is sRGB itself."""
+    """Returns the transform from an ICC profile to sRGB; None if the profile is damaged or is sRGB itself."""
     with suppress(OSError, KeyError, TypeError, ImageCms.PyCMSError):
         own, srgb = ImageCms.ImageCmsProfile(io.BytesIO(profile)), ImageCms.createProfile("sRGB")
         mode = MODES[own.profile.xcolor_space.strip()]

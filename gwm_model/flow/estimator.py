@@ -11,7 +11,7 @@ from torch import Tensor
 from gwm_model.config import FlowNetwork, Precision
 
 Pair = tuple[int, int]
-"""The numbers of two frames of a clip; the flow leads from the first to the second."""
+"""The indices of two frames of a clip; the flow leads from the first to the second."""
 DIS_MIN_SIDE_PX = 16
 """Smaller frames are padded by repeating the last row and column; OpenCV refuses them."""
 
@@ -22,7 +22,7 @@ class PairFlow(Protocol):
     weights_sha256: str | None
     """Hash of the network's weights; None for a method without weights."""
     precision: Precision
-    """float32 or bfloat16."""
+    """The precision in which the method computes: float32 or bfloat16."""
 
     def __call__(
         self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[Pair]
@@ -32,7 +32,7 @@ class PairFlow(Protocol):
 
 
 class FlowEstimator:
-    """Flow of a clip's frames to their neighbours at given gaps."""
+    """Estimates the optical flow from a clip's frames to their neighbours at given frame gaps."""
 
     def __init__(self, pair_flow: PairFlow):
         self._pair_flow = pair_flow
@@ -56,7 +56,7 @@ class FlowEstimator:
         stop: int | None = None,
         only: Sequence[int] | None = None,
     ) -> dict[int, Float[Tensor, "N 2 H W"]]:
-        """For each gap the flow of frames [start, stop) to the frames `gap` later, on the device of `frames`.
+        """Returns, for each gap, the flow from frames [start, stop) to the frames `gap` later, on `frames`' device.
 
         In px of the frames; [0] = dx to the right, [1] = dy down; NaN where frame t + gap is not in the clip.
         Other frames serve as targets. `only` lists the frames instead of a range.
@@ -111,7 +111,7 @@ def load_flow_estimator(
     *,
     pairs_per_batch: int | None = None,
 ) -> FlowEstimator:
-    """The named flow estimator; `dis` runs on the CPU and ignores every other argument.
+    """Loads the named flow estimator; `dis` runs on the CPU and ignores every other argument.
 
     `weights`: `pretrained`, a torchvision weights name, or a path or an http(s) URL to a torchvision or an
     original (princeton-vl) checkpoint; newer networks take those of ptlflow. `iterations`: RAFT's updates.

@@ -18,18 +18,17 @@ from gwm_model.config import Motion
 
 NUM_TERMS = {"constant": 1, "affine": 3, "quadratic": 6}
 PIXEL_RUNS = 8
-"""Sums over pixels are taken in this many parts, if it divides them: a single product of matrices that are so long and
-thin would use one core only."""
+"""Sums over pixels are split into up to this many parts, as one long, thin matrix product would use only one core."""
 RELATIVE_RIDGE = 1e-7
 """Ridge as a fraction of the mean diagonal of G: too small to change a fit, and enough for a region of one pixel."""
 ABSOLUTE_RIDGE = 1e-9
-"""Keeps the system of an empty region solvable; its parameters are then zero."""
+"""A constant ridge that keeps the normal equations of an empty region solvable; its parameters are then zero."""
 NOISE_PX = 0.5
-"""Unexplained motion that `normalize_flow` takes for noise, so that it does not enlarge the flow of still frames."""
+"""The noise floor in `normalize_flow`, in pixels, which keeps it from amplifying the flow of still frames."""
 
 
 def pixel_grid(height: int, width: int, *, device: torch.device | str = "cpu") -> Float[Tensor, "2 H W"]:
-    """Coordinates of the pixel centres in (-1, 1), float64: [0] = x to the right, [1] = y downwards."""
+    """Returns the coordinates of the pixel centres in (-1, 1), as float64: [0] = x to the right, [1] = y downwards."""
     x = (torch.arange(width, dtype=torch.float64, device=device) + 0.5) * (2.0 / width) - 1.0
     y = (torch.arange(height, dtype=torch.float64, device=device) + 0.5) * (2.0 / height) - 1.0
     return torch.stack(torch.meshgrid(x, y, indexing="xy"))
@@ -42,14 +41,14 @@ class Basis(NamedTuple):
     products: Float[Tensor, "P N"]
     """The N = M (M + 1) / 2 distinct products of two terms at every pixel."""
     unpack: Int64[Tensor, "MM"]
-    """The number of the product at each place of the flattened matrix phi phi^T, MM = M * M."""
+    """For each entry of the flattened symmetric matrix phi phi^T (MM = M * M), its index in `products`."""
 
 
 @lru_cache(maxsize=8)
 def motion_basis(motion: Motion, height: int, width: int, device: torch.device, dtype: torch.dtype) -> Basis:
-    """Terms of `motion` on a pixel grid, made once for each size and device. ValueError for an unknown motion.
+    """Returns the polynomial terms of `motion` on a pixel grid. Raises ValueError for an unknown motion.
 
-    The last ones are kept. The CUDA graph of a training step relies on this, as it reads them at their old address.
+    Recent results are cached. The CUDA graph of a training step relies on this, as it reads them at their old address.
     """
     if motion not in NUM_TERMS:
         raise ValueError(f"motion is one of {', '.join(NUM_TERMS)}, not {motion!r}.")
@@ -65,7 +64,7 @@ def motion_basis(motion: Motion, height: int, width: int, device: torch.device, 
 def fit_parameters(
     weights: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis
 ) -> tuple[Float[Tensor, "B K M 2"], Float[Tensor, "B K M M"]]:
-    """Least-squares parameters of every region, float64, and the system matrices that gave them.
+    """Fits every region's motion by weighted least squares; returns float64 parameters and the system matrices.
 
     Accumulates in the dtype of the input, solves in float64 with a ridge: an empty region gives zeros, never an error.
     """
@@ -82,26 +81,26 @@ def fit_parameters(
 
 
 def _sum_over_pixels(weights: Float[Tensor, "R P"], products: Float[Tensor, "P N"]) -> Float[Tensor, "R N"]:
-    """The product of the two, as a batch of smaller ones."""
+    """Returns weights @ products, computed as a batch of smaller products so that several cores work on it."""
     (num_rows, num_pixels), runs = weights.shape, math.gcd(weights.shape[1], PIXEL_RUNS)
     left = weights.view(num_rows, runs, num_pixels // runs).transpose(0, 1)
     return torch.bmm(left, products.view(runs, num_pixels // runs, -1)).sum(0)
 
 
 def reconstruct_flow(parameters: Float[Tensor, "B K M 2"], basis: Basis) -> Float[Tensor, "B K 2 P"]:
-    """Flow of every region's motion at every pixel, in the dtype of the basis."""
+    """Evaluates every region's motion model at every pixel, in the dtype of the basis."""
     return parameters.mT.to(basis.phi.dtype) @ basis.phi
 
 
 def as_float(tensor: Tensor) -> Tensor:
-    """The tensor in float32, or in float64 if it has that already: the objective is never computed in less."""
+    """Casts a tensor to float32 unless it is float64: the objective is never computed in lower precision."""
     return tensor if tensor.dtype == torch.float64 else tensor.float()
 
 
 def fit_motion(
     masks: Float[Tensor, "B K H W"], flow: Float[Tensor, "B 2 H W"], *, motion: Motion = "quadratic"
 ) -> Float[Tensor, "B K 2 H W"]:
-    """Each region's fitted flow at every pixel, in pixels; the masks (0 to 1) are the weights of the fit (Eq. 2).
+    """Returns each region's fitted flow at every pixel, in pixels; the masks (0 to 1) weight the fit (Eq. 2).
 
     No gradient flows through the fit. An empty region's flow is zero.
     """
@@ -114,7 +113,7 @@ def fit_motion(
 
 
 def normalize_flow(flow: Float[Tensor, "B 2 H W"]) -> Float[Tensor, "B 2 H W"]:
-    """Each frame's flow in units of what one quadratic motion of the whole frame leaves unexplained (root mean square).
+    """Divides each frame's flow by the root mean square residual of one quadratic motion fitted to the whole frame.
 
     Without this, fast frames and those with much parallax would dominate the loss. The frame's size has no influence.
     """
@@ -122,6 +121,6 @@ def normalize_flow(flow: Float[Tensor, "B 2 H W"]) -> Float[Tensor, "B 2 H W"]:
 
 
 def unexplained_energy(flow: Float[Tensor, "B 2 H W"]) -> Float[Tensor, " B"]:
-    """The mean square of each frame's flow that one quadratic motion of the whole frame leaves unexplained."""
+    """Returns each frame's mean squared flow residual after fitting one quadratic motion to the whole frame."""
     whole_frame = flow.new_ones(len(flow), 1, *flow.shape[2:])
     return (flow - fit_motion(whole_frame, flow)[:, 0]).square().mean(dim=(1, 2, 3))

@@ -30,7 +30,7 @@ PRETRAINED: dict[NewerEstimator, str] = {
 
 
 class NewerFlow:
-    """Optical flow of frame pairs of one clip, `pairs_per_batch` at once, or fewer where memory is short."""
+    """Estimates flow with a ptlflow network, `pairs_per_batch` frame pairs at once, or fewer if memory is short."""
 
     def __init__(
         self,
@@ -68,9 +68,9 @@ class NewerFlow:
 
 
 def load_network(name: NewerEstimator, weights: str | None) -> Any:
-    """The network from ptlflow, with its published weights (`pretrained`), those of its checkpoints, or random ones.
+    """Loads a ptlflow network with its published weights (`pretrained`), a checkpoint, or random weights (None).
 
-    ValueError with one sentence if the weights cannot be read or do not fit.
+    Raises ValueError if the weights cannot be read or do not fit.
     """
     if name not in PRETRAINED:
         raise ValueError(f"there is no flow estimator {name}")
@@ -90,7 +90,7 @@ def load_network(name: NewerEstimator, weights: str | None) -> Any:
 
 
 def _silent_ptlflow() -> Any:
-    """The package, without its messages at import about what each of its fifty networks lacks."""
+    """Imports and returns ptlflow, suppressing its messages about what each of its fifty networks lacks."""
     logging.disable()
     try:
         with warnings.catch_warnings(action="ignore"), redirect_stdout(None):

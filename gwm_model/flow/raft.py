@@ -28,7 +28,7 @@ PYRAMID_BYTES = 4 * 2**30
 
 
 class Raft:
-    """Optical flow of frame pairs of one clip.
+    """Estimates the optical flow of a clip's frame pairs with RAFT.
 
     A batch holds at most `pairs_per_batch` pairs: fewer where their correlation would exceed PYRAMID_BYTES, and half as
     many after the device ran out of memory. With bfloat16 the networks run under autocast; correlation, lookup
@@ -84,7 +84,7 @@ class Raft:
     def _in_batches(
         self, elements: Sequence[T], frames: UInt8[Tensor, "T 3 H W"], compute: Callable[[list[T]], Tensor]
     ) -> Iterator[tuple[list[T], Tensor]]:
-        """Batches with their results; where memory runs out, batches are half as large from then on."""
+        """Yields batches with their results; after running out of memory, halves the batch size from then on."""
         done = 0
         while done < len(elements):
             batch = list(elements[done : done + self._batch_size(frames)])
@@ -102,7 +102,6 @@ class Raft:
             yield batch, result
 
     def _batch_size(self, frames: UInt8[Tensor, "T 3 H W"]) -> int:
-        """Pairs of one batch, at least 1."""
         height, width = (_padded(side) // STRIDE_PX for side in frames.shape[-2:])
         pyramid_bytes = 4 * (height * width) ** 2 * 4 // 3  # float32; the levels add up to 4/3 of the finest
         return max(1, min(self.pairs_per_batch, PYRAMID_BYTES // pyramid_bytes))
@@ -111,7 +110,7 @@ class Raft:
     def _encode(
         self, encoder: Any, frames: UInt8[Tensor, "T 3 H W"], indices: Sequence[int]
     ) -> dict[int, Float[Tensor, "C h w"]]:
-        """Each frame's encoding at 1/8 of the size."""
+        """Runs an encoder on the frames at `indices`; returns their feature maps, at 1/8 of the size, by index."""
         height, width = frames.shape[-2:]
         margin = (0, _padded(width) - width, 0, _padded(height) - height)
 
@@ -134,7 +133,7 @@ class Raft:
         second: Float[Tensor, "P C h w"],
         context: Float[Tensor, "P D h w"],
     ) -> Float[Tensor, "P 2 H W"]:
-        """Flow of a batch of pairs: `iterations` updates at 1/8 of the size, then one upsampling."""
+        """Returns the flow of a batch of pairs: `iterations` updates at 1/8 of the size, then one upsampling."""
         network = self.network
         num_hidden = network.update_block.hidden_state_size
         hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
@@ -173,7 +172,7 @@ class RecurrentUnit:
         self._candidate_context, self._candidate = _split([unit.convq], num_hidden, num_context)
 
     def context_shares(self, context: Float[Tensor, "P D h w"]) -> tuple[Tensor, Tensor]:
-        """The context's contribution to the gates and to the candidate, biases included."""
+        """Returns the context's contribution to the gates and to the candidate, biases included."""
         context = _channels_last(context)
         return self._gates_context(context), self._candidate_context(context)
 
@@ -183,7 +182,7 @@ class RecurrentUnit:
         motion: Float[Tensor, "P M h w"],
         shares: tuple[Tensor, Tensor],
     ) -> Float[Tensor, "P C h w"]:
-        """The next hidden state."""
+        """Runs one GRU update, and returns the next hidden state."""
         gates = torch.sigmoid(self._gates(torch.cat([hidden, motion], dim=1)) + shares[0])
         update, reset = gates.chunk(2, dim=1)
         candidate = torch.tanh(self._candidate(torch.cat([reset * hidden, motion], dim=1)) + shares[1])
@@ -193,7 +192,7 @@ class RecurrentUnit:
 def _split(
     convolutions: Sequence[Any], num_hidden: int, num_context: int
 ) -> tuple[Callable[[Tensor], Tensor], Callable[[Tensor], Tensor]]:
-    """Stacks convolutions of one input, and splits them: into that of the context, with the bias, and the rest."""
+    """Fuses convolutions of one input, and splits them by input channel: the context with the bias, and the rest."""
     weight = torch.cat([convolution.weight for convolution in convolutions])
     bias = torch.cat([convolution.bias for convolution in convolutions])
     first_motion = num_hidden + num_context
@@ -204,7 +203,7 @@ def _split(
 
 
 def _recurrent_units(network: Any) -> list[RecurrentUnit]:
-    """The recurrent block's units: raft_large has a horizontal and a vertical one, raft_small one."""
+    """Returns the update block's GRUs: raft_large has a horizontal and a vertical one, raft_small only one."""
     block, num_hidden = network.update_block.recurrent_block, network.update_block.hidden_state_size
     num_context = network.context_encoder.output_dim - num_hidden
     units = [unit for unit in (block.convgru1, block.convgru2) if isinstance(unit, nn.Module)]
@@ -212,7 +211,7 @@ def _recurrent_units(network: Any) -> list[RecurrentUnit]:
 
 
 def _windows(block: Any, device: torch.device) -> list[tuple[Tensor, Tensor]]:
-    """For each level of the correlation: what scales a place to the coordinates of `grid_sample`, and the cells around.
+    """Returns each correlation level's scale to `grid_sample` coordinates, and the offsets of its lookup window.
 
     torchvision's `index_pyramid` scales every cell of every window anew, which takes up to half of its time.
     """
@@ -228,7 +227,7 @@ def _windows(block: Any, device: torch.device) -> list[tuple[Tensor, Tensor]]:
 def _looked_up(
     pyramid: Sequence[Tensor], windows: Sequence[tuple[Tensor, Tensor]], indices: Float[Tensor, "P 2 h w"]
 ) -> Float[Tensor, "P M h w"]:
-    """The correlation of each pixel with the window around its match, at all levels; channels last."""
+    """Looks up each pixel's correlation with the window around its current match, at all levels; channels last."""
     num_pairs, _, height, width = indices.shape
     centres = indices.permute(0, 2, 3, 1).reshape(-1, 1, 1, 2)
     found = [
@@ -239,14 +238,13 @@ def _looked_up(
 
 
 def _channels_last(maps: Tensor) -> Tensor:
-    """The tensor in channels-last memory format."""
     return maps.contiguous(memory_format=torch.channels_last)
 
 
 def _upsampled(
     flow: Float[Tensor, "P 2 h w"], mask: Float[Tensor, "P M h w"] | None
 ) -> Float[Tensor, "P 2 H W"]:
-    """Flow at the full size: each pixel mixes the 3 x 3 cells around its own by the weights in `mask`."""
+    """Upsamples flow to full size: by convex combination of 3 x 3 cells with weights from `mask`, or bilinearly."""
     flow = STRIDE_PX * flow
     if mask is None:
         return F.interpolate(flow, scale_factor=STRIDE_PX, mode="bilinear", align_corners=True)
@@ -257,5 +255,4 @@ def _upsampled(
 
 
 def _padded(side_px: int) -> int:
-    """The side of the network's input: a multiple of the stride, at least MIN_SIDE_PX."""
     return max(MIN_SIDE_PX, -(-side_px // STRIDE_PX) * STRIDE_PX)

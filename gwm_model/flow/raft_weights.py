@@ -43,7 +43,7 @@ _PRINCETON_NAMES = (
 
 
 def load_raft_network(name: RaftName, weights: str) -> nn.Module:
-    """The torchvision network with its weights.
+    """Returns torchvision's RAFT network with its weights loaded.
 
     `weights`: `pretrained` (what GWM_RAFT_WEIGHTS names, or else torchvision's default), a torchvision weights name
     such as `C_T_V2`, or a path or an http(s) URL to a checkpoint, `.pth` (read without running any of its code) or
@@ -59,7 +59,7 @@ def load_raft_network(name: RaftName, weights: str) -> nn.Module:
 
 
 def network_of(weights: str) -> RaftName:
-    """The network that a checkpoint fits, given as in `load_raft_network`; WeightsError if it is neither."""
+    """Returns the name of the RAFT variant that a checkpoint fits. Raises WeightsError if it fits neither."""
     state = _torchvision_names(_read_state("raft_large", weights))
     name = _fitting(state)
     if name is None:
@@ -84,7 +84,7 @@ def _loaded(name: RaftName, weights: str) -> nn.Module:
 
 
 def downloaded_checkpoint(name: RaftName, weights: str) -> Path | None:
-    """This machine's copy of weights that are downloaded; None for a file. Raises OSError."""
+    """Downloads named or remote weights unless cached; returns their path, or None for a local file. Raises OSError."""
     weights = (os.environ.get(RAFT_VARIABLE) if weights == "pretrained" else None) or weights
     if url := _published_url(name, weights):
         return _downloaded(url)
@@ -98,18 +98,16 @@ def _published_url(name: RaftName, weights: str) -> str | None:
 
 
 def _downloaded(url: str) -> Path:
-    """Torchvision's weights, where it would keep them itself; their name has the beginning of their hash."""
+    """Downloads torchvision's weights into its own cache folder, checking the hash prefix in their file name."""
     file = url.rpartition("/")[2]
     hashed = torch.hub.HASH_REGEX.search(file)
     return download(url, Path(torch.hub.get_dir(), "checkpoints", file), hashed[1] if hashed else None)
 
 
 def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
-    """The checkpoint's tensors by their stored names."""
     known = get_model_weights(name)
     url = _published_url(name, weights)
-    is_known = url is not None
-    if not is_known and not weights.startswith(REMOTE):
+    if url is None and not weights.startswith(REMOTE):
         if not Path(weights).expanduser().exists():
             names = ", ".join(known.__members__)
             raise WeightsError(
@@ -120,7 +118,7 @@ def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
         return read_weights(weights if url is None else str(_downloaded(url)))
     except OSError as error:
         reason = getattr(error, "reason", None) or first_line(error)
-        if not is_known:
+        if url is None:
             raise WeightsError(f"weights {weights!r} of {name} cannot be downloaded: {reason}") from error
         raise WeightsError(
             f"the weights of {name} cannot be downloaded ({getattr(reason, 'strerror', None) or reason}): fetch "
@@ -129,7 +127,6 @@ def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
 
 
 def _torchvision_names(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """RAFT's tensors under torchvision's names; those that have them already stay as they are."""
     renamed = {}
     for name, value in state.items():
         for pattern, replacement in _PRINCETON_NAMES:
@@ -139,7 +136,7 @@ def _torchvision_names(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _mismatch(state: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> str:
-    """The difference between the names and shapes of two checkpoints; empty if there is none."""
+    """Describes how the tensor names and shapes of two checkpoints differ; returns an empty string if they match."""
     missing = [key for key in expected if key not in state]
     unexpected = [key for key in state if key not in expected]
     reshaped = [key for key in expected if key in state and state[key].shape != expected[key].shape]
@@ -148,13 +145,11 @@ def _mismatch(state: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> st
 
 
 def _fitting(state: Mapping[str, Tensor]) -> RaftName | None:
-    """The network that these tensors fit."""
     names: tuple[RaftName, ...] = ("raft_large", "raft_small")
     return next((name for name in names if not _mismatch(state, get_model(name).state_dict())), None)
 
 
 def _looks_like(state: Mapping[str, Tensor]) -> str:
-    """A guess at what an unsuitable checkpoint is."""
     if "feature_encoder.convnormrelu.0.weight" not in state:
         return "the file does not look like a RAFT checkpoint"
     name = _fitting(state)
@@ -162,7 +157,7 @@ def _looks_like(state: Mapping[str, Tensor]) -> str:
 
 
 def weights_sha256(network: nn.Module) -> str:
-    """Hash of the names and values in use, the same for every file format that holds them."""
+    """Returns the SHA-256 of a network's weight names and values, which is independent of their file format."""
     digest = hashlib.sha256()
     for key, value in sorted(network.state_dict().items()):
         if not key.endswith("num_batches_tracked"):

@@ -1,7 +1,4 @@
-"""Cuts: where a video jumps from one shot to the next, found in small frames alone.
-
-NumPy and OpenCV alone, as in `images.py`, so that it also runs where images are decoded.
-"""
+"""Detects cuts between a video's shots on downscaled frames. It needs no torch, so decoding processes can run it."""
 
 from collections.abc import Iterable
 from itertools import pairwise
@@ -22,15 +19,15 @@ SURELY_ALIKE = 0.75
 WINDOW_PX = 2.0
 """Standard deviation of the Gaussian window in which textures are compared."""
 NOISE = 20.0
-"""Variance of grey values that is no texture."""
+"""Grey-level variance that counts as noise, and not as texture, when frames are compared."""
 LEAST_AGREEMENT = 0.2
 COLOUR_WEIGHT = 0.6
-"""Textures of one shot agree at least by the first number, and by the sum of both where no colour is the same.
+"""Two frames are one shot if their textures agree by LEAST_AGREEMENT + COLOUR_WEIGHT * (colour change, 0 to 1)².
 
 Chosen on 46 real videos at 5 frames a second: all 1,082 cuts between videos were found, and 200 of 276 between views of
 one scene. Of the neighbouring frames without a cut, 15 of 1,842 were taken for one. PySceneDetect finds fewer."""
 FEWEST_ANCHORS = 4
-"""Fewest anchors of a shot, however short its fraction of the video.
+"""Fewest anchor frames in a shot, however short the shot is.
 
 Masks of edited videos were better when 4 frames decided for a short shot (J 76.1) than when 16 did (74.8)."""
 
@@ -40,11 +37,11 @@ class Shot(NamedTuple):
 
     frames: slice
     anchors: list[int]
-    """The frames that decide for the whole shot which regions are the object."""
+    """The indices of the anchor frames: samples from which the whole shot's foreground regions are chosen."""
 
 
 def find_shots(frames: Iterable[Image], anchor_frames: int) -> list[Shot]:
-    """The shots of a video, from its frames [H, W, 3]; about `anchor_frames` of them are anchors, spread evenly."""
+    """Splits a video's frames [H, W, 3] into shots, with about `anchor_frames` anchor frames in all, spread evenly."""
     cuts = find_cuts(frames)
     num_frames = len(cuts) + 1
     borders = [0, *(np.flatnonzero(cuts) + 1).tolist(), num_frames]
@@ -59,11 +56,11 @@ def find_shots(frames: Iterable[Image], anchor_frames: int) -> list[Shot]:
 class _SmallFrame(NamedTuple):
     grey: npt.NDArray[np.uint8]
     colours: npt.NDArray[np.float32]
-    """Fraction of the pixels in each bin."""
+    """The frame's HSV histogram, as the fraction of its pixels in each bin."""
 
 
 def find_cuts(frames: Iterable[Image]) -> npt.NDArray[np.bool_]:
-    """Whether there is a cut between each of T frames [H, W, 3] and the next one: [T - 1].
+    """Returns [T - 1] flags that say whether there is a cut between each of T frames [H, W, 3] and the next.
 
     Two frames are of one shot if the textures of the second, moved back by their optical flow, agree with the first:
     a little where colours stay the same, as motion may be fast, and well where they change, as in a flash or a fade.
@@ -91,9 +88,9 @@ def _is_cut(method: cv2.DISOpticalFlow, first: _SmallFrame, second: _SmallFrame)
 def _agreement(
     first: npt.NDArray[np.uint8], second: npt.NDArray[np.uint8], flow: npt.NDArray[np.float32]
 ) -> float:
-    """How well textures agree, moved by the flow [H, W, 2]: 1 for the same, about 0 for others.
+    """Returns the texture similarity of two frames, warped by the flow [H, W, 2]: 1 if equal, about 0 if unrelated.
 
-    The structure that SSIM compares, over all pixels that the flow keeps inside the frame.
+    It is SSIM's structure term, over all pixels that the flow keeps inside the frame.
     """
     y, x = np.mgrid[:HEIGHT_PX, :WIDTH_PX].astype(np.float32)
     ones = np.ones_like(x)

@@ -1,4 +1,4 @@
-"""Clips in which nothing moves, found before any flow is estimated: still pictures, title cards, empty scenes.
+"""Detects clips in which nothing moves, such as still images, title cards and empty scenes, before flow is computed.
 
 It errs towards motion: a few pixels that change beyond the noise are enough, and so is a clock in a corner.
 """
@@ -13,15 +13,15 @@ from gwm_model.images import Image
 BLUR_PX = 1.0
 """Standard deviation of the Gaussian that takes most of a sensor's noise away, and leaves objects of 3 px."""
 LEAST_CHANGE, LEAST_CONTRAST = 10.0, 80.0
-"""A pixel has changed by the first number of levels, or by less in a picture whose contrast is below the second."""
+"""The change in 8-bit levels that counts as motion, and the image contrast below which this threshold is lowered."""
 EDGE_NOISE = 0.15
 """Codecs change the pixels at an edge by up to this fraction of its contrast, as does motion of half a pixel."""
 LUMA, COLOUR_WEIGHT = np.array([0.3, 0.59, 0.11], np.float32), 0.4
-"""Brightness counts fully, and a single colour less: codecs keep it less exactly."""
+"""Luma coefficients, and the lower weight of a change in one colour channel, which codecs preserve less exactly."""
 
 
 def is_motionless(frames: Iterable[Image], shots: Sequence[int]) -> bool:
-    """Whether each of the frames [H, W, 3] looks like the first of its shot, but for noise and exposure.
+    """Returns whether every frame [H, W, 3] matches the first of its shot, apart from noise and exposure.
 
     Slow motion adds up against the first frame, where neighbours would not differ.
     """

@@ -1,1 +1,1 @@
-"""Learning without labels: the motion loss for videos, and a linear probe for photographs."""
+"""Training without labels: the motion loss, pseudo-labels, self-training and the training step."""

@@ -1,10 +1,10 @@
-"""The labeller: a small network that says what moves in a frame. Its answers are the residual head's pseudo-labels.
+"""The labeller: a small network that segments what moves in a frame, to give the residual head its pseudo-labels.
 
 The motion loss alone fails before a still camera, for two reasons. A quadratic motion can vanish over still scenery, so
 scenery joins the object's region at no cost. And small or slow objects move less between two frames than the flow's
 error. Pixels tell both: scenery equals the background, and slow motion adds up over a video.
 
-The labeller has learned from composites alone how to weigh these cues: `infra/scripts/labeller` makes its file.
+The labeller was trained to weigh these cues on synthetic composites alone: `infra/scripts/labeller` makes its file.
 """
 
 from collections.abc import Sequence
@@ -29,24 +29,24 @@ Flow = Float[np.ndarray, "h w 2"]
 
 WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
 OUTDOORS_FILE = WEIGHTS_FILE.with_stem("labeller_outdoors")
-"""A second network, whose composites had fewer small and resting things. It is better on water, and worse in a dish."""
+"""A second labeller, trained with fewer small and resting objects. It is better on water, and worse in a lab dish."""
 NUM_CUES, KNOWN_CUE, PRIOR_CUE = 16, 8, 9
 CHANGE_CUE, LEAST_CHANGE = 3, 0.9
-"""The cue log(1 + difference from the background / noise); noise alone stays below 0.7 on average."""
+"""Index of the cue log(1 + background difference / noise), and its threshold; noise alone averages below 0.7."""
 SCALE = 2
-"""The cues have so many pixels along each cell of the masks."""
+"""The resolution of the labeller's input cues, as a multiple of the mask grid's."""
 FLOW_NOISE_PX = 0.15
 BIAS, SHARPNESS, MOST_LOGIT = 0.8, 2.0, 7.0
-"""On real videos the labeller misses more than it adds, so its logits are raised. With 1.2, waves become objects."""
+"""Bias, gain and limit of the labeller's logits. It under-segments real videos; a bias of 1.2 makes waves objects."""
 PRIOR_WEIGHT, PRIOR_RANGE = 0.7, (-1.0, 2.0)
-"""The general model completes an object of which the labeller is unsure. It is too weak to choose one."""
+"""Weight and range of the built-in model's added logits: enough to complete an uncertain object, not to choose one."""
 NO_OPINION = -1.0
-"""Stands for the general model's logits where the backbone is another."""
+"""The constant that replaces the built-in model's logits if the backbone does not fit that model."""
 
 
 @cache
 def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
-    """A network: cues -> logits of what moves, and of what is burnt into the picture."""
+    """Loads a labeller network, which maps cues to logits of moving objects and of burnt-in overlays."""
     with torch.random.fork_rng([]):  # its first weights draw no numbers from a seeded training
         network = SmallUNet(NUM_CUES, 2)
     network.load_state_dict(load_file(file))
@@ -54,7 +54,7 @@ def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
 
 
 def camera_flow(flow: Flow) -> Flow:
-    """The quadratic motion that most of a frame's flow follows, by reweighted least squares."""
+    """Estimates the camera's flow: the quadratic motion that most pixels follow, by reweighted least squares."""
     y, x = np.meshgrid(
         *(np.linspace(-1, 1, side, dtype=np.float32) for side in flow.shape[:2]), indexing="ij"
     )
@@ -72,14 +72,14 @@ def camera_flow(flow: Flow) -> Flow:
 def cues(
     frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G h w 2"], prior: Map
 ) -> Float[np.ndarray, "C h w"]:
-    """The labeller's input; each cue is relative to the frame's noise or contrast.
+    """Computes the labeller's input channels (cues), each normalised by the frame's noise or contrast.
 
     Args:
         frame: one frame of a video.
-        background: that of its view.
+        background: the background, aligned to the frame.
         variation: the video's `temporal_variation`.
         flows: the frame's flow to one or more neighbours, in its own pixels.
-        prior: the general model's logits.
+        prior: the built-in model's logits.
     """
     known = background.is_known
     pixels = (frame - brightening(frame, background.median, known)).clip(0, 255).astype(np.float32)
@@ -110,18 +110,18 @@ def cues(
 
 
 class FrameLabel(NamedTuple):
-    """What the labeller says of a frame, on the grid of the masks."""
+    """The labeller's output for one frame, on the mask grid."""
 
     label: Int8[np.ndarray, "i j"]
-    """How likely each cell moves, from 0 to SURE."""
+    """The probability that each cell shows a moving object, from 0 to SURE."""
     is_overlay: Bool[np.ndarray, "i j"]
-    """At or near a logo, a caption or a clock."""
+    """True for cells on or near a burnt-in overlay, such as a logo, a caption or a clock."""
 
 
 def motion_cues(
     frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G 2 H W"]
 ) -> Float[np.ndarray, "C h w"]:
-    """The `cues` without the prior, which is all that needs no network; `flows` have their own size."""
+    """Computes the `cues` with a zero prior, which needs no network; `flows` may have any size."""
     size = frame.shape[1::-1]
     factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
     resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
@@ -136,14 +136,14 @@ def label_logits(
     prior: Float[np.ndarray, "i j"],
     device: torch.device | str = "cpu",
 ) -> tuple[Map, Map]:
-    """Logits of what moves, and of overlays. Arguments as in `cues`, but `flows` and `prior` have their own sizes."""
+    """Returns logits of moving objects and of overlays. Arguments as in `cues`; `flows` and `prior` have own sizes."""
     return _completed(motion_cues(frame, background, variation, flows), prior, device)
 
 
 def label_of_cues(
     given: Float[np.ndarray, "C h w"], prior: Float[np.ndarray, "i j"], device: torch.device | str = "cpu"
 ) -> FrameLabel:
-    """The pseudo-label of a frame's `motion_cues`."""
+    """Runs the labeller on a frame's `motion_cues` and the built-in model's `prior`; returns the pseudo-label."""
     completed, overlay = _completed(given, prior, device)
     is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
     return FrameLabel(as_label(completed), is_overlay & (completed < 0))
@@ -158,14 +158,14 @@ def _completed(given: np.ndarray, prior: np.ndarray, device: torch.device | str)
 
 
 def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:
-    """How likely each cell moves, from 0 to SURE."""
+    """Converts logits to a pseudo-label: the probability that each cell moves, as an integer from 0 to SURE."""
     return np.asarray(np.rint(SURE / (1 + np.exp(-SHARPNESS * logits))), np.int8)
 
 
 def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.device | str) -> np.ndarray:
-    """Of the surer network, for each misses what is unlike its composites.
+    """Returns the larger of the two labellers' logits, because each misses objects unlike its training data.
 
-    The first expects resting things in the background. So it has no say where the frame equals that, as a table does.
+    The first expects resting objects in the background, so it is ignored where the frame equals that, as on a table.
     """
     maps = torch.from_numpy(given)[None].to(device)
     first, outdoors = (
@@ -176,7 +176,7 @@ def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.
 
 
 def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int]) -> Map:
-    """The general model's logits on the grid of the masks, from one frame's feature maps."""
+    """Returns the built-in model's logits on the mask grid, from one frame's feature maps."""
     if probe is None or not maps:
         return np.full(size, NO_OPINION, np.float32)
     logits = probe.linear(joined([each.float() for each in maps]))
@@ -186,7 +186,7 @@ def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int,
 def without_overlays(
     flow: Float[np.ndarray, "2 h w"], is_overlay: Bool[np.ndarray, "h w"]
 ) -> Float[np.ndarray, "2 h w"]:
-    """The flow with the camera's own under overlays: they move against the scenery, and would be learned as objects."""
+    """Replaces the flow under overlays with the camera's; they move against the scene, and would train as objects."""
     if not is_overlay.any():
         return flow
     return np.where(is_overlay, camera_flow(flow.transpose(1, 2, 0)).transpose(2, 0, 1), flow)

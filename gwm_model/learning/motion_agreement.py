@@ -1,4 +1,4 @@
-"""How well a mask agrees with its frame's motion: a measure without labels, by which failed training is noticed.
+"""Measures how well a mask agrees with its frame's motion, to detect failed training without labels.
 
 The motion loss itself would not serve. Near ground before far ground lowers it more than a goat on that ground does.
 """
@@ -13,20 +13,20 @@ from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
 from gwm_model.postprocessing.components import iou
 
 LEAST_ENERGY = 0.3
-"""If one motion leaves a smaller mean square of the normalised flow than this, of at most 1, the rest may be noise."""
+"""Below this mean squared residual of the normalised flow (at most 1) after a global fit, motion may be noise."""
 LEAST_AREA = 1e-3
 """A pseudo-label that covers a smaller fraction of the frame may be noise."""
 WINDOW_CELLS = 5
-"""Within so many cells, the flow changes from an object's motion to the background's."""
+"""Width in cells of the window in which the flow changes from an object's motion to the background's."""
 
 
 def motion_agreement(
     mask: Bool[Tensor, "h w"], flow: Float[Tensor, "G 2 H W"], label: Float[Tensor, "h w"] | None
 ) -> float | None:
-    """The agreement, 0 to 1; None if nothing moves but the camera.
+    """Returns a mask's agreement with the motion, from 0 to 1; None if nothing moves but the camera.
 
-    It is the lower of two measures, as far as the frame has them: the intersection over union with the pseudo-label,
-    and `outline_agreement`, which no label has taught.
+    It is the lower of two measures, where available: the IoU with the pseudo-label, and `outline_agreement`, which is
+    independent of pseudo-labels.
     """
     measures = [outline_agreement(mask, flow)]
     if label is not None and label[0, 0] != NO_LABEL:
@@ -38,7 +38,7 @@ def motion_agreement(
 
 
 def outline_agreement(mask: Bool[Tensor, "h w"], flow: Float[Tensor, "G 2 H W"]) -> float | None:
-    """Whether a mask's outline is a motion boundary; None if the flow has none.
+    """Scores how well a mask's outline follows a motion boundary; returns None if the flow has no boundary.
 
     It is 0 if the flow changes no more there than on average, and 0.9 if ten times as much.
     """
@@ -52,5 +52,4 @@ def outline_agreement(mask: Bool[Tensor, "h w"], flow: Float[Tensor, "G 2 H W"])
 
 
 def _local_range(maps: Tensor, window: int) -> Tensor:
-    """The largest minus the smallest value around each cell."""
     return F.max_pool2d(maps, window, 1, window // 2) + F.max_pool2d(-maps, window, 1, window // 2)

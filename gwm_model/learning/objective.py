@@ -30,7 +30,7 @@ from gwm_model.flow.motion import (
 
 Residual = Literal["squared", "root"]
 SOFTENING = 0.1
-"""Residuals below this, in units of the flow given, count as squares in the `root` residual."""
+"""The softening constant of the `root` residual, in units of the given flow; smaller residuals act as squared."""
 
 
 def motion_loss(
@@ -41,7 +41,7 @@ def motion_loss(
     objective: Objective = "expected",
     residual: Residual = "squared",
 ) -> Float[Tensor, ""]:
-    """Mean residual of the flow over B, H, W and the two components, as a scalar with a gradient for the masks.
+    """Returns the motion loss: the mean flow residual over B, H, W and both components, differentiable in `masks`.
 
     Args:
         masks: region probabilities, 0 to 1, summing to one over K.
@@ -61,9 +61,8 @@ def motion_loss(
     if objective not in ("expected", "composite") or residual not in ("squared", "root"):
         raise ValueError(f"No such objective: {objective!r} with residual {residual!r}.")
     with torch.autocast(masks.device.type, enabled=False):
-        flow = as_float(flow.detach())
-        masks = as_float(masks).to(torch.promote_types(masks.dtype, torch.float32))
-        flow = flow.to(masks.dtype)
+        masks = as_float(masks)
+        flow = as_float(flow.detach()).to(masks.dtype)
         basis = motion_basis(motion, *flow.shape[2:], flow.device, flow.dtype)
         mean_residual = expected_residual if objective == "expected" else CompositeResidual.apply
         loss: Tensor = mean_residual(masks.flatten(2), flow.flatten(2), basis, residual == "root")
@@ -73,7 +72,7 @@ def motion_loss(
 def expected_residual(
     masks: Float[Tensor, "B K P"], flow: Float[Tensor, "B 2 P"], basis: Basis, root: bool
 ) -> Float[Tensor, ""]:
-    """The mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
+    """Returns the mean over pixels of sum_k m_k rho(|F - f_k|^2), f_k fitted with weights m_k."""
     with torch.no_grad():
         parameters, _ = fit_parameters(masks, flow, basis)
         # The residual is computed at each pixel. As a difference of the fit's sums it would cancel in float32.
@@ -133,7 +132,7 @@ class CompositeResidual(torch.autograd.Function):
 def training_loss(
     masks: Float[Tensor, "B K h w"], flow: Float[Tensor, "B 2 H W"], config: ObjectiveConfig
 ) -> Float[Tensor, ""]:
-    """The objective as configured: masks enlarged to the flow, flow clipped and normalised, then `motion_loss`."""
+    """Returns the weighted `motion_loss`, after upsampling masks to the flow, and clipping and normalising the flow."""
     if masks.shape[2:] != flow.shape[2:]:
         masks = functional.interpolate(masks, size=flow.shape[2:], mode="bilinear", align_corners=False)
     flow = flow.clamp(-config.flow_clip_px, config.flow_clip_px)

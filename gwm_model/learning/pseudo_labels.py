@@ -11,9 +11,9 @@ from torch.nn import functional as F
 from gwm_model.flow.motion import NOISE_PX, unexplained_energy
 
 NO_LABEL, SURE = -1, 100
-"""A pseudo-label is the probability of motion in per cent; the first value fills that of a frame without flow."""
+"""The value that fills the pseudo-label of a frame without flow, and the largest value: labels are in per cent."""
 WEIGHT, LEAST_WEIGHT = 1.5, 0.2
-"""Of the term where the flow is only noise, and where it is decisive."""
+"""Weight of the pseudo-label loss in frames whose flow is only noise, and in frames with clear motion."""
 DICE_WEIGHT, DICE_CELLS = 0.5, 8.0
 """Weight of the Dice loss, without which small objects are learned last; and its smoothing, for empty frames."""
 
@@ -21,7 +21,7 @@ DICE_WEIGHT, DICE_CELLS = 0.5, 8.0
 def pseudo_label_loss(
     logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"], flow: Float[Tensor, "B G 2 H W"]
 ) -> Float[Tensor, ""]:
-    """The mean over a batch. A cell counts as much as its label is sure, and a frame the less, the more its flow says.
+    """Returns the batch's mean pseudo-label loss, in which confident cells and frames with little motion weigh most.
 
     So smoke or a swaying crowd that the labeller has marked cannot overrule what clearly moves.
     """
@@ -31,14 +31,14 @@ def pseudo_label_loss(
 
 
 def label_losses(logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"]) -> Float[Tensor, " B"]:
-    """The cross-entropy and Dice loss of each frame. For a probe, which cannot memorise one, all frames count alike."""
+    """Returns each frame's cross-entropy plus Dice loss. Probes use it unweighted, as they cannot memorise frames."""
     return _losses(logits, *_targets(labels), DICE_CELLS)
 
 
 def patch_label_losses(
     logits: Float[Tensor, "B P i j"], labels: Float[Tensor, "B h w"]
 ) -> Float[Tensor, "B P"]:
-    """The same for each of several probes, on the grid of the patches, where it costs little."""
+    """Returns `label_losses` for each of several probes, computed on the patch grid, where that is cheap."""
     target, is_sure = _targets(labels)
     marked, is_sure = (
         F.adaptive_avg_pool2d(each[:, None], (logits.shape[2], logits.shape[3]))
@@ -50,7 +50,7 @@ def patch_label_losses(
 
 
 def _targets(labels: Tensor) -> tuple[Tensor, Tensor]:
-    """The probability of the object in each cell, and how sure that is."""
+    """Converts pseudo-labels to each cell's target probability and its confidence weight."""
     target = labels.clamp_min(0) / SURE
     return target, (2 * target - 1).abs() * (labels != NO_LABEL)
 

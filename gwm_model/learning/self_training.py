@@ -18,7 +18,7 @@ from gwm_model.postprocessing.upsampling import guided_upsample
 def self_training_loss(
     logits: Float[Tensor, "B K h w"], flow: Float[Tensor, "B G 2 H W"], images: Float[Tensor, "B 3 I J"]
 ) -> Float[Tensor, ""]:
-    """Mean cross entropy of the masks with their sharpened copies, which have no gradient.
+    """Returns the mean cross entropy of the masks with their sharpened copies, which have no gradient.
 
     The flow leads to G other frames, in pixels of any size of the frame; images are RGB in [0, 1].
     """
@@ -32,7 +32,7 @@ def self_training_loss(
 def sharpened(
     masks: Float[Tensor, "B K h w"], flow: Float[Tensor, "B G 2 H W"], images: Float[Tensor, "B 3 I J"]
 ) -> Float[Tensor, "B K I J"]:
-    """The masks after one step of expectation-maximisation on the flow, along the images' edges, at their size."""
+    """Sharpens masks by one EM step on the flow, and upsamples them to the images' size with the guided filter."""
     masks = F.interpolate(masks, flow.shape[-2:], mode="bilinear", align_corners=False)
     prior = masks.clamp_min(LEAST_PROBABILITY)
     evidence = torch.stack([flow_likelihood(prior, each) for each in flow.unbind(1)]).mean(0)

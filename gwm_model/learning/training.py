@@ -26,11 +26,11 @@ from gwm_model.networks.residual_head import ResidualHead, as_regions, enlarged
 from gwm_model.networks.segmenter import Segmenter
 
 SELF_TRAINING_FROM = 0.5
-"""The fraction of the training after which masks are good enough to learn from."""
+"""The fraction of training after which the masks are good enough for self-training to start."""
 RIDGE = 0.05
 """The weight of a probe's squared distance from the built-in model."""
 PROBE_SCALE = 0.002
-"""Adam ignores the scale of a loss. This one keeps the probes out of the logged loss and of gradient clipping."""
+"""Scales the probes' loss so that it affects neither the logged loss nor gradient clipping; Adam ignores the scale."""
 POLY_POWER = 0.9
 POLY_START = 1e-6
 """The warm-up of `poly` begins with this fraction of the rate."""
@@ -40,32 +40,29 @@ WARMUP_STEPS = 3
 
 @dataclass(frozen=True, slots=True)
 class TrainBatch:
-    """Frames with their flow, as one step needs them."""
+    """A batch of frames with their features, flow and pseudo-labels, for one training step."""
 
     images: Shaped[Tensor, "B 3 h w"]
     """RGB at the segmenter's input size: in [0, 1], or as bytes until the batch is on its device."""
     features: list[Tensor]
     """Feature maps of the frozen backbone; empty if it is trained or there is none."""
     flow: Float[Tensor, "B G 2 H W"]
-    """Flow to G other frames, on the grid of the segmenter's output, in pixels of the stored size; or on the
-    objective's, in its own."""
+    """Flow to G other frames: on the mask grid in pixels of the stored size, or at the objective's size in its
+    pixels."""
     progress: float = 0.0
     """The fraction of the training's steps that is done."""
     pseudo_labels: Shaped[Tensor, "B i j"] | None = None
-    """What moves, on the grid of the segmenter's output (`pseudo_labels.py`)."""
+    """The labeller's probability of motion in per cent, on the mask grid (see `pseudo_labels.py`)."""
     probe_weights: Float[Tensor, "B P"] | None = None
     """How much each frame counts for each of the head's `validation_probes`."""
 
     def tensors(self) -> list[Tensor]:
-        """All tensors of the batch."""
-        return [
-            each
-            for each in (self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights)
-            if each is not None
-        ]
+        """Returns all tensors of the batch."""
+        fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
+        return [each for each in fields if each is not None]
 
     def frame(self, row: int) -> "TrainBatch":
-        """One of its frames, as a batch."""
+        """Returns one frame of the batch, as a batch of size 1."""
         own = slice(row, row + 1)
         labels = None if self.pseudo_labels is None else self.pseudo_labels[own]
         return TrainBatch(
@@ -73,7 +70,7 @@ class TrainBatch:
         )
 
     def to(self, device: torch.device | str) -> "TrainBatch":
-        """The batch in float32 on a device; bytes and float16 are sent as such, and become float32 there."""
+        """Moves the batch to a device; uint8 and float16 data is converted to float32 only after the transfer."""
         images = self.images.to(device)
         return TrainBatch(
             images.float().div_(255.0) if images.dtype == torch.uint8 else images.float(),
@@ -94,7 +91,7 @@ class SegmenterLoss(nn.Module):
         self.objective = objective
 
     def forward(self, batch: TrainBatch) -> Float[Tensor, ""]:
-        """The objective of the batch."""
+        """Returns the batch's training loss."""
         objective = self.objective
         features = batch.features or self.segmenter.features(batch.images)
         head = self.segmenter.residual_head
@@ -124,7 +121,7 @@ class SegmenterLoss(nn.Module):
     def _loss_with_probes(
         self, head: ResidualHead, probe: ObjectProbes, maps: Float[Tensor, "B C i j"], batch: TrainBatch
     ) -> Float[Tensor, ""]:
-        """The probe has a loss of its own, so that it works without the correction, which is trained on top of it."""
+        """Returns the residual head's loss. The probe has its own term, so that it works without the correction."""
         prior = head.prior.linear(maps).float()
         logits = enlarged(prior + probe(maps))
         of_probes = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()
@@ -138,7 +135,7 @@ class SegmenterLoss(nn.Module):
 
 
 def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.AdamW:
-    """AdamW over the trainable parameters; norms, biases and queries are not decayed."""
+    """Returns AdamW over the trainable parameters; norms, biases and queries get no weight decay."""
     decayed: list[nn.Parameter] = []
     others: list[nn.Parameter] = []
     for name, parameter in module.named_parameters():
@@ -154,7 +151,7 @@ def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.Ad
 
 
 def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> float:
-    """The rate of steps 0 to num_steps - 1: linear warm-up, constant, linear decay over the last `decay_fraction`.
+    """Returns the learning rate at a step from 0: linear warm-up, constant, then linear decay over `decay_fraction`.
 
     `poly` is detectron2's WarmupPolyLR as the paper's code sets it: warm-up from 1e-6 of the rate, times a falling
     power of the steps left to `poly_steps`.
@@ -171,7 +168,7 @@ def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> floa
 
 
 def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) -> Float[Tensor, ""]:
-    """The loss; its gradient is left in the parameters, and is not finite where the loss is not."""
+    """Computes the loss and its gradients, and returns the loss; a non-finite loss gives non-finite gradients."""
     device = batch.images.device
     if precision == "auto" and device.type == "cpu":
         precision = "float32"  # a whole step in bfloat16 was measured on a GPU only
@@ -187,7 +184,7 @@ Backpropagation = Callable[[nn.Module, TrainBatch, Precision], Tensor]
 
 
 class GraphedBackpropagation:
-    """`backpropagate` for one rank on a GPU, as a CUDA graph.
+    """Runs `backpropagate` as a CUDA graph, for training with a single rank on a GPU.
 
     A step has a thousand kernels. Launching them one by one takes several times as long as running them. The graph is
     recorded at the first step, and again where self-training begins. If that fails, training continues without it.
@@ -214,10 +211,10 @@ class GraphedBackpropagation:
 
 
 def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Backpropagation:
-    """The CUDA graph of `backpropagate` for this module and batches of this shape; others are computed without it.
+    """Records `backpropagate` as a CUDA graph; returns a function that replays it for batches of this shape only.
 
-    Recording changes neither weights nor later random numbers. Another thread may use the GPU meanwhile, and the one
-    that makes the next batch does. Raises RuntimeError if it fails.
+    Other shapes run without the graph. Recording changes neither weights nor later random numbers. Other threads, such
+    as the batch loader's, may use the GPU meanwhile. Raises RuntimeError if it fails.
     """
     device, graph, own = batch.images.device, torch.cuda.CUDAGraph(), deepcopy(batch)
     torch.cuda.synchronize(device)

@@ -1,1 +1,1 @@
-"""What stays the same in a video: its views, and their backgrounds."""
+"""Estimates the static parts of a video: its camera views, and their backgrounds."""

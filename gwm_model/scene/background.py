@@ -1,6 +1,6 @@
-"""The background of a view: the median of frames that were aligned to it, whether the camera stands or moves.
+"""Estimates the background of a camera view, static or moving, as the median of frames that are aligned to it.
 
-Pictures are RGB in levels of 0 to 255, all of one size.
+Images are RGB in levels of 0 to 255, all of one size.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,23 +17,23 @@ Map = Float[np.ndarray, "h w"]
 Homography = Float[np.ndarray, "3 3"]
 
 FEWEST_FRAMES = 3
-"""A pixel that fewer frames show has no background."""
+"""A pixel's background counts as unknown if fewer frames than this show it."""
 FEWEST_POINTS, INLIER_PX = 12, 1.0
 LEAST_OVERLAP = 0.3
 OUTLIER_LEVELS = 20
-"""Larger differences count no more than this, so that objects do not decide an alignment."""
+"""Pixel differences are clipped to this when an alignment is scored, so that moving objects do not dominate it."""
 NOISE_LEVELS = 4
-"""Frames that differ by less are of one view, though they may have too little texture to prove it."""
+"""Frames whose mean difference in levels is below this count as one view, even with too little texture to prove it."""
 CLEAR_GAIN = 0.8
-"""A camera has moved if an alignment leaves less than this share of the difference. Else it may follow an object."""
+"""An alignment counts as camera motion if it cuts the difference to this fraction; else it may follow an object."""
 CELL_PX, REACH_CELLS = 4, 1.5
-"""Frames are compared in cells of this size, and over a Gaussian of so many cells."""
+"""Size of the cells in which frames are compared, and the sigma in cells of the Gaussian that smooths differences."""
 LEAST_SUPPORT = 0.5
-"""A frame takes part in a place's median if it recurs there at least this much, relative to the one that does most."""
+"""A frame enters a pixel's median if its content there recurs at least this much, relative to the best frame's."""
 DISTANT, LEAST_LIKENESS = 0.25, 0.4
-"""All frames take part, unless two that are this share of the video apart are so alike; parallax prevents that."""
+"""Frames are only left out of a median where two, this fraction of the video apart, are this alike (no parallax)."""
 FEWEST_VACATED, LEAST_PIECE_PX, SHARPER = 2, 16, 2.0
-"""So many frames must show that a thing of this area has left, by an outline so much sharper with it than without."""
+"""Evidence that a resting object has left: least frames, least area, and how much sharper its outline is with it."""
 MOST_STIRRING = 0.05
 
 
@@ -46,11 +46,11 @@ class NumberedFrame(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Background:
-    """What frames of one view have in common."""
+    """A camera view's background model: each pixel's median colour, its spread, and whether it is known."""
 
     median: Float[np.ndarray, "h w 3"]
     spread: Float[np.ndarray, "h w 2"]
-    """The usual difference from `median`, high on water; and its 90th percentile, high also where things pass."""
+    """The median difference from `median`, high on water; and its 90th percentile, high also where objects pass."""
     is_known: Bool[np.ndarray, "h w"]
 
     @classmethod
@@ -60,7 +60,7 @@ class Background:
         is_seen: Bool[np.ndarray, "N h w"],
         times: Float[np.ndarray, " N"],
     ) -> Self:
-        """The background of aligned frames, each of which shows only the pixels that are `is_seen`."""
+        """Estimates the background from aligned frames; `is_seen` marks the valid pixels of each."""
         levels = frames.astype(np.int16)
         for frame, seen in zip(levels, is_seen, strict=True):
             frame -= brightening(frame, frames[0], seen & is_seen[0]).astype(np.int16)
@@ -82,7 +82,7 @@ class Background:
     def around(
         cls, view: NumberedFrame, frames: Sequence[NumberedFrame], spare: Sequence[NumberedFrame]
     ) -> Self:
-        """The background in a view, from frames of all its video; `spare` ones replace those of other views."""
+        """Estimates the background of `view` from its video's `frames`; `spare` ones replace any that do not align."""
         size = view.picture.shape[:2]
         aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
         for frame, time in (*frames, *spare):
@@ -93,9 +93,9 @@ class Background:
         return cls.of(*map(np.stack, zip(*aligned, strict=True)))
 
     def renewing(self, earlier: Picture) -> Picture:
-        """An earlier background of this view, with what has changed since and lies still, as a chair that was moved.
+        """Updates an earlier background of this view with static changes, such as a chair that was moved.
 
-        What differs from it and stirs is a visitor who has stayed for all these frames.
+        A changed region that also shows motion is left as it was: it is a visitor who has stayed for all these frames.
         """
         own = self.median * np.median((earlier + 1.0) / (self.median + 1.0))
         differs = cv2.blur(largest(abs(own - earlier)), (3, 3)) > OUTLIER_LEVELS
@@ -105,7 +105,7 @@ class Background:
         return np.where(is_still[..., None], own.clip(0, 255).astype(np.uint8), earlier)
 
     def moved(self, homography: Homography | None) -> "Background":
-        """The background in another frame; none of it is known if that could not be aligned."""
+        """Warps the background into another frame; without a homography, all of it is marked as unknown."""
         if homography is None:
             return Background(self.median, self.spread, np.zeros_like(self.is_known))
         is_known = (warped(self.is_known.astype(np.float32), homography) > 0.99) & _covered(
@@ -115,26 +115,26 @@ class Background:
 
 
 def largest(channels: np.ndarray) -> np.ndarray:
-    """The largest of three channels; numpy's `max` over so short an axis takes ten times as long."""
+    """Returns the per-pixel maximum of three channels; NumPy's `max` over so short an axis takes ten times as long."""
     return np.asarray(np.maximum(np.maximum(channels[..., 0], channels[..., 1]), channels[..., 2]))
 
 
 def brightening(
     frame: np.ndarray, other: np.ndarray, where: Bool[np.ndarray, "h w"]
 ) -> Float[np.ndarray, " 3"]:
-    """By how many levels each channel of a frame is above that of another, as after a change of exposure."""
+    """Returns each channel's median difference between two frames, as an estimate of a change in exposure."""
     signed = (frame[::4, ::4].astype(np.float32) - other[::4, ::4])[where[::4, ::4]]
     return np.asarray(np.median(signed, 0)) if len(signed) else np.zeros(3, np.float32)
 
 
 def temporal_variation(frames: UInt8[np.ndarray, "N h w 3"]) -> Map:
-    """How much frames differ where they lie, without alignment: little on a logo, wherever the camera turns."""
+    """Returns each pixel's mean deviation from its temporal median, without alignment; it is low on burnt-in logos."""
     grey = np.stack([_grey(frame) for frame in frames]).astype(np.int16)
     return np.asarray(abs(grey - np.sort(grey, 0)[len(grey) // 2]).mean(0, np.float32))
 
 
 def alignment(frame: Picture, view: Picture) -> Homography | None:
-    """The homography that lays a frame over a view; None if they do not show the same scenery."""
+    """Returns the homography that maps a frame onto a view; None if they do not show the same scenery."""
     source, target, identity = _grey(frame), _grey(view), np.eye(3)
     standing = best_error = _error(source, target, identity)
     best = identity
@@ -146,7 +146,7 @@ def alignment(frame: Picture, view: Picture) -> Homography | None:
 
 
 def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
-    """The image under a homography, in its own size."""
+    """Warps an image by a homography, keeping its size."""
     if (homography == np.eye(3)).all():
         return image
     return np.asarray(
@@ -157,9 +157,9 @@ def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
 def _recurring(
     frames: np.ndarray, is_seen: Bool[np.ndarray, "N h w"], times: Float[np.ndarray, " N"]
 ) -> Bool[np.ndarray, "N h w"]:
-    """Where each frame shows what frames of distant times show too, as far as any frame does.
+    """Marks the pixels of each frame whose content recurs in distant frames; all frames count where none recurs.
 
-    Scenery comes back unchanged, even if visitors hide it most of the time. Who rests stays the same only for a while.
+    Scenery comes back unchanged, even if visitors hide it most of the time. A resting object stays only for a while.
     """
     size = frames.shape[2:0:-1]
     grid = tuple(-(-side // CELL_PX) for side in size)
@@ -182,9 +182,9 @@ def _recurring(
 def vacated(
     frame: np.ndarray, is_seen: Bool[np.ndarray, "h w"], median: np.ndarray
 ) -> Bool[np.ndarray, "h w"]:
-    """Where a frame shows the scenery behind something that rests for so long that it is in the median.
+    """Marks where a frame reveals the scenery behind an object that rested long enough to enter the median.
 
-    The region in which the two differ has the outline of a thing, and only the picture with the thing has edges there.
+    The region in which the two differ has the object's outline, and only the image with the object has edges there.
     """
     change = largest(abs(frame - median)).astype(np.float32) * is_seen
     if not is_seen.any() or (noise := np.median(change[is_seen][::7])) > NOISE_LEVELS:
@@ -208,7 +208,7 @@ def _gradient(image: np.ndarray) -> np.ndarray:
 
 
 def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:
-    """By tracked corners; if few of these agree, also by matched descriptors, which reach further."""
+    """Yields candidate homographies from tracked corners, and if few agree, from ORB matches, which reach further."""
     near, agreeing = _tracked(source, target, np.eye(3))
     if near is not None:
         yield near
@@ -218,7 +218,7 @@ def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:
 
 
 def _tracked(source: Grey, target: Grey, start: Homography) -> tuple[Homography | None, float]:
-    """`start`, refined by Lucas-Kanade; and the share of the corners that agree with it."""
+    """Refines the homography `start` by Lucas-Kanade tracking; returns it with the fraction of inlier corners."""
     moved, covered = warped(source, start), _covered(source.shape, start).astype(np.uint8)
     corners = cv2.goodFeaturesToTrack(moved, 200, 0.005, max(source.shape) / 24, mask=covered)
     if corners is None or len(corners) < FEWEST_POINTS:
@@ -234,7 +234,7 @@ def _tracked(source: Grey, target: Grey, start: Homography) -> tuple[Homography 
 
 
 def _matched(source: Grey, target: Grey) -> Homography | None:
-    """A shift, turn and zoom from ORB's descriptors."""
+    """Estimates a similarity transform from matched ORB descriptors; returns None if too few match."""
     orb = cv2.ORB.create(400, nlevels=4, edgeThreshold=15, patchSize=15, fastThreshold=8)
     (points, descriptors), (others, theirs) = (orb.detectAndCompute(each, None) for each in (source, target))
     if min(len(points), len(others)) < FEWEST_POINTS:
@@ -267,7 +267,7 @@ def _grey(picture: Picture) -> Grey:
 
 
 def _quantile(values: np.ndarray, is_seen: np.ndarray, share: float) -> np.ndarray:
-    """Along the first axis, of the values that are seen; numpy's `nanquantile` is far slower."""
+    """Returns a quantile of the `is_seen` values along the first axis; NumPy's `nanquantile` is far slower."""
     ordered = np.sort(np.where(is_seen, values, np.int16(2**14)), 0)
     rank = np.rint(share * (is_seen.sum(0) - 1)).clip(0).astype(np.intp)
     return np.asarray(np.take_along_axis(ordered, rank[None], 0)[0])

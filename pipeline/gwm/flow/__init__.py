@@ -1,1 +1,1 @@
-"""The first job: videos become Parquet shards of frames and their optical flow. `job.py` lists its stages."""
+"""The flow job: turns videos into Parquet shards of frames and their optical flow. `job.py` lists its stages."""

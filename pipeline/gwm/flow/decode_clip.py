@@ -1,4 +1,4 @@
-"""A clip's frames, decoded and resized to the size at which flow is estimated, and the shots that they belong to."""
+"""Decodes a clip's frames at the size at which flow is estimated, and splits them into shots."""
 
 from collections.abc import Iterator, Sequence
 
@@ -25,14 +25,13 @@ CONTEXT_JPEG = (
     cv2.IMWRITE_JPEG_SAMPLING_FACTOR,
     cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444,
 )
-"""Backgrounds are computed at a smaller size, so their frames need less quality than a frame that is trained on."""
+"""JPEG options for frames that only serve to estimate backgrounds, which are small and so need less quality."""
 
 
 class DecodeClip(Stage[Clip, Clip]):
-    """Gives a clip its frames.
+    """The stage that decodes a clip's frames and detects its cuts; the video stays open for the next clip.
 
-    The video stays open for the next clip of a run. Cuts are found here, because it takes a CPU as long as a GPU takes
-    for the flow.
+    Cuts are detected here because that takes a CPU as long as the flow takes a GPU.
     """
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
@@ -42,7 +41,7 @@ class DecodeClip(Stage[Clip, Clip]):
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
     def work(self, unit: Clip) -> Iterator[Clip]:
-        """The clip with `frames` and `shot`; one in which nothing moves is skipped."""
+        """Fills in the clip's `frames` and `shot`. Raises NothingToDoError to skip a clip in which nothing moves."""
         size = unit.height_px, unit.width_px
         unit.frames = unit.files.read(
             *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
@@ -57,7 +56,7 @@ class DecodeClip(Stage[Clip, Clip]):
         yield unit
 
     def _is_motionless(self, clip: Clip, frames: Frames, shots: Sequence[int]) -> bool:
-        """Whether these frames are skipped, because nothing changes in the region of interest."""
+        """Returns whether to skip these frames because nothing changes in the region of interest."""
         if not self._skips:
             return False
         source_px = clip.source_height_px, clip.source_width_px
@@ -66,7 +65,7 @@ class DecodeClip(Stage[Clip, Clip]):
         return is_motionless(frames.transpose(0, 2, 3, 1), shots)
 
     def _keep_moving_frames(self, clip: SampledClip, frames: Frames) -> None:
-        """Drops own frames around which nothing moves, and encodes the frames that are only there for backgrounds."""
+        """Drops sampled frames around which nothing moves, and encodes the frames that only serve for backgrounds."""
         place_of, gaps = {position: place for place, position in enumerate(clip.positions)}, self._gaps
         windows = {}
         for position in clip.sampled:
@@ -87,7 +86,7 @@ class DecodeClip(Stage[Clip, Clip]):
 
 
 def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:
-    """Whether each frame begins a shot. Where a sampled clip leaves frames out, there may have been a cut."""
+    """Returns whether each frame starts a shot. A gap between sampled frames counts as a cut, as it may hide one."""
     positions = clip.positions if isinstance(clip, SampledClip) else range(len(frames))
     runs = np.split(frames.transpose(0, 2, 3, 1), np.flatnonzero(np.diff(positions) > 1) + 1)
     return np.concatenate([[True, *find_cuts(run)] for run in runs])

@@ -1,4 +1,4 @@
-"""Optical flow of a clip's frames to their neighbours: the stage that holds the network."""
+"""The stage that runs the flow estimator: it computes the optical flow from a clip's frames to their neighbours."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -26,13 +26,12 @@ from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
 def load_estimator(
     config: EstimateFlowConfig, device: str, *, section: str = "estimate_flow."
 ) -> FlowEstimator:
-    """Return the configured estimator on a device; GwmError if the weights cannot be had or do not fit.
+    """Loads the configured flow estimator onto a device. Raises GwmError if its weights are missing or do not fit.
 
-    Its advice names the options of the command, in which `estimator` stands under `section`.
+    `section` is the prefix of the estimator's options in the calling command, for the error message.
     """
-    weights = config.weights
     try:
-        with storage.local_weights(weights) as path:
+        with storage.local_weights(config.weights) as path:
             return load_flow_estimator(
                 config.estimator,
                 weights=str(path),
@@ -48,7 +47,7 @@ def load_estimator(
 
 
 def open_flow_source(config: PrepareConfig, device: str) -> FlowEstimator | FlowFiles:
-    """Return the estimator, or the files that are there in its place; GwmError if they cannot be had."""
+    """Returns the flow estimator, or a reader of `estimate_flow.files`. Raises GwmError if it cannot be opened."""
     if config.estimate_flow.files is not None:
         return FlowFiles(config.estimate_flow, config.decode)
     return load_estimator(config.estimate_flow, device)
@@ -68,9 +67,9 @@ def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
 
 
 class EstimateFlow(Stage[Clip, Clip]):
-    """Gives a clip the flow of its own frames, at the stored size and as stored integers.
+    """The stage that computes the flow of a clip's frames, resized to the stored size and quantised to integers.
 
-    Across a cut there is none: what an estimator finds there is no motion, and training would learn from it.
+    No flow is stored across a cut: the estimate there is not motion, and would mislead training.
     """
 
     has_network = True
@@ -79,12 +78,12 @@ class EstimateFlow(Stage[Clip, Clip]):
         self._config = job.config
 
     def load(self, device: str, num_threads: int) -> None:
-        """The estimator, or the files in its place."""
+        """Loads the flow estimator, or opens the flow files that replace it."""
         set_up_torch(num_threads, device)
         self._source = open_flow_source(self._config, device)
 
     def work(self, unit: Clip) -> Iterator[Clip]:
-        """The clip with `flow`, and of its frames only its own."""
+        """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
         frames, shot = unit.frames, unit.shot
         if frames is None or shot is None:
             raise ValueError("a clip must be decoded first")
@@ -124,7 +123,7 @@ class EstimateFlow(Stage[Clip, Clip]):
 def stored_flow(
     flow_px: npt.NDArray[np.float32], exists: npt.NDArray[np.bool_], height_px: int, width_px: int
 ) -> npt.NDArray[np.int16]:
-    """Return flow [N, 2, H, W] at the stored size as integers, its vectors scaled too; 0 where absent."""
+    """Resizes flow [N, 2, H, W] and its vectors to the stored size and quantises it; missing flow becomes 0."""
     if not np.isfinite(flow_px[exists]).all():
         raise UnitError("the flow estimator returned values that are not finite")
     stored = np.zeros((len(flow_px), 2, height_px, width_px), dtype=np.int16)
@@ -134,7 +133,7 @@ def stored_flow(
 
 
 def resize_flow(flow_px: npt.NDArray[np.float32], height_px: int, width_px: int) -> npt.NDArray[np.float32]:
-    """Return one flow field [2, H, W] at another size, its vectors in pixels of that size."""
+    """Resizes one flow field [2, H, W], scaling its vectors to pixels of the new size."""
     height, width = flow_px.shape[1:]
     if (height, width) == (height_px, width_px):
         return flow_px

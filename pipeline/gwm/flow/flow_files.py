@@ -1,7 +1,7 @@
-"""Flow in the files of other tools: Middlebury's .flo and KITTI's 16-bit PNG.
+"""Reads and writes the flow formats of other tools: Middlebury's .flo and KITTI's 16-bit PNG.
 
-Estimated flow lies as the published code keeps it: one folder for each gap, in it one for each video, in it one
-file for each frame that has a frame `gap` later, named as that frame: Flows_gap1/blackswan/00003.flo.
+Precomputed flow uses the layout of the paper's code: a folder per gap, in it a folder per video, and in that a file for
+each frame that has a frame `gap` later, named after the first of the two: Flows_gap1/blackswan/00003.flo.
 """
 
 import struct
@@ -23,25 +23,25 @@ from gwm.resume.units import Clip
 from gwm_model.images import encode_pixels
 
 FlowPx = npt.NDArray[np.float32]
-"""[2, H, W]: dx right, dy down, pixels; not a number where it is unknown."""
+"""A flow field [2, H, W] in pixels: dx to the right, dy down; NaN where it is unknown."""
 
 FLO_HEADER = struct.Struct("<fii")
 FLO_MAGIC = 202021.25
 FLO_UNKNOWN_PX = 1e9
-"""A larger component means that the pixel's flow is unknown."""
+"""In a .flo file, a component larger than this marks the pixel's flow as unknown."""
 KITTI_ZERO = 2**15
 SUFFIXES = (".flo", ".png")
 
 
 def encode_flo(flow: FlowPx) -> bytes:
-    """Middlebury's .flo: magic number, width and height, then dx and dy of each pixel in float32."""
+    """Encodes flow as Middlebury's .flo: magic number, width and height, then each pixel's dx and dy in float32."""
     height_px, width_px = flow.shape[1:]
     pixels = np.where(np.isfinite(flow), flow, 2 * FLO_UNKNOWN_PX).transpose(1, 2, 0)
     return FLO_HEADER.pack(FLO_MAGIC, width_px, height_px) + pixels.astype("<f4").tobytes()
 
 
 def decode_flo(encoded: bytes) -> FlowPx:
-    """The flow of a .flo file; ValueError where it is none."""
+    """Decodes a .flo file. Raises ValueError if it is not valid."""
     if len(encoded) < FLO_HEADER.size:
         raise ValueError("it is too short")
     magic, width_px, height_px = FLO_HEADER.unpack_from(encoded)
@@ -55,7 +55,7 @@ def decode_flo(encoded: bytes) -> FlowPx:
 
 
 def encode_kitti(flow: FlowPx) -> bytes:
-    """KITTI's PNG: red and green are dx and dy in px * 64 + 2^15, 16 bits; blue is 1 where they are known.
+    """Encodes flow as KITTI's 16-bit PNG: red and green are dx and dy in px * 64 + 2^15; blue is 1 where known.
 
     Exact for flow on the grid of 1/64 px, as in flow shards; components saturate at 511 px.
     """
@@ -65,7 +65,7 @@ def encode_kitti(flow: FlowPx) -> bytes:
 
 
 def decode_kitti(encoded: bytes) -> FlowPx:
-    """The flow of a KITTI PNG; ValueError where it is none."""
+    """Decodes a KITTI flow PNG. Raises ValueError if it is not valid."""
     bgr = cv2.imdecode(np.frombuffer(encoded, np.uint8), cv2.IMREAD_UNCHANGED) if encoded else None
     if bgr is None or bgr.dtype != np.uint16 or bgr.ndim != 3 or bgr.shape[2] != 3:
         raise ValueError("it is not a PNG with three channels of 16 bits")
@@ -74,7 +74,7 @@ def decode_kitti(encoded: bytes) -> FlowPx:
 
 
 def read_flow_file(url: str) -> FlowPx:
-    """The flow of a .flo or .png file; UnitError if there is none that can be read."""
+    """Reads the flow in a .flo or .png file. Raises UnitError if the file is missing or unreadable."""
     with present(url):
         encoded = storage.read_bytes(url)
     try:
@@ -84,7 +84,7 @@ def read_flow_file(url: str) -> FlowPx:
 
 
 class FlowFiles:
-    """Flow that is there already, in the place of an estimator."""
+    """Reads precomputed flow from files, as a replacement for a flow estimator."""
 
     weights_sha256: str | None = None
     precision = "float32"
@@ -97,9 +97,9 @@ class FlowFiles:
                 raise GwmError(f"estimate_flow.files: there is no folder {folder}.")
 
     def __call__(self, clip: Clip, exists: Mapping[int, npt.NDArray[np.bool_]]) -> dict[int, FlowPx]:
-        """For each gap the flow [N, 2, h, w] of a clip's own frames, 0 where `exists` says no; at the files' size.
+        """Returns the flow [N, 2, h, w] of a clip's frames for each gap, at the files' size; 0 where not `exists`.
 
-        UnitError names the first file that is missing, broken, not of the others' size, or not dense.
+        Raises UnitError if a file is missing, broken, not of the others' size, or not dense.
         """
         return {gap: self._read(clip, gap, wanted) for gap, wanted in exists.items()}
 
@@ -124,7 +124,7 @@ class FlowFiles:
 
 
 def _frame_stems(clip: Clip) -> Sequence[str]:
-    """Names of a clip's own frames without suffix: their files', or their numbers in the video."""
+    """Returns the flow file stem of each of a clip's frames: the image's own stem, or the frame's number."""
     if clip.files.kind == "files":
         return [PurePosixPath(url).stem for url in clip.files.urls[clip.own]]
     return [f"{number:05d}" for number in clip.frame_index[clip.own]]

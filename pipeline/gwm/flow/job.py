@@ -21,11 +21,11 @@ from gwm.formats.record import read_record
 from gwm.resume.to_do import JobInputs
 
 SHORT_CLIP_FRAMES = 8
-"""The length of a frame budget's clips, where these have to be consecutive frames."""
+"""Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""
 
 
 def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
-    """Decides how a frame budget takes frames: singly from all over each video, or as the output has done so far."""
+    """Chooses how a frame budget samples videos: as single frames or short clips. Existing outputs keep their way."""
     decode, begun = config.decode, Dataset.found(config.output)
     if decode.spread_frames is not None:
         return config
@@ -41,14 +41,14 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
 
 
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
-    """The job; nothing is written."""
+    """Resolves the flow job from the config, without writing anything."""
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
     job = resolve("prepare", config, read_record(config.output), sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
 
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
-    """Writes the shards that a begun job lacks; returns its summary."""
+    """Writes the flow shards that the job's output still lacks; returns the job's summary."""
     shared = job if is_one_machine(job.config.placement) else with_shared_weights(job)
     stages = (
         PlanClips(job),  # a video -> its clips; reads packets
@@ -69,7 +69,7 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
 
 
 def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
-    """Runs the stages on the missing clips; returns whether any was settled."""
+    """Runs the stages on the missing clips; returns whether any was written or recorded as skipped."""
     has_added = False
     for clip in running.units(stages, videos):
         has_added |= clip.entry is not None

@@ -1,4 +1,4 @@
-"""A video becomes clips: the units of work, each a run of kept frames with the neighbours its pairs need."""
+"""Splits videos into clips, the units of work: selected frames, plus the neighbours that their flow needs."""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -39,16 +39,16 @@ from gwm.roi import RegionsOfInterest
 from gwm_model.images import anchor_positions
 
 BACKGROUND_FRAMES = 12
-"""A sampled clip stores this many frames from all over its video, without flow."""
+"""Number of frames from all over its video that a sampled clip stores, without flow, to estimate backgrounds."""
 NEARBY_FRAMES = 4
-"""How far before and after a single frame gwm looks for motion, and for a background where the camera moves."""
+"""Distance in frames, to each side of a sampled frame, at which gwm checks for motion and takes background frames."""
 
 
 class PlanClips(Stage[Input, UnitGroup[Clip]]):
-    """Makes the clips that are still to do.
+    """The stage that splits videos into clips, and yields the clips that are not finished yet.
 
-    A video without an index is a unit itself and fails as a whole; so does the missing end of a cut file, while the
-    frames before it are used.
+    A video that cannot be indexed fails as one unit; so does the missing end of a truncated file, whose earlier frames
+    are used.
     """
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
@@ -56,7 +56,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
-        """The clips of a video, or of an archive's videos, in runs."""
+        """Yields the clips of a video, or of an archive's videos, in groups of consecutive clips."""
         source = with_size(unit.sources[0])
         whole = Unit(
             unit=self._unit(source, "video"),
@@ -101,7 +101,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         return clips, missing_end(self.name(), end, index), keyframes_before(index)
 
     def _clips(self, source: Source, index: VideoIndex) -> Iterator[Clip]:
-        """UnitError if the video has no pair of frames."""
+        """Yields a video's clips. Raises UnitError if it has no pair of frames to estimate flow for."""
         decode, gaps = self._config.decode, self._config.estimate_flow.gaps
         kept = index.selected(decode)
         if len(kept) <= min(abs(gap) for gap in gaps):
@@ -150,13 +150,13 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
 
 
 def context_of(position: int, num_frames: int, gaps: Sequence[int]) -> list[int]:
-    """The frames to decode for a single frame: those that its pairs need, and one a little further to each side."""
+    """Returns the positions to decode for one sampled frame: its flow targets, and a nearby frame on each side."""
     nearby = (min(num_frames - 1, max(0, position + offset)) for offset in (-NEARBY_FRAMES, NEARBY_FRAMES))
     return sorted({*range(*decoded_span(position, position + 1, num_frames, gaps)), *nearby})
 
 
 def decoded_span(start: int, stop: int, num_frames: int, gaps: Sequence[int]) -> tuple[int, int]:
-    """The frames to decode for a clip that owns [start, stop): as far as its pairs reach."""
+    """Returns the range of frames to decode for the clip [start, stop), extended to include its flow targets."""
     return max(0, start + min(0, *gaps)), min(num_frames, stop + max(0, *gaps))
 
 

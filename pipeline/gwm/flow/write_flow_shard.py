@@ -1,4 +1,4 @@
-"""A clip's shard: written whole or not at all, and the same bytes each time."""
+"""The last stage of the flow job: it writes a clip's shard atomically and deterministically."""
 
 from collections.abc import Iterator
 
@@ -21,14 +21,14 @@ from gwm_model.images import encode_image, resize_image
 
 
 class WriteFlowShard(LastStage[Clip]):
-    """Writes the shards of clips."""
+    """The stage that writes each clip's frames and flow as one Parquet shard."""
 
     def __init__(self, job: Job[PrepareConfig]) -> None:
         super().__init__(job.output)
         self._config = job.config.estimate_flow
 
     def work(self, unit: Clip) -> Iterator[Outcome]:
-        """The outcome of a clip that has its flow."""
+        """Writes the shard of a clip whose flow has been computed, and yields its outcome."""
         entry = self.output.write_shard(
             unit.unit, flow_shard(unit, self._config), **flow_parquet_options(self._config.gaps)
         )
@@ -37,7 +37,7 @@ class WriteFlowShard(LastStage[Clip]):
 
 
 def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
-    """The record (formats/flow_record.py) of a clip that has its flow."""
+    """Builds the shard's table (see `formats/flow_record.py`) from a clip whose flow has been computed."""
     flow, frames = clip.flow, clip.frames
     if flow is None or frames is None:
         raise ValueError("a clip must have its flow first")
@@ -68,7 +68,7 @@ def flow_shard(clip: Clip, config: EstimateFlowConfig) -> pa.Table:
 
 
 def _made_by(flow: ClipFlow, config: EstimateFlowConfig) -> dict[str, str | int]:
-    """How the flow came about: by an estimator, or from files, of which no more is known."""
+    """Returns the flow's provenance for the shard's metadata: the estimator's settings, or that it came from files."""
     if config.files is not None:
         return {"estimator": "files"}
     return {
