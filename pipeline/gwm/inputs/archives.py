@@ -1,4 +1,4 @@
-"""Tar and zip files: their images and videos, and each of these by its position. Nothing is unpacked to disk."""
+"""Lists the images and videos in tar and zip files, and opens them by position. Nothing is unpacked to disk."""
 
 import gzip
 import json
@@ -21,23 +21,23 @@ from gwm.inputs.columns import kept
 from gwm.inputs.kinds import KINDS, SIDE_FILES, Columns, Kind, suffix_of
 
 BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lzma.LZMAError, EOFError)
-"""What the libraries raise for a damaged archive."""
+"""The exceptions that the standard library raises for a damaged archive."""
 GZIP_MARK = b"\x1f\x8b"
 SIDECAR_BYTES = 2**20
-"""A larger file beside an image is not read for its columns."""
+"""The largest sidecar file (such as an image's JSON) that is read for `keep_columns`."""
 ALL_FIELDS = "all"
-"""As decode.tar_field: every image and video, as in outputs of earlier versions."""
+"""The value of decode.tar_field that reads every image and video of a sample, as earlier versions did."""
 ANNOTATION = re.compile(
     r"mask|depth|disparity|normal|label|annot|semantic|instance|panoptic|segmentation|matte|trimap|alpha|flow|thumb"
     r"|(?<![a-z])(seg|segm|gt|disp|edges?|canny|cls|ann)(?![a-z])"
 )
-"""In names of fields that are made of a photograph, and are none."""
+"""Matches the names of sample fields that hold annotations of an image, such as masks or depth maps."""
 PHOTOGRAPH = re.compile(r"rgb|image|img|photo|colou?r|input|orig|video")
 NUMBERED = re.compile(r"[\d\s].*\.")
-"""In a field that is rather part of a name: `1.jpg` of `cat.1.jpg`."""
+"""Matches a field name that is probably part of the file's name, such as `1.jpg` in `cat.1.jpg`."""
 FIELDS_NAMED = 4
 SAMPLES_COMPARED = 32
-"""So many more than are wanted show which fields a tar's samples have."""
+"""The number of extra samples that a partial listing reads, to see which fields a tar's samples have."""
 
 
 class Entry(NamedTuple):
@@ -45,7 +45,7 @@ class Entry(NamedTuple):
 
     position: int
     name: str
-    """A path that leads nowhere else."""
+    """The member's sanitised path, which cannot point outside the archive."""
     kind: Kind
     key: str | None
     columns: Columns = ()
@@ -53,29 +53,29 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class Index:
-    """What an archive holds."""
+    """The listing of an archive's images and videos."""
 
     entries: list[Entry] = field(default_factory=list)
     damage: str = ""
-    """What is wrong with the part that could not be listed."""
+    """A description of the damage that kept part of the archive from being listed; empty if there is none."""
     seek_cost: int = 1
     """The most entries that must be read to reach one."""
     notes: list[str] = field(default_factory=list)
-    """Sentences that say which fields of its samples were taken."""
+    """Messages for the user, such as which fields of the samples were chosen."""
     paths_elsewhere: Sequence[str] = ()
-    """The paths that rows may name instead of holding their bytes."""
+    """The file paths in a Parquet file whose rows may refer to files instead of holding their bytes."""
     images: Sequence[Entry] = ()
-    """All images of a tar or a zip, of whatever field: they may be the frames of videos."""
+    """All images of a tar or zip, in any field, because they may be video frames."""
 
 
 def clean_name(name: str) -> str:
-    """A member's name as a path below its archive, whatever it says: `../a.jpg` becomes `__/a.jpg`."""
+    """Sanitises a member's name into a path that stays inside its archive: `../a.jpg` becomes `__/a.jpg`."""
     parts = (part for part in name.replace("\\", "/").split("/") if part not in ("", "."))
     return printable("/".join("__" if part == ".." else part for part in parts))
 
 
 def split_field(name: str) -> tuple[str, str]:
-    """A file's sample and its field: as in WebDataset, `7.jpg` and `7.depth.png` are fields of the sample `7`."""
+    """Splits a path into WebDataset's sample key and field: `7.depth.png` gives `7` and `depth.png`."""
     folder, base = posixpath.split(name)
     stem, _, ending = base.partition(".")
     return posixpath.join(folder, stem), ending
@@ -84,9 +84,9 @@ def split_field(name: str) -> tuple[str, str]:
 def one_of_each_sample(
     entries: Sequence[Entry], tar_field: str | None, described: Collection[str] = ()
 ) -> tuple[list[Entry], list[str]]:
-    """The images and videos that stand for a tar's samples by decode.tar_field, and what to say of the choice.
+    """Chooses the image or video of each tar sample by decode.tar_field. Returns them, and notes for the user.
 
-    Images that each have a JSON file of their own stem, which is among those `described`, are samples by themselves.
+    `described` has the stems of the JSON files. Images that each have their own JSON file count as separate samples.
     """
     if tar_field == ALL_FIELDS:
         return [*entries], []
@@ -124,16 +124,16 @@ def one_of_each_sample(
 
 
 def _is_wanted(ending: str, tar_field: str | None = None) -> bool:
-    """Whether a field may stand for its sample, as far as its own name tells."""
+    """Whether a field may be its sample's input, judging only by the field's name."""
     if tar_field is None:
         return not ANNOTATION.search(ending.lower())
     return tar_field.lower().lstrip(".") in (ALL_FIELDS, ending.lower())
 
 
 def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
-    """The stems of photographs with a number or a space after a dot, as `cat.0.jpg` and `cat.1.jpg`.
+    """Returns the sample keys that merely group unrelated images, such as `cat` for `cat.0.jpg` and `cat.1.jpg`.
 
-    Numbered views of samples look the same, but many samples share a few numbers.
+    Numbered views of real samples have similar names, but there a few numbers recur across many samples.
     """
     numbered = {
         sample: {each for each in own if NUMBERED.search(each) and _is_wanted(each)}
@@ -144,7 +144,7 @@ def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
 
 
 def _rank(ending: str) -> tuple[bool, bool, bool, bool, str]:
-    """Smallest for the field that is likeliest to be what its sample shows."""
+    """Returns a sort key that is smallest for the field most likely to be its sample's main image or video."""
     label, _, suffix = ending.lower().rpartition(".")
     is_plain = not label or PHOTOGRAPH.search(label) is not None
     is_video, is_lossy = KINDS.get(f".{suffix}") == "video", suffix in ("jpg", "jpeg", "webp")
@@ -169,7 +169,7 @@ class _Samples:
     def add(
         self, position: int, given: str, size_bytes: int, opened: Callable[[], IO[bytes]]
     ) -> Entry | None:
-        """Takes an image or a video, and returns it; another file is read if it may have columns to keep."""
+        """Adds a member, and returns its entry if it is an image or video. Other files are read for `keep_columns`."""
         name = clean_name(given)
         sample, ending = split_field(name)
         if SIDE_FILES.search(name):
@@ -203,9 +203,9 @@ class _Samples:
         return {each: fields[each] for each in self._keep if each in fields}
 
     def entries(self) -> list[Entry]:
-        """The images and videos, each with the columns of the files that have its name, or else of its sample.
+        """Returns the images and videos, each with the columns from its own sidecar files, or else its sample's.
 
-        `ball.json` describes `ball.jpg` and `ball.depth.png`, but beside these not `ball.1.jpg`.
+        `ball.json` describes `ball.jpg` and `ball.depth.png`, but not a `ball.1.jpg` next to them.
         """
         plain = {sample for entry, sample in self.found if posixpath.splitext(entry.name)[0] == sample}
 
@@ -224,17 +224,17 @@ class _Samples:
 
 
 class TarReader:
-    """A tar file, plain or gzipped; the latter is read from its start whenever a position lies behind."""
+    """Reads a plain or gzipped tar file. Seeking backwards in a gzipped one rereads it from the start."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._is_gzipped = file.read(len(GZIP_MARK)) == GZIP_MARK
         file.seek(0)
         self._file = cast("BinaryIO", gzip.GzipFile(fileobj=file, mode="rb")) if self._is_gzipped else file
         self._files: dict[str, list[tarfile.TarInfo]] = {}
-        """By name, the files that `_members` has passed: a hard link means the last one of its name before it."""
+        """The members seen so far, by name. A hard link refers to the last earlier member with its target's name."""
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:
-        """One entry for each sample; after a damaged header, the search goes on at the next intact one."""
+        """Lists one entry per sample. After a damaged header, listing continues at the next intact one."""
         samples, found, begun = _Samples(keep, keys_are_stems=True), Index(), set[str]()
         try:
             for tar, member in self._members(found):
@@ -249,10 +249,8 @@ class TarReader:
         except (*BROKEN, ValueError, RecursionError):
             found.damage = "is cut off or damaged"
         entries, notes = one_of_each_sample(every := samples.entries(), tar_field, samples.described)
-        found.notes, found.images = (
-            [*notes, *samples.notes],
-            [entry for entry in every if entry.kind == "image"],
-        )
+        found.notes = [*notes, *samples.notes]
+        found.images = [entry for entry in every if entry.kind == "image"]
         if samples.found and not entries:
             found.damage = found.damage or f"has no sample with the field {tar_field} (decode.tar_field)"
         found.entries = entries[:at_most]
@@ -260,7 +258,7 @@ class TarReader:
         return found
 
     def _members(self, found: Index) -> Iterator[tuple[tarfile.TarFile, tarfile.TarInfo]]:
-        """The members; what lies between them or at the end, and is no padding, is noted as damage."""
+        """Yields the members, and records in `found` any damaged headers between or after them."""
         has_ended = False
 
         class Header(tarfile.TarInfo):
@@ -289,7 +287,7 @@ class TarReader:
             raise EOFError
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
-        """A member and its size; UnitError if another one is there."""
+        """Opens the member at an offset, and returns it with its size. Raises UnitError if it has another name."""
         self._file.seek(position)
         tar = tarfile.TarFile(fileobj=self._file)
         member = tar.next()
@@ -302,7 +300,7 @@ class TarReader:
         return _open_in_tar(tar, member), member.size
 
     def _linked(self, member: tarfile.TarInfo) -> tarfile.TarInfo:
-        """The member that has a hard link's bytes; any other member itself."""
+        """Returns the target of a hard link, or the member itself if it is not one."""
         while member.islnk():
             before = [
                 each
@@ -322,13 +320,13 @@ def _open_in_tar(tar: tarfile.TarFile, member: tarfile.TarInfo) -> IO[bytes]:
 
 
 class ZipReader:
-    """A zip file."""
+    """Lists and opens the members of a zip file."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._zip = zipfile.ZipFile(file)
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
-        """All entries: the directory is read as a whole."""
+        """Lists all entries, regardless of `at_most`, because the zip directory is read as a whole."""
         samples = _Samples(keep, keys_are_stems=False)
         for number, member in enumerate(self._zip.infolist()):
             if not member.filename.endswith("/"):
@@ -339,7 +337,7 @@ class ZipReader:
         )
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
-        """A member and its size, beyond which nothing is unpacked; UnitError if another one is there."""
+        """Returns an open member and its size, which bounds decompression. Raises UnitError if it has another name."""
         members = self._zip.infolist()
         if position >= len(members) or not name.endswith(clean_name(members[position].filename)):
             raise UnitError("its archive has changed")

@@ -1,15 +1,13 @@
-"""Checksums of inputs, which tell a file that has changed from one that was only copied or touched.
+"""Checksums of inputs, which distinguish a changed file from one that was only copied or touched.
 
-A job computes the checksum of each input that it reads, and notes the `stamp` of what the listing said. A rerun reads
-an input again only if its size is the same and its stamp is not.
+A job records the checksum of each input that it reads, and a `stamp` of the file's version in the storage listing. A
+rerun checksums an input again only if its size is the same and its stamp differs.
 """
 
 import hashlib
 import re
 import zlib
-from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 from gwm.common.errors import UnitError
 from gwm.inputs.files import SMALL_BYTES, present
@@ -20,17 +18,17 @@ from gwm.io.listing import in_order
 
 UNKNOWN = 0
 NUM_SAMPLES, SAMPLE_BYTES = 16, 2**16
-"""Of a file with SMALL_BYTES or more, this many evenly spread pieces count."""
+"""Files of at least SMALL_BYTES are checksummed from this many evenly spaced pieces of this size."""
 MAX_FRAMES = 256
-"""Of a folder of frames, this many evenly spread ones count."""
+"""A folder of frames is checksummed from at most this many evenly spaced frames."""
 MD5 = re.compile(r"[0-9a-f]{32}")
 
 _lists_md5: dict[str, bool] = {}
-"""By bucket, whether its ETags are the MD5 of the content. Those of an encrypted bucket only look so."""
+"""Whether a bucket's ETags are the MD5 of the content, by bucket. In encrypted buckets they only look like one."""
 
 
 def stamp(version: str) -> int:
-    """32 bits that stand for a `Source.version`."""
+    """Returns a 32-bit hash of a `Source.version`, or UNKNOWN if it is empty."""
     return (zlib.crc32(version.encode()) or 1) if version else UNKNOWN
 
 
@@ -40,7 +38,7 @@ def checksum_of_bytes(content: bytes) -> int:
 
 
 def checksum(source: Source) -> int:
-    """The checksum of an input, the same in every storage; UNKNOWN on the web, and if it cannot be read."""
+    """Returns an input's storage-independent checksum; UNKNOWN for web URLs, archive members and unreadable files."""
     if is_web(source.url) or member_at(source.url):
         return UNKNOWN
     with suppress(UnitError), present(source.url):
@@ -55,15 +53,15 @@ def checksum(source: Source) -> int:
 
 
 def _of_file(url: str, size_bytes: int, version: str) -> int:
-    read: Callable[..., bytes] = partial(storage.read_bytes, url)
     if size_bytes >= SMALL_BYTES:
         starts = (number * (size_bytes - SAMPLE_BYTES) // (NUM_SAMPLES - 1) for number in range(NUM_SAMPLES))
-        return checksum_of_bytes(b"".join(in_order(lambda start: read(start, start + SAMPLE_BYTES), starts)))
+        pieces = in_order(lambda start: storage.read_bytes(url, start, start + SAMPLE_BYTES), starts)
+        return checksum_of_bytes(b"".join(pieces))
     if not MD5.fullmatch(version):
-        return checksum_of_bytes(read())
+        return checksum_of_bytes(storage.read_bytes(url))
     bucket, listed = "/".join(url.split("/")[:3]), int(version[:8], 16) or 1
     if _lists_md5.get(bucket):
         return listed
-    found = checksum_of_bytes(read())
+    found = checksum_of_bytes(storage.read_bytes(url))
     _lists_md5.setdefault(bucket, found == listed)
     return found

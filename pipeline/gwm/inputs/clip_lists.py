@@ -1,4 +1,4 @@
-"""Rows of a list that name a part of a video, as video2dataset takes them: by `clips`, or by a start and an end."""
+"""Parses list rows that select clips of a video, by a `clips` column as in video2dataset, or by start and end."""
 
 import math
 import re
@@ -9,7 +9,7 @@ from gwm.common.console import say_once
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
 
 WHOLE_VIDEOS = "none"
-"""As decode.clip_column."""
+"""The value of decode.clip_column that ignores clip columns and reads whole videos."""
 CLIPS = "clips"
 PAIRS = (
     *((f"start{unit}", f"end{unit}") for unit in ("", "_s", "_time", "_sec", "_seconds", "_timestamp")),
@@ -18,13 +18,13 @@ PAIRS = (
 IN_FRAMES = ("start_frame", "end_frame")
 COLUMNS = (CLIPS, *(name for pair in (*PAIRS, IN_FRAMES) for name in pair))
 TIME = r"\d{1,9}(?::\d\d?){0,2}(?:\.\d*)?"
-"""Seconds, or hours and minutes before them."""
+"""The pattern of a time: seconds, MM:SS or HH:MM:SS, with an optional fraction."""
 UNREADABLE = (math.nan, math.nan)
 Span = tuple[float, float]
 
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
-    """A source for each clip that a row names, as `walk.mp4/1.5-4.mp4`; the video itself if it names none."""
+    """Yields a source per clip in a list row, named like `walk.mp4/1.5-4.mp4`, or the video if the row has none."""
     cells = {
         name.strip().lower().replace(" ", "_"): value
         for name, value in row.items()
@@ -75,7 +75,7 @@ def _say_used(which: str) -> None:
 
 
 def _cell_seconds(cell: object) -> float:
-    """Spreadsheets of many countries write a comma for the decimal point."""
+    """Parses a cell as seconds, accepting a decimal comma as many spreadsheets write it. NaN if it is invalid."""
     text = str(cell).strip().replace(",", ".")
     return _seconds(text) if re.fullmatch(TIME, text) else math.nan
 

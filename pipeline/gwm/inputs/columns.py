@@ -1,4 +1,4 @@
-"""The columns of people's tables that reach the masks: the key, and `keep_columns`."""
+"""Carries columns of the user's tables into the mask shards: the key, and `keep_columns`."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,16 +11,16 @@ from gwm.inputs.web import public_url
 KEY = "key"
 """A column of this name is the input's key, as in the tables of img2dataset."""
 TYPES = ("bool", "int64", "uint64", "double")
-"""Of kept columns, the narrowest first; what fits none of them is text."""
+"""The Arrow types tried for a kept column, narrowest first. A column that fits none is stored as text."""
 
 
 def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
-    """Those of the named values that a row has."""
+    """Returns the (name, value) pairs of the named columns that a row has."""
     return tuple((name, plain(row[name])) for name in names if name in row)
 
 
 def plain(value: object) -> Value:
-    """A number as it is, a web address without secrets, and anything else as text."""
+    """Converts a cell for storage: numbers and None are unchanged, URLs lose their secrets, the rest becomes text."""
     if isinstance(value, str):
         text = value.encode(errors="backslashreplace").decode()
         return public_url(text) if is_web(text) else text
@@ -44,7 +44,7 @@ def type_of(values: Iterable[Value]) -> str:
 
 
 def column_of(values: Iterable[Value], type_name: str) -> pa.Array:
-    """The values as a column of this type; one that it cannot hold is null."""
+    """Returns the values as an Arrow array of this type. Values that do not fit the type become null."""
     if type_name == "string":
         return pa.array([each if each is None else str(each) for each in values], pa.string())
     return pa.array(
@@ -53,7 +53,7 @@ def column_of(values: Iterable[Value], type_name: str) -> pa.Array:
 
 
 def misfit_notes(rows: Sequence[Columns], types: Sequence[tuple[str, str]]) -> list[str]:
-    """A message for each column in which `column_of` loses a value of these rows."""
+    """Returns a warning for each kept column in which a value of these rows does not fit the column's type."""
     by_name = dict(types)
     lost = {
         name

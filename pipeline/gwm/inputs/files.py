@@ -1,4 +1,4 @@
-"""Opens an input wherever it lies, so that what is wrong with it costs nothing but itself."""
+"""Opens inputs in folders, buckets, archives and on the web, so that a bad input fails alone and not the job."""
 
 import json
 import os
@@ -49,22 +49,22 @@ T = TypeVar("T")
 
 BUCKETS = (*storage.S3, *storage.GCS, *storage.AZURE)
 STORAGES = (*BUCKETS, "hf")
-"""Where a fault that is not about one file ends the job."""
+"""The URL schemes for which an error ends the job, unless it concerns only one file."""
 READERS, READ_AT_ONCE = 32, 1000
-"""Threads that look into files without a suffix, and files that are listed before they do."""
+"""The number of threads that detect file types by content, and the number of files per batch."""
 SMALL_BYTES = 2**25
-"""A worker holds several such files at once; a larger one is read where it is decoded, within decode.max_bytes."""
+"""Workers hold several files below this size at once. Larger ones are read in the sandbox, within decode.max_bytes."""
 DIRECTORY_BYTES = 2**14
-"""Enough for the tags of a page of a TIFF."""
+"""The read-ahead when inspecting a remote TIFF, which is enough for the tags of one page."""
 TRUSTED_FOR_S = 1.0
-"""An open archive in a bucket is taken to be unchanged for so long."""
+"""How long an open remote archive is assumed to be unchanged before its version is checked again."""
 
 
 @contextmanager
 def present(url: str) -> Iterator[None]:
     """Turns the errors of a missing or unreadable file into UnitError, so that they do not end the job.
 
-    Every error of a server that is no storage counts as such, because a list may name files of many servers.
+    Every error from a server outside STORAGES is treated so, because a list may name files on many servers.
     """
     if "\0" in url:
         raise UnitError(f"{without_secrets(url)} is not a valid file name")
@@ -97,7 +97,7 @@ def is_nameless(url: str) -> bool:
 
 
 def with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | None]]:
-    """Whether each file is an image or a video: by its suffix or, where that does not tell, its content; else None."""
+    """Yields each (URL, value) with its kind ("image", "video" or None), by suffix or, if need be, by content."""
     files = iter(files)
     with ThreadPoolExecutor(READERS) as threads:
         while some := list(islice(files, READ_AT_ONCE)):
@@ -108,12 +108,12 @@ def with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | 
 
 
 def is_doubtful(url: str) -> bool:
-    """Whether a file is looked into though it has a suffix; one on the web would have to be fetched for it."""
+    """Whether a file's suffix is ambiguous, so that its content is checked. Never for web URLs, to avoid a fetch."""
     return suffix_of(url) in DOUBTFUL_SUFFIXES and not is_web(url)
 
 
 def _look_into(url: str) -> Kind | None:
-    """What a file is by its content, or else by its suffix; None for a folder, and for what is missing."""
+    """Returns a file's kind by its content, or else by its suffix; None for a folder or a missing file."""
     kind = KINDS.get(suffix_of(url))
     with suppress(UnitError), present(url):
         start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
@@ -127,7 +127,7 @@ def _look_into(url: str) -> Kind | None:
 
 
 def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
-    """The entries of a tar or zip, of which TIFF stacks are videos."""
+    """Yields an archive's entries, with the multi-page TIFFs of a tar or zip marked as videos."""
     for entry in index.entries:
         has_pages = False
         if suffix_of(entry.name) in TIFF_SUFFIXES and not isinstance(reader, ParquetReader):
@@ -139,7 +139,7 @@ def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
 
 
 def with_size(source: Source) -> Source:
-    """The source with its size, which entries of a list lack; a missing file and an archive's member have none."""
+    """Fills in the size of a source from a list. Missing files and archive members are left without one."""
     if source.size_bytes is not None or member_at(source.url):
         return source
     with suppress(UnitError), present(source.url):
@@ -151,7 +151,7 @@ def with_size(source: Source) -> Source:
 
 
 def read_input(url: str, *, max_bytes: int, timeout_s: float, skip_noai: bool = False) -> bytes:
-    """The bytes of an image; UnitError if there are none. The limits hold for archives and for the web."""
+    """Returns an image's bytes, or raises UnitError. The limits apply only to archive members and web URLs."""
     member = member_at(url)
     if member is None and is_web(url):
         (content,) = fetch_all([url], timeout_s=timeout_s, max_bytes=max_bytes, skip_noai=skip_noai)
@@ -175,12 +175,12 @@ def read_input(url: str, *, max_bytes: int, timeout_s: float, skip_noai: bool = 
 
 
 def is_bucket_object(url: str) -> bool:
-    """Whether an input is an object of its own in a bucket, and no member of an archive."""
+    """Whether an input is a standalone object in a bucket, rather than an archive member."""
     return url.partition("://")[0] in BUCKETS and member_at(url) is None
 
 
 def read_if_small(url: str) -> bytes | None:
-    """The bytes of a file, or None if it is too large to be read without a memory limit; UnitError as `read_input`."""
+    """Returns a file's bytes, or None if it is too large to read outside the sandbox. UnitError if unreadable."""
     with present(url):
         content = storage.read_bytes(url, 0, SMALL_BYTES)
     return content if len(content) < SMALL_BYTES else None
@@ -188,7 +188,7 @@ def read_if_small(url: str) -> bytes | None:
 
 @contextmanager
 def open_input(url: str) -> Iterator[BinaryIO]:
-    """A video as a seekable file."""
+    """Opens a video, which may be an archive member, as a seekable file."""
     member = member_at(url)
     with ExitStack() as opened:
         file = opened.enter_context(storage.open_read(member.archive if member else url))
@@ -208,7 +208,7 @@ def open_input(url: str) -> Iterator[BinaryIO]:
 
 
 def shown(url: str) -> str:
-    """An input's URL for people: without secrets, and a member as a path below its archive."""
+    """Returns an input's URL for messages: without secrets, and with an archive member written as a path."""
     member = member_at(url := split_mark(url)[1])
     return without_secrets(url) if member is None else f"{without_secrets(member.archive)}/{member.name}"
 
@@ -220,7 +220,7 @@ class Contents(NamedTuple):
     damage: str
     seek_cost: int
     notes: Sequence[str] = ()
-    """What the user is to be told, once however many archives say so."""
+    """Messages for the user, each to be shown once even if many archives produce it."""
 
 
 def read_contents(
@@ -230,10 +230,10 @@ def read_contents(
     limits: DecodeLimits = DecodeLimits(),  # noqa: B008  it is frozen
     frames: bool | None = False,
 ) -> Contents:
-    """What an archive holds, or at least its first `at_most` members; UnitError if it cannot be opened.
+    """Lists an archive's members, or at least the first `at_most`. Raises UnitError if it cannot be opened.
 
-    A member is named by its path below the archive's name. A second one of that path gets a folder, by its position.
-    With `frames`, numbered images are videos; with None, only if the archive has no video and they clearly are.
+    A member is named ARCHIVE/PATH, and a duplicate path gets a folder named after its position. With `frames=True`,
+    numbered images become videos; with None, only if they clearly are frames and the archive has no video.
     """
     with _errors_of(archive.url), storage.open_read(archive.url) as file:
         reader = _reader(archive.url, file)
@@ -303,7 +303,7 @@ def _join_frames(index: Index, is_told: bool | None) -> None:
 
 
 def frames_in_archive(url: str) -> list[str]:
-    """The URLs of the frames of a video that `read_contents` has found; UnitError if they are there no more."""
+    """Returns the frame URLs of a video that `read_contents` found. Raises UnitError if the archive has changed."""
     member = cast("Member", member_at(url))
     with _errors_of(url):
         reader = held_reader(member.archive)
@@ -329,7 +329,7 @@ _held: _Held | None = None
 
 
 def held_reader(url: str) -> Reader:
-    """The reader of an archive, which stays open in this process: its next member then needs no request."""
+    """Returns an archive's reader, which this process keeps open so that further members need no reopening."""
     global _held
     if (
         _held
@@ -358,7 +358,7 @@ def _reader(url: str, file: BinaryIO) -> Reader:
 
 
 def _beside(member: Member, path: str) -> str:
-    """The URL of a path that a row names, marked as a list's entry is; it is followed once."""
+    """Resolves a file path in a Parquet row to a URL with an access mark, as for lists. It may not name a row."""
     folder = _folder_of(member.archive)
     url, is_relative = located(path, folder)
     if (other := member_at(url)) and suffix_of(other.archive) == PARQUET:
@@ -372,7 +372,7 @@ def _folder_of(archive: str) -> str:
 
 @contextmanager
 def parser_errors() -> Iterator[None]:
-    """Makes a UnitError of what tarfile, zipfile and Arrow raise for a damaged file."""
+    """Converts the errors that tarfile, zipfile and Arrow raise for a damaged file into UnitError."""
     try:
         yield
     except pa.ArrowMemoryError as error:

@@ -1,4 +1,4 @@
-"""Which pictures of a folder are the frames of a video, and in what order, by their names alone."""
+"""Decides from file names alone which images of a folder are the frames of a video, and in what order."""
 
 import posixpath
 import re
@@ -10,16 +10,16 @@ from gwm.inputs.kinds import FRAME_SUFFIXES, IMAGE_SUFFIXES, suffix_of
 
 NUMBER = re.compile(r"(\d+)")
 UNIX_TIME = re.compile(r"(?<!\d)(\d{10})\.(\d{1,9})(?!\d)")
-"""Seconds with a fraction, in which .5 comes after .25."""
+"""Matches a Unix time with a fraction in a file name, where .5 must sort after .25."""
 FEWEST_FRAMES = 3
-"""Two images are photographs, because any two numbers have a constant step."""
+"""The fewest numbered images that are detected as a video. Any two numbers would have a constant step."""
 
 
 def frames_among(urls: Iterable[str]) -> list[str]:
-    """The files of one folder that are its frames, in order.
+    """Returns the files of one folder that are its video frames, in order.
 
-    Numbers count by their value, wherever they stand in a name. Sequences that use the same numbers follow each other,
-    the longest first. A few pictures whose names begin like no other, as `snapshot.jpg`, are no frames.
+    Numbers anywhere in a name sort by value. Sequences that reuse the same numbers follow each other, longest first. A
+    few images whose names start like no other, such as `snapshot.jpg`, are left out.
     """
     pictures = [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES and not _stem(url).startswith(".")]
     numbered = [url for url in pictures if NUMBER.search(_stem(url))]
@@ -37,7 +37,7 @@ def frames_among(urls: Iterable[str]) -> list[str]:
 
 
 def is_reordered(urls: Sequence[str]) -> bool:
-    """Whether earlier versions took other frames of a folder's files: all that end in a number, sorted by that."""
+    """Whether a folder's frames differ from those of earlier versions, which sorted files by a trailing number."""
     numbered = [
         url for url in urls if suffix_of(url) in FRAME_SUFFIXES and re.match(r"(?!\.).*\d$", _stem(url))
     ]
@@ -45,7 +45,7 @@ def is_reordered(urls: Sequence[str]) -> bool:
 
 
 def pattern_of(url: str) -> str:
-    """A picture's name with a 0 for each of its numbers: `0-capture` of `00012-capture.jpg`."""
+    """Returns an image's stem with each number replaced by 0: `00012-capture.jpg` gives `0-capture`."""
     return NUMBER.sub("0", _stem(url))
 
 
@@ -78,6 +78,6 @@ def _numbers(url: str) -> tuple[int, ...]:
 
 
 def _natural(url: str) -> list[str | int]:
-    """Text and numbers of a name in turn, so that `9` sorts before `10`."""
+    """Returns a natural sort key for a file name, so that `9` sorts before `10`."""
     stem = UNIX_TIME.sub(lambda time: f"{time[1]}.{time[2]:0<9}", _stem(url))
     return [int(part) if place % 2 else part for place, part in enumerate(NUMBER.split(stem))]

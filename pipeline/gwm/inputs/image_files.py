@@ -1,4 +1,4 @@
-"""Reads image files within the sandbox's limits, and takes the look by which frames are told from still images."""
+"""Reads image files within the sandbox's limits, and inspects them to tell video frames from still images."""
 
 import io
 import os
@@ -27,10 +27,7 @@ HEADER_BYTES = 2**18
 
 
 def look_at_image(url: str) -> tuple[tuple[int, int], bool]:
-    """Height and width, and whether the file names the camera that took it; UnitError if it cannot be read.
-
-    The first bytes of a JPEG or PNG usually tell; otherwise the image is decoded.
-    """
+    """Returns (height, width) and whether EXIF names a camera, from the header if possible. May raise UnitError."""
     with suppress(Exception):
         return stated_size(image_bytes(url) if member_at(url) else storage.read_bytes(url, 0, HEADER_BYTES))
     height_px, width_px = decode_within_limits(url, image_bytes(url), cv2.IMREAD_GRAYSCALE).shape
@@ -38,7 +35,7 @@ def look_at_image(url: str) -> tuple[tuple[int, int], bool]:
 
 
 def stated_size(start: bytes) -> tuple[tuple[int, int], bool]:
-    """Size and camera by the first bytes of a JPEG or PNG; any error where these do not tell."""
+    """Parses a JPEG or PNG header: the upright (height, width), and whether it names a camera. May raise anything."""
     with PIL.Image.open(io.BytesIO(start), formats=("JPEG", "PNG")) as picture:
         exif = picture.getexif() if "exif" in picture.info else {}
         size = picture.size if exif.get(Base.Orientation) in TURNED else picture.size[::-1]
@@ -52,7 +49,7 @@ def image_bytes(url: str, skip_noai: bool = False) -> bytes:
 
 
 def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
-    """Decodes within the sandbox's limits. An image that `is_single` has its own value range by default."""
+    """Decodes an image within the sandbox's limits. With `is_single`, its value range defaults to its own."""
     try:
         return decode_file(shown(name), encoded, flags, value_range_here(is_single), max_pixels_here())
     except UnreadableImageError as error:
@@ -60,7 +57,7 @@ def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bo
 
 
 def value_range_here(is_single: bool = False) -> tuple[float, ...] | None:
-    """What the sandbox was told is black and white; None where an image is to be measured by itself."""
+    """Returns the sandbox's black and white levels for images over 8 bits; None to measure each image by itself."""
     given = os.environ.get(VALUES_VARIABLE)
     return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
 
@@ -71,7 +68,7 @@ def max_pixels_here() -> int:
 
 
 def are_unlike(urls: Sequence[str]) -> bool:
-    """Whether each image shows something else than the one before it, as if there were a cut between them."""
+    """Whether the shot detector finds a cut between every two consecutive images."""
     for pair in pairwise(urls):
         frames = []
         for url in pair:

@@ -1,4 +1,4 @@
-"""An input, and what its name or its first bytes say it is."""
+"""The `Source` type for inputs, and the detection of an input's kind from its name or first bytes."""
 
 import posixpath
 import re
@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from gwm_model.decoding import HEIF_MARK
 
 Kind = Literal["video", "frames", "image", "archive"]
-"""An archive is a file with images or videos in it: a tar, a zip, or Parquet with their bytes."""
+"""The kind of an input. An archive is a tar, zip or Parquet file that contains images or videos."""
 Value = str | int | float | bool | None
 Columns = tuple[tuple[str, Value], ...]
 """Names and values of those `keep_columns` that an input's row has."""
@@ -35,16 +35,14 @@ VIDEO_SUFFIXES = frozenset(
     )
 )
 FRAME_SUFFIXES = frozenset((".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff", ".ppm", ".pgm"))
-"""Of images that may be the frames of a video; a GIF beside them is not one."""
-IMAGE_SUFFIXES = FRAME_SUFFIXES | {
-    *(".heic", ".heif", ".avif", ".gif", ".jp2", ".jfif", ".jpe", ".mpo"),
-}
+"""The suffixes of images that may be video frames. A GIF in the same folder, for example, is not a frame."""
+IMAGE_SUFFIXES = FRAME_SUFFIXES | {".heic", ".heif", ".avif", ".gif", ".jp2", ".jfif", ".jpe", ".mpo"}
 TIFF_SUFFIXES = frozenset((".tif", ".tiff"))
-"""Such a file is a photograph, or a video if it is a stack of pages."""
+"""The suffixes of TIFF files, which are still images, or videos if they have several pages."""
 DOUBTFUL_SUFFIXES = TIFF_SUFFIXES | {".264", ".265"}
-"""The content of these files decides; the name of a photograph without a suffix may end in a number."""
+"""Suffixes for which the content decides the kind. `.264` may just be the end of an image's name without a suffix."""
 PARQUET = ".parquet"
-"""Such a file is an archive or a list, as its columns say."""
+"""The suffix of Parquet files, which are archives or lists, depending on their columns."""
 ARCHIVE_SUFFIXES = frozenset((".tar", ".tar.gz", ".tgz", ".zip", PARQUET))
 KINDS: dict[str, Kind] = {
     **dict.fromkeys(IMAGE_SUFFIXES, "image"),
@@ -62,12 +60,12 @@ CONTENTS: dict[Kind, re.Pattern[bytes]] = {
         re.DOTALL,
     ),
 }
-"""How files begin, for those whose names do not say what they are."""
+"""The magic bytes of images and videos, for files whose names do not reveal their kind."""
 A_SUFFIX = re.compile(r"\.\w*[a-z]\w*")
-"""`.txt`, but not the end of `12.30` or `at 3.15.22 PM`."""
+"""Matches a real file suffix such as `.txt`, but not the end of `12.30` or `at 3.15.22 PM`."""
 FIRST_BYTES = 256
 SIDE_FILES = re.compile(r"(?:^|/)(?:\.|(?:@eaDir|__MACOSX|#recycle|\$RECYCLE\.BIN)/)")
-"""In paths: hidden files and folders, thumbnails of network drives, side files of macOS, and waste bins."""
+"""Matches paths to skip: hidden files and folders, NAS thumbnails, macOS metadata and recycle bins."""
 MEMBER_MARK = "#member="
 _MEMBER = re.compile(rf"(.+?){MEMBER_MARK}(\d+)/(.+)", re.DOTALL)
 
@@ -81,14 +79,14 @@ class Source:
     """Path relative to the input root (`a/b.mp4`; `blackswan` for a folder of frames); stable across runs."""
     kind: Kind
     size_bytes: int | None = None
-    """None for the entries of a list."""
+    """The input's size; None for entries of a list file."""
     key: str | None = None
-    """What its list or archive calls it, without secrets."""
+    """The input's key in its list or archive, without secrets."""
     columns: Columns = ()
     version: str = field(default="", compare=False)
-    """As in `listing.File`; empty for the entries of a list."""
+    """The file's version in the storage listing (`io.listing.File`); empty for entries of a list file."""
     span_s: tuple[float, float] | None = None
-    """The start and end of the clip of a video that its list names; NaN where its row cannot be read."""
+    """The start and end in seconds of the clip that a list row selects; NaN if they cannot be parsed."""
 
 
 class Member(NamedTuple):
@@ -97,12 +95,12 @@ class Member(NamedTuple):
     archive: str
     """The archive's URL."""
     position: int
-    """In a tar, the offset of its header; in a zip or a Parquet file, its number from 0."""
+    """The offset of the member's header in a tar, or its 0-based index in a zip or Parquet file."""
     name: str
 
     @property
     def url(self) -> str:
-        """The address by which gwm reads it, without searching the archive."""
+        """A URL that includes the member's position, so that it can be read without searching the archive."""
         return f"{self.archive}{MEMBER_MARK}{self.position}/{self.name}"
 
 
@@ -118,7 +116,7 @@ def is_web(url: str) -> bool:
 
 
 def suffix_of(url: str) -> str:
-    """The suffix in lower case; of a web address that of its path, and of an archive's member its own."""
+    """Returns a URL's lower-case suffix, ignoring a web URL's query. For an archive member, it is the member's."""
     if member := member_at(url):
         url = member.name
     elif is_web(url):
@@ -128,5 +126,5 @@ def suffix_of(url: str) -> str:
 
 
 def kind_by_content(start: bytes) -> Kind | None:
-    """What a file with these first bytes is."""
+    """Returns "image" or "video" according to a file's first bytes, or None if they match neither."""
     return next((kind for kind, begins in CONTENTS.items() if begins.match(start)), None)

@@ -15,9 +15,9 @@ ANNOTATIONS = re.compile(
     re.IGNORECASE,
 )
 IMAGE_FOLDERS = ("JPEGImages", "images", "Images", "frames", "imgs", "input")
-"""A folder that is named like annotations holds them, if one of these lies beside it."""
+"""Names of image folders. A folder named like `masks` counts as annotations only if one of these is its sibling."""
 FRAMES_SUFFIX = ".frames"
-"""Ends the name of a video whose frames are members of an archive."""
+"""The suffix in the name of a video whose frames are image files in an archive."""
 WHOLE_ARCHIVE = "all"
 
 
@@ -30,7 +30,7 @@ class AnnotationFolders:
         self._holding = lru_cache(maxsize=16)(self._folder_above)
 
     def hold(self, url: str, start: int) -> bool:
-        """Whether a file lies in such a folder, whose name is in its URL after `start`."""
+        """Whether a file is inside an annotation folder. Only the part of `url` from index `start` on is searched."""
         return self._holding(url[: url.rfind("/") + 1], start)
 
     def _folder_above(self, folder: str, start: int) -> bool:
@@ -46,7 +46,7 @@ def _has_images(parent: str) -> bool:
 
 
 def annotation_members(names: Iterable[str]) -> set[str]:
-    """Those members of an archive that lie in such a folder."""
+    """Returns the members of an archive that are in an annotation folder next to an image folder."""
     paths = [f"/{name}" for name in names]
     beside = re.compile(f"/(?:{'|'.join(IMAGE_FOLDERS)})(?=/)")
     parents = {path[: found.start()] for path in paths for found in beside.finditer(path)}
@@ -58,7 +58,7 @@ def annotation_members(names: Iterable[str]) -> set[str]:
 
 
 def video_of_member(name: str) -> str:
-    """The video of which a member would be a frame: its sample, for `clip.007.jpg`, and else its folder."""
+    """Returns the name of the video that a member would be a frame of: `clip` for `clip.007.jpg`, else its folder."""
     folder, base = posixpath.split(name)
     sample, _, field = posixpath.splitext(base)[0].partition(".")
     video = posixpath.join(folder, sample) if re.search(r"\d", field) else folder
@@ -66,7 +66,7 @@ def video_of_member(name: str) -> str:
 
 
 def frames_by_video(names: Iterable[str], *, is_told: bool) -> dict[str, list[str]]:
-    """The members that are frames, in order. Unless somebody `is_told` so, they must be counted, and not at the top."""
+    """Groups members into videos' frames. Top-level or unevenly numbered ones need `is_told` (frames=true)."""
     sequences = defaultdict[str, defaultdict[tuple[str, str], list[str]]](lambda: defaultdict(list))
     for name in names:
         if suffix_of(name) in FRAME_SUFFIXES:

@@ -1,4 +1,4 @@
-"""The inputs that lists name. Rows pass through in batches, so a list may be of any length."""
+"""Turns the rows of list files into inputs. Rows are processed in batches, so a list may be of any length."""
 
 import os
 import posixpath
@@ -31,7 +31,7 @@ from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
 
 ADDRESSES_TRIED = 8
-"""Web addresses without a suffix that are looked into. If none is a surprise, no others are."""
+"""The number of suffix-less URLs whose content is checked. If all are of the expected kind, no others are checked."""
 REPEATED = (
     "gwm: the list names some files more than once, and only the first row of each is used; if the rows are clips of a "
     "video, decode.clip_column names their column."
@@ -45,12 +45,12 @@ def listed_name(url: str) -> str:
 
 
 def name_today(name: str) -> str:
-    """The `listed_name` of a web address that an earlier version has named with its whole query."""
+    """Converts a name that an earlier version gave a web URL, with its whole query, to the current `listed_name`."""
     return listed_name(f"https://{name}")
 
 
 class ListedSources:
-    """Makes sources of the rows of one list or of several; an input that is named again is left out."""
+    """Converts the rows of one or more lists to sources, dropping repeated inputs."""
 
     def __init__(
         self,
@@ -60,17 +60,17 @@ class ListedSources:
         archives: bool = False,
         clip_column: str | None = None,
     ) -> None:
-        """`usual` is the kind of an entry that does not say what it is."""
+        """`usual` is the kind that is assumed for an entry whose kind cannot be detected."""
         self._usual, self._keep, self._archives = usual, keep_columns, archives
         self._clip_column = clip_column
         self._is_mixed: bool | None = None
         self._seen: list[npt.NDArray[np.int64]] = []
-        """Hashes of the names so far, in sorted runs that get shorter: eight bytes for each."""
+        """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
 
     def of(self, rows: Iterable[Row], folder: str, root: str, reach: Reach | None = None) -> Iterator[Source]:
-        """The sources of a list in `folder`, to which its paths are relative; names count from `root`.
+        """Yields the sources of a list whose paths are relative to `folder`, with names relative to `root`.
 
-        Without a `reach`, the entries are gwm's own URLs, which were judged before.
+        `reach` limits where entries may point. It is None for gwm's own URLs, which were already checked.
         """
         rows, below = iter(rows), storage.path_from(folder, root)
         while some := [_located(row, folder, below, reach) for row in islice(rows, READ_AT_ONCE)]:
@@ -93,7 +93,7 @@ class ListedSources:
             yield from map(sources.__getitem__, places)
 
     def _new(self, names: Sequence[str]) -> list[int]:
-        """The places of the names that come for the first time."""
+        """Returns the indices of the names that were not seen before, and remembers them."""
         hashes, places = np.unique(np.array([*map(hash, names)], np.int64), return_index=True)
         for run in self._seen:
             is_new = run[np.searchsorted(run, hashes).clip(max=len(run) - 1)] != hashes
@@ -109,9 +109,7 @@ class ListedSources:
         for url in urls:
             suffix = suffix_of(url)
             kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
-            if suffix == FRAMES_SUFFIX and member_at(
-                url
-            ):  # of gwm's own list, when it trains on an archive's videos
+            if suffix == FRAMES_SUFFIX and member_at(url):  # in gwm's own list of an archive's videos
                 kind = "frames"
             kinds[url] = kind or self._usual
             if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
@@ -128,16 +126,12 @@ class ListedSources:
 
 
 def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[str, str, Row]:
-    """URL and name of a row's input, and the row without a label."""
+    """Returns the URL and name of a row's input, and the row without any class label after the path."""
     entry = row[0]
-    labelled = entry[-1].isdigit() and re.fullmatch(
-        r"(.+\.\w+)\s+\d+", entry
-    )  # `photo.jpg 3`, as in data sets
+    labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w+)\s+\d+", entry)  # as in `photo.jpg 3`
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
-    if (
-        "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder)
-    ):  # as Windows writes paths
+    if "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder):  # Windows
         is_literal = os.path.lexists(storage.join(folder, entry))
         entry = (
             entry
@@ -151,7 +145,7 @@ def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[st
 
 @lru_cache(maxsize=1)  # a command begins to read its list several times
 def _looked_into(urls: tuple[str, ...]) -> dict[str, Kind]:
-    """The kinds of those web addresses whose first bytes tell."""
+    """Fetches the first bytes of web URLs, and returns the kinds of those that are recognised."""
     starts = fetch_all(urls, timeout_s=DecodeLimits().url_timeout_s, max_bytes=None)
     kinds = (kind_by_content(start) if isinstance(start, bytes) else None for start in starts)
     return {url: kind for url, kind in zip(urls, kinds, strict=True) if kind}

@@ -1,4 +1,4 @@
-"""The columns that a Hugging Face image or video folder has for its files, in metadata.jsonl, .csv or .parquet."""
+"""Reads per-file columns from the metadata.jsonl, .csv or .parquet of a Hugging Face image or video folder."""
 
 import posixpath
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ class MetadataFiles:
         self._rows_in = lru_cache(maxsize=32)(self._read)
 
     def described(self, source: Source) -> Source:
-        """The source with its columns, if a row names it."""
+        """Returns the source with its `keep_columns` filled in, if a metadata file has a row for it."""
         folder, lacking = posixpath.dirname(source.url), ""
         while f"{folder}/".startswith(f"{self._root.rstrip('/')}/"):
             file, rows = self._rows_in(folder)

@@ -1,4 +1,4 @@
-"""People's Parquet files, read a few rows at a time: lists, and tables with the bytes of images or videos."""
+"""Reads the user's Parquet files a few rows at a time: lists of files, and tables that embed images or videos."""
 
 import io
 from bisect import bisect_right
@@ -16,19 +16,19 @@ from gwm.inputs.columns import KEY, kept, plain
 from gwm.inputs.kinds import FIRST_BYTES, KINDS, Kind, kind_by_content, suffix_of
 
 BYTES_COLUMNS = ("image", "jpg", "jpeg", "png", "webp", "img", "image_bytes", "video", "mp4", "webm")
-"""Names of columns with the bytes of files, the likeliest first. In another one, the bytes must tell."""
+"""The usual names of columns with embedded files, likeliest first. Other columns are recognised by their content."""
 KEY_COLUMNS = (KEY, "__key__", "id", "image_id")
 BUFFER_BYTES = 2**20
 FILES_AT_ONCE, ROWS_AT_ONCE = 8, 4096
-"""Rows of a batch, with and without the bytes of files."""
+"""The number of rows per batch, with and without embedded files."""
 
 
 class ElsewhereError(Exception):
-    """A row has no bytes but the path of its file, as Hugging Face datasets writes it for local files."""
+    """Raised with a file's path if a row has only that and no bytes, as Hugging Face writes local files."""
 
 
 class ParquetReader:
-    """A Parquet file that is read forwards; a row that lies behind is read from the start of its row group."""
+    """Reads a Parquet file sequentially. Going backwards rereads from the start of the row group."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = pq.ParquetFile(file, buffer_size=BUFFER_BYTES, pre_buffer=False)
@@ -44,7 +44,7 @@ class ParquetReader:
     def rows_from(
         self, row: int, columns: Sequence[str], at_once: int = ROWS_AT_ONCE
     ) -> pa.RecordBatch | None:
-        """Some rows, from this one on; None behind the last."""
+        """Returns a batch of rows that starts at `row`, or None past the last row."""
         if row >= self._starts[-1]:
             return None
         group = bisect_right(self._starts, row) - 1
@@ -61,7 +61,7 @@ class ParquetReader:
 
     @cached_property
     def bytes_column(self) -> str | None:
-        """The column with images or videos; None in a list, and in gwm's own shards."""
+        """The name of the column with embedded images or videos; None for a list of files and for gwm's own shards."""
         if {b"source", b"inputs"} <= (self._file.schema_arrow.metadata or {}).keys():
             return None
         found = [field.name for field in self._file.schema_arrow if _holds_bytes(field.type)]
@@ -69,7 +69,7 @@ class ParquetReader:
         return next(chain(named, filter(self._kind_by_content, found)), None)
 
     def why_no_files(self) -> str | None:
-        """The refusal of a column with several images or videos in each row, if there is one."""
+        """Returns an error message if a column has several images or videos per row, else None."""
         for field in self._file.schema_arrow:
             if not _holds_bytes(field.type) and _has_bytes_below(field.type):
                 return f"its column {field.name} has a list of images in each row: give each image a row of its own"
@@ -88,7 +88,7 @@ class ParquetReader:
         return None
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
-        """An entry for each row, named by its path, its key or its number; the files themselves are not read."""
+        """Lists an entry per row, named by its path, key or row number, without reading the embedded files."""
         column = self.bytes_column
         if column is None:
             raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
@@ -117,7 +117,7 @@ class ParquetReader:
         return Index(entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere)
 
     def _lacks_bytes(self, column: str) -> bool:
-        """Whether the footer leaves it possible that a row has only a path."""
+        """Whether, judging by the footer's statistics, some row may have only a path and no bytes."""
         footer = self._file.metadata
         groups = map(footer.row_group, range(footer.num_row_groups))
         parts = (group.column(number) for group in groups for number in range(group.num_columns))

@@ -31,7 +31,7 @@ def literal_start(pattern: str) -> str:
 
 
 def expand_braces(pattern: str) -> list[str]:
-    """The texts that a pattern's braces stand for, as in a shell; GwmError if they are too many."""
+    """Expands the braces in a pattern as a shell does. Raises GwmError if there are too many results."""
     expanded: dict[str, None] = {}
     for count, text in enumerate(_expanded(pattern)):
         if count == MAX_EXPANDED:

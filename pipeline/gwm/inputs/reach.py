@@ -1,7 +1,7 @@
-"""Where the entries of a list, and the paths in the rows of a Parquet file, may lead.
+"""Restricts where the entries of a list file, and the paths in a Parquet file's rows, may point.
 
-The verdict is a mark in the entry's URL (`common/console.py`). So it travels with the URL to every worker and
-reader, and `io/storage.py` and `io/web_client.py` enforce it.
+The decision is stored as a mark in the entry's URL (`common/console.py`), so it reaches every worker and reader.
+`io/storage.py` and `io/web_client.py` enforce it.
 """
 
 import os
@@ -21,7 +21,7 @@ LITERAL_HOST = re.compile(
     r"\w+://(?:[^/?#]*@)?(localhost|[\d.]+|\[[^/]+\])(?::\d+)?(?:[/?#]|$)", re.IGNORECASE
 )
 TRUST_VARIABLE = "_GWM_TRUST_LISTS"
-"""Tells a decoding process decode.trust_lists, as JSON."""
+"""The environment variable that passes decode.trust_lists to the sandbox, as JSON."""
 LEADS_OUTSIDE = (
     "gwm: some entries lead out of their list's folder, or to private addresses, and are read. For a list or a Parquet "
     "file that you have downloaded, add decode.trust_lists=false."
@@ -29,17 +29,17 @@ LEADS_OUTSIDE = (
 
 
 class Reach:
-    """Judges the entries of the lists in one folder."""
+    """Decides, by decode.trust_lists, which URLs the lists in one folder may point to."""
 
     def __init__(self, folder: str, trust_lists: bool | None) -> None:
         self._folder, self._trust = split_mark(folder)[1].rstrip("/") + "/", trust_lists
         is_foreign = is_web(folder) or folder.startswith(("hf://", "ftp://"))
         self._is_confined = is_foreign if trust_lists is None else not trust_lists
         self.leads_outside = False
-        """Whether an entry was let through that decode.trust_lists=false would refuse, and the user has not said so."""
+        """Whether, with decode.trust_lists unset, an entry was allowed that `false` would refuse."""
 
     def marked(self, url: str, is_relative: bool) -> str:
-        """An entry's URL with the mark that says how far it may lead."""
+        """Returns an entry's URL with its access mark, if it needs one: refused, public hosts only, or any host."""
         if url.startswith(REFUSED):  # what follows that mark was not made absolute
             return url
         url = split_mark(url)[1]
@@ -78,7 +78,7 @@ def located(entry: str, folder: str) -> tuple[str, bool]:
 
 
 def _stays_in(folder: str, path: str) -> bool:
-    """Whether a path, and the files of a folder of frames, lie in a folder, also when links are followed."""
+    """Whether a path, and the files in it if it is a folder, are inside `folder` after resolving symlinks."""
     with suppress(ValueError, OSError):
         real = posixpath.join(os.path.realpath(folder), "")
         frames = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112  a Path raises for long names
@@ -87,7 +87,7 @@ def _stays_in(folder: str, path: str) -> bool:
 
 
 def _names_private_host(url: str) -> bool:
-    """Whether a web address is private on its face."""
+    """Whether a URL's host is literally localhost or a non-global IP address. Names are not resolved."""
     if found := LITERAL_HOST.match(url):
         with suppress(ValueError):
             return found[1].lower() == "localhost" or not ip_address(found[1].strip("[]")).is_global

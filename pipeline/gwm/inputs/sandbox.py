@@ -1,10 +1,10 @@
-"""Decoding in a child process: whatever hostile bytes do to a codec costs one unit, and never the job.
+"""Runs decoders in a child process, so that a file that crashes or hangs a codec fails one unit, not the job.
 
 Each worker process keeps a child, or one for each thread that calls at the same time. It answers one call after
 another: pickled calls arrive on its stdin, pickled results leave on its stdout. A function is pickled by its name, so
 the child imports that function's module, but neither Ray nor torch.
 
-Windows has no means to limit its memory, nor to end it with its parent while it works: there, the time limit does.
+On Windows, the child has no memory limit, and a busy child outlives its parent until its time limit ends it.
 
 pebble and concurrent.futures set no memory limit, and a child of theirs that loops outlives its parent. They are also
 slower: they return 32 frames in 154 and 299 ms, and this module in 19 ms.
@@ -41,42 +41,41 @@ S = TypeVar("S")
 T = TypeVar("T")
 Child = subprocess.Popen[bytes]
 Answer = tuple[Exception | None, object]
-"""What a function raised, and what it returned."""
+"""The child's reply to a call: the exception that the function raised, or None, and its return value."""
 
 ATTEMPTS = 2
 VALUES_VARIABLE = "_GWM_VALUE_RANGE"
-"""Tells the child which values of images with more than 8 bits are black and white; empty where all are used."""
+"""The environment variable with the black and white levels of images over 8 bits; empty for the full range."""
 URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
 PIPE_BYTES = 2**20
-"""The most that Linux allows every user: large arrays arrive faster."""
+"""The largest pipe buffer that Linux allows unprivileged users. It speeds up the transfer of large arrays."""
 NO_MEMORY = re.compile(
     r"failed to map segment|cannot map zero-fill pages|cannot allocate memory", re.IGNORECASE
 )
-"""What the system's loader says where a library does not fit within the limit."""
+"""Matches the dynamic loader's errors for a library that does not fit within the memory limit."""
 
 SERVE = (
     "import sys; sys.path[:] = sys.argv[2:]; from gwm.inputs.sandbox import serve; serve(int(sys.argv[1]))"
 )
-"""The child's program. It looks for modules where its parent does, but only once Python itself has started."""
+"""The child's program. It adopts the parent's `sys.path`, but only after Python itself has started."""
 
 CALLS_OF_A_CHILD = 8
-"""Calls that are worth another child, which takes half a second to start."""
+"""The number of calls that justify another child process, which takes half a second to start."""
 
 _idle: dict[tuple[int, int], dict[int, tuple[Child, dict[str, str]]]] = {}
-"""Children without a call, by process, as a forked one needs its own, and by memory limit; each with the environment
-that it has for life. A thread takes its own last child, which may keep a video open, or else the latest."""
+"""Idle children and their fixed environments, by process ID (a fork needs its own), memory limit and thread. A thread
+reuses its own last child, which may have a video open, or else the most recent one."""
 
 TIMED_OUT = -getattr(signal, "SIGALRM", -1)
-"""How the child ends when its time is over; without alarms, as on Windows, faulthandler ends it with 1."""
+"""The child's exit code after a timeout. Without SIGALRM, as on Windows, faulthandler exits with 1."""
 _ends_at_s = 0.0
-"""When the time of the call that this process, as the child, is answering is over."""
+"""In the child, the monotonic deadline of the current call; 0 if there is none."""
 
 
 def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a module's function in the child, within the limits, and return its result.
+    """Calls a module-level function in the child process, within the limits, and returns its result.
 
-    What the function raises arrives unchanged. UnitError: the child crashed, took longer than `timeout_s` or needed
-    more memory than `max_bytes`, and so did a second one.
+    Its exceptions are re-raised. Raises UnitError if the child twice crashes or exceeds `timeout_s` or `max_bytes`.
     """
     environment = {
         **os.environ,
@@ -117,10 +116,10 @@ def each_sandboxed(
     release: Callable[[S], None] = lambda _: None,
     num_ahead: int = 0,
 ) -> list[T | UnitError]:
-    """What the function returns, or the UnitError that it raises, for each of these; in several children at a time.
+    """Calls `function` on each item in parallel children, and returns each result or UnitError, in order.
 
-    Each passes through `fetch` in this process first, and `num_ahead` of them do so while the children are busy.
-    `release` learns when it is done with.
+    Each item first passes through `fetch` in this process, up to `num_ahead` of them while the children are busy.
+    `release` is called with each item when it is finished.
     """
     num_children = min(num_threads, 1 + len(of) // CALLS_OF_A_CHILD)
     a_child = Semaphore(num_children)
@@ -140,13 +139,13 @@ def each_sandboxed(
 
 
 def allow_more_time(seconds: float) -> None:
-    """Adds to the time limit of the call that this process, as the child, is answering; elsewhere there is none."""
+    """Extends the time limit of the current sandboxed call. Does nothing outside the sandbox."""
     if _ends_at_s:
         _end_in(_ends_at_s - time.monotonic() + seconds)
 
 
 def _end_in(seconds: float) -> None:
-    """Lets this process end then, whatever it is doing; 0 takes it back."""
+    """Schedules this process to be killed after `seconds`, whatever it is doing. 0 cancels that."""
     global _ends_at_s
     _ends_at_s = time.monotonic() + seconds if seconds else 0.0
     if hasattr(signal, "setitimer"):
@@ -200,7 +199,7 @@ def _why_it_ended(code: int, limits: DecodeLimits) -> str:
 
 
 def serve(max_bytes: int) -> None:
-    """Be the child: answer calls until the parent ends."""
+    """The child's main loop: answers calls until the parent exits."""
     calls, answers = os.fdopen(0, "rb"), os.fdopen(os.dup(1), "wb")
     with suppress(ImportError, OSError):  # Windows has no fcntl, and macOS may refuse
         _tie_to_parent(os.dup(2), answers)
@@ -240,7 +239,7 @@ def _lacks_memory(error: Exception) -> bool:
 
 
 def _send(answer: Answer, answers: IO[bytes]) -> None:
-    """Write the answer, and after it the contents of its arrays: a copy of them would take as long as decoding."""
+    """Writes the pickled answer, then its arrays' raw buffers, since copying them takes as long as decoding."""
     arrays: list[pickle.PickleBuffer] = []
     message = pickle.dumps(answer, protocol=5, buffer_callback=arrays.append)
     views = [array.raw() for array in arrays]
@@ -251,7 +250,7 @@ def _send(answer: Answer, answers: IO[bytes]) -> None:
 
 
 def _tie_to_parent(lifeline: int, answers: IO[bytes]) -> None:
-    """Let the kernel end this process when the lifeline's other end closes, even amid a codec's endless loop."""
+    """Makes the kernel kill this process when the parent closes the `lifeline` pipe, even if a codec hangs."""
     import fcntl
 
     if hasattr(fcntl, "F_SETPIPE_SZ"):
@@ -273,7 +272,7 @@ def _limit_memory(max_bytes: int) -> None:
 
 
 def _portable(error: Exception) -> Exception:
-    """The error as one that can be pickled, with its traceback as a note."""
+    """Returns a picklable version of an exception, with its traceback attached as a note."""
     lines = "".join(traceback.format_exception(error))
     try:
         error = cast("Exception", pickle.loads(pickle.dumps(error)))  # noqa: S301

@@ -37,21 +37,21 @@ from gwm.io import storage
 from gwm.io.listing import File
 
 TABLES_TRIED = 4
-"""Parquet files of a folder that are opened to see whether they have images: the others are taken to be like them."""
+"""The number of Parquet files per folder that are checked for embedded images. The rest are assumed to be alike."""
 EVERYTHING = ""
-"""The pattern of a whole folder."""
+"""The pattern that matches every file in a folder."""
 FORMATS_NAMED = 5
-"""Of files that are left out, as many kinds are named."""
+"""The maximum number of suffixes that the message about skipped files names."""
 FRAMES_READ = 6
 """Number of images whose size and camera decide whether a folder holds the frames of a video."""
 MAX_FRAMES = 200_000
-"""More numbered images than this are photographs: two hours of video have fewer frames."""
+"""A folder with more numbered images than this holds still images: two hours of video have fewer frames."""
 LISTING_LIMITS = DecodeLimits(timeout_s=60.0)
 """Limits for files that are read while inputs are listed."""
 
 Frames = bool | Callable[[str, Sequence[str]], bool | None] | None
-"""Whether folders of numbered pictures are videos; with None, `_are_frames` decides. A function gets a folder's URL and
-those of its pictures, and returns what the folder was in an earlier run, or None for a new one."""
+"""Whether folders of numbered images are videos; None lets `_are_frames` decide. A callable gets the URLs of a folder
+and its images, and returns an earlier run's decision, or None for a new folder."""
 
 
 def input_root(spec: str) -> str:
@@ -67,12 +67,12 @@ def input_root(spec: str) -> str:
 
 
 def _is_range_on_web(spec: str) -> bool:
-    """Whether braces name files of a web server, which cannot be listed."""
+    """Whether `spec` is a web URL with braces, which are expanded because a web server cannot be listed."""
     return is_web(spec) and BRACES.search(spec.partition("?")[0]) is not None
 
 
 def searched_by(spec: str) -> tuple[str, str] | None:
-    """The folder to search, and the pattern that files below it match; None for a single file, or where nothing is."""
+    """Returns the folder to search and the pattern to match in it; None for a single file or a missing path."""
     if _is_range_on_web(spec) or (
         is_web(spec)
         and suffix_of(spec) in KINDS.keys() | ARCHIVE_SUFFIXES | LIST_SUFFIXES
@@ -95,11 +95,11 @@ class _Folder:
     url: str
     images: list[File] = field(default_factory=list)
     is_sequence: bool = True
-    """Whether its images may be frames."""
+    """Whether the folder's images may still be the frames of a video."""
     pattern: str | None = None
-    """What their names have in common."""
+    """The images' common name pattern, as `pattern_of` returns it."""
     is_told: bool = False
-    """Whether it is a video whatever these are."""
+    """Whether the folder is known to be a video, whatever its images are named."""
 
     def add(self, file: File) -> bool:
         """Adds the next image; returns whether all of them may still be frames."""
@@ -115,35 +115,35 @@ class _Folder:
 
 @dataclass(slots=True, kw_only=True)
 class Search:
-    """A search for inputs, and what to say of it at its end."""
+    """One search for inputs. It also collects what was skipped or guessed, for the messages at the end."""
 
     images: bool
-    """Whether photographs count."""
+    """Whether still images are inputs, as well as videos."""
     frames: Frames
     archives: bool = False
     keep_columns: Sequence[str] = ()
     limits: DecodeLimits
     annotations: AnnotationFolders = field(default_factory=AnnotationFolders)
     with_metadata: set[str] = field(default_factory=set)
-    """Folders with a metadata file of Hugging Face: their numbered images are no frames."""
+    """Folders with a Hugging Face metadata file, whose numbered images are not taken for video frames."""
     tables: list[Source] | None = field(default_factory=list)
-    """Files that may be lists, as long as nothing else was found."""
+    """Files that may be lists of inputs; None once any other input was found."""
     broken: list[Source] = field(default_factory=list)
     """Parquet files that cannot be opened; as archives, they go to quarantine."""
     tables_have_bytes: dict[str, list[bool]] = field(default_factory=dict)
-    """Of the Parquet files that were opened, by folder."""
+    """Whether each opened Parquet file embeds images or videos, by folder."""
     guessed: list[str] = field(default_factory=list)
-    """Folders of pictures that are videos though nobody has said so."""
+    """The folders of images that were detected as videos automatically."""
     unlike: str = ""
-    """The first folder that is no video though `frames` is True."""
+    """The first folder that is read as still images despite `frames=True`, because its names and sizes differ."""
     side_files: int = 0
     photographs: int = 0
-    """Number of those that do not count."""
+    """The number of still images that were skipped because only videos are wanted."""
     unread: Counter[str] = field(default_factory=Counter)
     """Numbers of files that are neither images nor videos, by suffix."""
 
     def sources(self, spec: str) -> Iterator[Source]:
-        """All of them, sorted."""
+        """Yields all inputs that `spec` names. Those found in folders come sorted."""
         searched = searched_by(spec)
         if searched is not None:
             folder, pattern = searched
@@ -160,10 +160,8 @@ class Search:
             yield from self._of_lists(lists if self.archives else (), folder, is_one=False)
             yield from self.broken
         elif _is_range_on_web(spec):
-            listed, root = (
-                ListedSources(usual="image" if self.images else "video", archives=self.archives),
-                input_root(spec),
-            )
+            listed = ListedSources(usual="image" if self.images else "video", archives=self.archives)
+            root = input_root(spec)
             yield from listed.of(((url, {}) for url in expand_braces(spec)), root, root)
         elif not storage.exists(spec):
             raise GwmError(f"There is no file or folder {spec}.")
@@ -178,12 +176,10 @@ class Search:
                 yield from self._one(file, name, kind)
 
     def _matching(self, folder: str, pattern: str) -> Iterator[File]:
-        """The files that a pattern names, less annotations; says which of those that braces spell out are missing."""
+        """Yields the files that match a pattern, except annotations. Warns if files named by braces are missing."""
         named = expand_braces(pattern) if BRACES.search(pattern) else []
-        missing, start = (
-            dict.fromkeys(each for each in named if not WILDCARD.search(each)),
-            len(folder.rstrip("/")),
-        )
+        missing = dict.fromkeys(each for each in named if not WILDCARD.search(each))
+        start = len(folder.rstrip("/"))
         skips = not (self.limits.read_annotations or ANNOTATIONS.search(f"/{pattern}/"))
         for file in storage.list_details(folder, begins_with=literal_start(pattern)):
             if is_matched(file.url, folder, pattern) and not (
@@ -200,10 +196,9 @@ class Search:
             )
 
     def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
-        """The sources that lists name. Of several lists, one that cannot be read is a source, which then fails."""
-        usual: Kind = "image" if self.images else "video"
+        """Yields the sources in list files. Of several lists, an unreadable one becomes a source that fails later."""
         listed = ListedSources(
-            usual=usual,
+            usual="image" if self.images else "video",
             keep_columns=self.keep_columns,
             archives=self.archives,
             clip_column=self.limits.clip_column,
@@ -229,7 +224,7 @@ class Search:
                 yield table
 
     def _one(self, file: File, name: str, kind: Kind | None) -> Iterator[Source]:
-        """The source of one file, if it counts."""
+        """Yields a file's source if it is an input, and otherwise counts it as skipped."""
         url = file.url
         source = Source(
             url=url, name=name, kind=kind or "archive", size_bytes=file.size_bytes, version=file.version
@@ -260,7 +255,7 @@ class Search:
         return any(opened)
 
     def _group(self, files: Iterable[File], root: str, *, takes_all: bool) -> Iterator[Source]:
-        """Sources of a sorted stream of files; waits for at most the open folders' numbered images."""
+        """Turns a sorted stream of files into sources, buffering only the numbered images of unfinished folders."""
         open_folders: list[_Folder] = []
         start = len(root.rstrip("/")) + 1  # of names in URLs
         own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
@@ -283,7 +278,7 @@ class Search:
             yield from self._close(open_folders.pop(), root)
 
     def _without_side_files(self, files: Iterable[File], start: int | None) -> Iterator[File]:
-        """The files whose paths, in URLs from `start` on, say that they are the user's own; all without one."""
+        """Drops files whose URL matches SIDE_FILES from index `start` on. Keeps all if `start` is None."""
         for file in files:
             if start is None or not SIDE_FILES.search(file.url, start):
                 yield file
@@ -291,7 +286,7 @@ class Search:
                 self.side_files += 1
 
     def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
-        """A folder's frames as one source, and its other images one by one."""
+        """Yields a folder's frames as one source, and each of its other images as its own."""
         start, images = len(root.rstrip("/")) + 1, {file.url: file for file in folder.images}
         frames = frames_among(images) if folder.is_sequence else []
         if frames and self._is_video(folder.url, frames):
@@ -304,7 +299,7 @@ class Search:
         folder.images.clear()
 
     def _is_video(self, folder: str, urls: list[str]) -> bool:
-        """Whether a folder's pictures are frames: somebody has said it, an earlier run found it, or they look so."""
+        """Whether a folder's images are video frames: by the `frames` option, an earlier run, or their appearance."""
         if self.frames is True and not are_one_sequence(urls):
             if not urls[1:]:
                 return False
@@ -318,7 +313,7 @@ class Search:
         return bool(told)
 
     def left_out_in_words(self) -> str:
-        """What is there and no input, and why; nothing where all files are inputs."""
+        """Returns a phrase that says how many files were skipped and why; empty if none were."""
         formats = ", ".join(
             f"{count:,} {name or 'unnamed'}" for name, count in self.unread.most_common(FORMATS_NAMED)
         )
@@ -332,11 +327,10 @@ class Search:
 
 
 def _are_frames(urls: list[str]) -> bool:
-    """Whether numbered images are one video, and not photographs.
+    """Whether numbered images are the frames of one video, rather than still images. Reads a few of them.
 
-    The numbers of frames have an (almost) constant step, their files have one size and name no camera, and neighbours
-    look alike; a few files are read. Photographs of one afternoon name the camera, and those of data sets, which are
-    numbered and often have one size, show something else each.
+    Frames are (almost) evenly numbered, have one size, name no camera in their EXIF data, and resemble their
+    neighbours. A camera's series names the camera, and a dataset's images, often numbered and of one size, are unalike.
     """
     if suffix_of(urls[0]) not in FRAME_SUFFIXES or not are_counted(urls):
         return False
@@ -350,7 +344,7 @@ def _are_frames(urls: list[str]) -> bool:
 
 
 def _sizes_and_cameras(urls: list[str]) -> set[tuple[tuple[int, int], bool]]:
-    """The sizes of a few of the pictures, each with whether it names a camera."""
+    """Returns the distinct (size, whether EXIF names a camera) pairs of a few of the images."""
     seen = set()
     for url in urls[:: max(1, len(urls) // FRAMES_READ)]:
         with suppress(UnitError):  # a file that is no image is reported by a stage

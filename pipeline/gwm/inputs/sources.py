@@ -38,7 +38,7 @@ class Spread(Generic[T]):
         self._kept: list[T] = []
 
     def add(self, item: T) -> None:
-        """Keeps the item, or not; whenever twice as many as needed are kept, every second one is dropped."""
+        """Offers an item to the sample. Whenever twice as many as needed are kept, every second one is dropped."""
         if self._seen % self._step == 0:
             self._kept.append(item)
             if len(self._kept) == 2 * self._at_most:
@@ -46,7 +46,7 @@ class Spread(Generic[T]):
         self._seen += 1
 
     def chosen(self) -> list[T]:
-        """The items, in the order in which they were added."""
+        """Returns up to `at_most` evenly spread items, in the order in which they were added."""
         return [self._kept[place] for place in anchor_positions(len(self._kept), self._at_most)]
 
 
@@ -59,18 +59,17 @@ def find_videos(
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
 ) -> Iterator[Source]:
-    """The videos of `videos=`: video files, and folders that hold the frames of one (one source of kind `frames` each).
+    """Yields the videos that `videos=` names: video files, and folders of frames (sources of kind `frames`).
 
-    A folder is a video if the names of its pictures differ only by numbers of which one increases steadily, and if they
-    have one size and name no camera (`_are_frames`); otherwise they are photographs. With `frames=True`, every folder
-    of pictures is a video (`frames_among`), unless both their names and their sizes are unlike; with False, none is.
+    A folder is a video if its images' names differ only in numbers, one of which rises steadily, and the images have
+    one size and name no camera (`search._are_frames`). With `frames=True`, every folder of images is a video unless
+    both their names and sizes differ; with False, none is.
 
-    With `archives`, each tar, zip and Parquet file with bytes is a source too, and is not opened. The lists of a folder
-    count only where it has nothing else: beside images or archives, they describe these.
-    `limits` is the config's `decode`, which says how lists are read; without it, `trust_lists` does.
+    With `archives`, each tar, zip and Parquet file with embedded files is a source too, and is not opened. List files
+    in a folder count only if it has no other inputs, since they otherwise describe those. `limits` is the config's
+    `decode` section, which says how lists are read; without it, `trust_lists` does.
 
-    Names are relative to `root`, if it is given, and not to the input's own folder. Raises GwmError where nothing is
-    there, or nothing of it is a video.
+    Names are relative to `root` if given, else to the input's folder. Raises GwmError if no video is found.
     """
     limits = limits or DecodeLimits(trust_lists=trust_lists)
     return _find(spec, root, Search(images=False, frames=frames, archives=archives, limits=limits))
@@ -86,10 +85,7 @@ def find_images(
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
 ) -> Iterator[Source]:
-    """The images and videos of `images=`; names, errors and what is a video are as in `find_videos`.
-
-    Photographs, and the images of a list, are one source each.
-    """
+    """Yields the still images and videos that `images=` names, one source each. Otherwise like `find_videos`."""
     limits = limits or DecodeLimits(trust_lists=trust_lists)
     return _find(
         spec,
@@ -139,7 +135,7 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
 
 
 def _named_from(root: str, source: Source) -> Source:
-    """The source with its name counted from another folder; a list's entry in another storage keeps its own."""
+    """Returns the source with its name relative to `root`. A list's entry in another storage keeps its name."""
     url = split_mark(source.url)[1]
     is_apart = is_web(url) or url.rpartition("://")[0] != root.rpartition("://")[0]
     if source.size_bytes is None and is_apart:
@@ -156,7 +152,7 @@ def unpacked(
     *,
     frames: bool | None = False,
 ) -> Iterator[Source]:
-    """The sources with at least the first members of each archive in its place; a stage reports one that is broken."""
+    """Replaces each archive by its members, at least the first `at_most`. A stage reports the broken ones later."""
     for source in sources:
         if source.kind != "archive":
             yield source

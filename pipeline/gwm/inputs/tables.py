@@ -1,4 +1,4 @@
-"""Lists of files, read row by row, and columns of Parquet files, which others than gwm may have written."""
+"""Reads list files row by row, and columns of Parquet files. Both may come from untrusted sources."""
 
 import codecs
 import csv
@@ -26,12 +26,12 @@ LIST_COLUMNS = (
     *("url", "path", "file", "video", "image"),
     *("filename", "file_name", "filepath", "file_path", "image_path", "video_path"),
 )
-"""Columns that name files, in any letter case; the first of these that a table has."""
+"""The names of columns that hold file paths, in order of preference. Case is ignored."""
 LIKE_A_HEADER = re.compile(r"[\w ]*(url|uri|link|path|file|name|image|photo|video)s?", re.IGNORECASE)
 ROWS_ABOVE = 5
-"""A table may have a title, and its column names in one of the rows below it."""
+"""The number of leading rows that are searched for the header, since a table may start with a title."""
 ROWS_COMPARED = 1000
-"""The first rows, by which a list's form is known. A fault in them refuses the list; a later one costs its row."""
+"""The number of leading rows that determine a list's format. An error there rejects the list; later, only its row."""
 LONGEST_LINE = 2**26
 ENCODINGS = {
     codecs.BOM_UTF8: "utf-8-sig",
@@ -39,25 +39,24 @@ ENCODINGS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-"""By the byte-order mark with which a text begins; PowerShell and Excel write UTF-16."""
+"""Text encodings by byte-order mark. PowerShell and Excel write UTF-16."""
 NO_TEXT = re.compile("[\0\ud800-\udfff]")
-"""UTF-16 without a mark, and bytes that are not UTF-8."""
+"""Matches the signs of a wrong encoding: NULs from UTF-16 without a byte-order mark, and invalid UTF-8 bytes."""
 
 Row = tuple[object, Mapping[str, object]]
 """The entry that names a file, and the row's columns."""
 
 
 class BadListError(GwmError):
-    """A list or a Parquet file is damaged, or is none; its storage is well."""
+    """A list or Parquet file is damaged or of the wrong format, as opposed to a storage failure."""
 
 
 def read_rows(
     url: str, limits: DecodeLimits, columns: Sequence[str] = ()
 ) -> Iterator[tuple[str, Mapping[str, object]]]:
-    """The lines of a text file, or a table's column of file names, each with at least these columns of its row.
+    """Yields each file path of a text file or table, with at least these `columns` of its row.
 
-    That column is one of LIST_COLUMNS, or the first with names of files, or the first. GwmError says why a file is no
-    list.
+    Paths come from one of LIST_COLUMNS, else the first column with file names, else the first. May raise BadListError.
     """
     rows = (
         _parquet_rows(url, limits, columns)
@@ -95,7 +94,7 @@ def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
 
 
 def _lines(url: str, file: BinaryIO) -> Iterator[str]:
-    """The lines of a text, with their ends, whatever these are."""
+    """Yields the decoded lines of a text file, with any line ending normalised to a newline."""
     data = file.read(2**20)
     encoding = next((name for mark, name in ENCODINGS.items() if data.startswith(mark)), "utf-8")
     errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
@@ -114,7 +113,7 @@ def _lines(url: str, file: BinaryIO) -> Iterator[str]:
 
 
 def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
-    """A line that is no object is an entry itself, which then fails alone."""
+    """Yields the rows of a JSONL list. A line that is not an object becomes an entry itself, and fails alone."""
 
     def parsed(line: str) -> Any:
         with suppress(ValueError, RecursionError):
@@ -130,7 +129,7 @@ def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) 
 
 
 def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
-    """The rows of a table; the lines themselves, where nothing says that they are one."""
+    """Yields the rows of a CSV or TSV table, or the plain lines of a .txt file that has no header."""
     suffix = suffix_of(url)
     declared = re.fullmatch(r'"?sep=(.)"?\n', first[0], re.IGNORECASE) if first else None  # Excel's own line
     first = first[1:] if declared else first
@@ -145,9 +144,7 @@ def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str |
     sample = [*csv.reader(first, delimiter=mark, quoting=quoting)]
     names = sample[num_above - 1] if header else []
     column = _file_column(names, sample[num_above:])
-    if header is None and _is_header(sample, column):
-        names, num_above = sample[0], 1
-    if wanted and not names and sample:
+    if (header is None and _is_header(sample, column)) or (wanted and not names and sample):
         names, num_above = sample[0], 1
     if names:
         column = _said_column(names, sample[num_above:], wanted)
@@ -165,7 +162,7 @@ def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str |
 
 
 def _header(lines: Sequence[str], mark: str | None, *, is_table: bool) -> tuple[str, int] | None:
-    """The delimiter, and the number of rows down to that with one of LIST_COLUMNS; None if there is no such row."""
+    """Returns the delimiter and the 1-based number of the header row, which has one of LIST_COLUMNS; else None."""
     for delimiter in mark or ",;\t":
         for number, row in enumerate(csv.reader(lines[:ROWS_ABOVE], delimiter=delimiter)):
             names = [*map(_plain, row)]
@@ -183,7 +180,7 @@ def _usual_mark(lines: Sequence[str]) -> str:
 
 
 def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
-    """Whether the first row has names of columns, though none of LIST_COLUMNS: `id,image_url`."""
+    """Whether the first row is a header that has none of LIST_COLUMNS, such as `id,image_url`."""
     if len(rows) < 2 or len(rows[0]) <= column or not re.fullmatch(r"[\w ]+", rows[0][column]):
         return False
     has_files = any(_names_a_file(row[column]) for row in rows[1:] if len(row) > column)
@@ -191,7 +188,7 @@ def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
 
 
 def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted: str | None) -> int:
-    """The column that decode.url_column names, or else `_file_column`; says so if another one names files too."""
+    """Returns the index of decode.url_column, or else detects the file column and warns if there is a second one."""
     if wanted is not None:
         if _plain(wanted) not in (plain := [*map(_plain, names)]):
             raise BadListError(
@@ -211,7 +208,6 @@ def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted:
 
 
 def _file_column(names: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
-    """The number of the column that names files."""
     plain = [*map(_plain, names)]
     if named := _first_named(plain):
         return plain.index(named)
@@ -228,17 +224,15 @@ def _names_a_file(value: object) -> bool:
 
 
 def _first_named(names: Sequence[str]) -> str | None:
-    """The first of LIST_COLUMNS among the names of columns."""
     return next((name for name in LIST_COLUMNS if name in names), None)
 
 
 def _plain(name: str) -> str:
-    """A column's name as in LIST_COLUMNS."""
     return name.strip().lower().replace(" ", "_")
 
 
 def has_bytes(url: str, limits: DecodeLimits) -> bool:
-    """Whether a Parquet file has images or videos themselves, and is no list; GwmError if it cannot be read."""
+    """Whether a Parquet file embeds images or videos, rather than listing them. Raises GwmError if unreadable."""
     with _errors_of(url):
         return sandboxed(limits, _bytes_column, url) is not None
 
@@ -290,10 +284,7 @@ def _rows_of_parquet(url: str, first: int, columns: Sequence[str]) -> list[dict[
 def read_columns(
     url: str, names: Sequence[str], limits: DecodeLimits, *, optional: Collection[str] = ()
 ) -> dict[str, list[Any]]:
-    """The columns as lists, read within the limits; GwmError if the file or one of them cannot be read.
-
-    An `optional` column that the file lacks has None in all rows.
-    """
+    """Reads Parquet columns as lists in the sandbox, or raises GwmError. Missing `optional` ones are all None."""
     with _errors_of(url):
         return sandboxed(limits, _columns, url, names, optional)
 

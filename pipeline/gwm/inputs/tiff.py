@@ -1,8 +1,8 @@
-"""TIFF stacks: the pages of one file as the frames of a video, each read by itself.
+"""Reads multi-page TIFFs as videos, one page at a time.
 
-Pillow and OpenCV want a whole file in memory to decode one compressed page, and a stack may have many gigabytes. So a
-page is copied into a small TIFF of its own, which is decoded like any photograph. tifffile reads single pages, but
-needs the large imagecodecs for LZW and JPEG, and would be a second decoder whose pixels must equal a photograph's.
+Pillow and OpenCV need the whole file in memory to decode one compressed page, and a stack may have many gigabytes. So a
+page is copied into a small TIFF, which is decoded like any image. tifffile reads single pages, but needs the large
+imagecodecs package for LZW and JPEG, and would be a second decoder whose pixels must match those of still images.
 """
 
 import re
@@ -15,19 +15,19 @@ from typing import BinaryIO, NamedTuple
 from gwm.common.errors import UnitError
 
 TIFF_MARK = re.compile(rb"II[*+]\0|MM\0[*+]")
-"""TIFF and BigTIFF, in both byte orders."""
+"""The magic bytes of TIFF and BigTIFF, in both byte orders."""
 SUBFILE_TYPE, WIDTH, HEIGHT, COMPRESSION, DESCRIPTION = 254, 256, 257, 259, 270
 THUMBNAIL_OR_MASK = 0b101
 PIXELS = {273: 279, 324: 325}
-"""The tags with the offsets of strips and of tiles, and those with their lengths."""
+"""Maps the TIFF tags for strip and tile offsets to the tags for their byte counts."""
 COPIED = frozenset(
     (*range(256, 260), 262, 266, 274, 277, 278, 279, 284, 292, 293, 317, 320, 322, 323, 325, 338, 339, 347)
 ) | {*range(529, 533), 34675}
-"""The tags that say how the pixels look."""
+"""The TIFF tags that are needed to decode a page, and are copied with it."""
 NUMBERS = {1: "B", 3: "H", 4: "I", 16: "Q"}
 TYPE_BYTES = {1: 1, 2: 1, 3: 2, 4: 4, 5: 8, 7: 1, 16: 8}
 MOST_TAGS, MOST_TAG_BYTES, MOST_OTHER_PAGES = 4096, 2**23, 64
-"""Limits for a file's claims, which are read outside the sandbox too; other pages lie between two frames."""
+"""Limits on a page's tags, a tag's size and the non-frame pages in a row. TIFFs are parsed outside the sandbox too."""
 
 
 class Tag(NamedTuple):
@@ -40,7 +40,7 @@ class Tag(NamedTuple):
 
 
 class Tiff:
-    """An open TIFF file; UnitError where it is damaged."""
+    """Parses the pages of an open TIFF file. Its methods raise UnitError if the file is damaged."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file, self._size_bytes = file, file.seek(0, 2)
@@ -51,10 +51,10 @@ class Tiff:
         self._field_bytes = 8 if is_big else 4
         self._first = self._number(self._field_bytes, self._offset)
         self.num_unlike = 0
-        """Pages that `frames` has passed over for their size alone."""
+        """The number of pages that `frames` skipped only because their size differs from the first page's."""
 
     def readable_frames(self, at_most: int | None = None) -> tuple[list[int], bool]:
-        """The `frames` before any damage, and whether there is none."""
+        """Returns the directory offsets of the frames before any damage, and whether no damage was found."""
         found: list[int] = []
         with suppress(UnitError):
             for directory in islice(self.frames(), at_most):
@@ -63,9 +63,9 @@ class Tiff:
         return found, False
 
     def frames(self) -> Iterator[int]:
-        """The directory of each page of the first one's size; thumbnails, masks and a pyramid's levels are none.
+        """Yields the directory offset of each page of the first page's size, skipping thumbnails and masks.
 
-        ImageJ describes only the first page of a large stack: the pixels of the others follow it.
+        Pyramid levels are skipped too. In a large ImageJ stack, all frames share the first page's directory.
         """
         offset, seen, num_others = self._first, set[int](), 0
         size: tuple[tuple[int, ...], ...] = ()
@@ -86,7 +86,7 @@ class Tiff:
             offset = following
 
     def alone(self, directory: int, number: int) -> bytes:
-        """A TIFF file with only the frame that has this directory and number."""
+        """Returns a single-page TIFF file for frame `number`, whose directory is at this offset."""
         tags, _ = self._directory(directory)
         code, places = self._pixels(tags, number if directory == self._first else 0)
         content, offsets = bytearray(8), []
@@ -166,7 +166,7 @@ def is_tiff(file: BinaryIO) -> bool:
 
 
 def is_stack(file: BinaryIO) -> bool:
-    """Whether an open file is a TIFF with a second frame."""
+    """Whether an open file is a TIFF with at least two frames."""
     with suppress(UnitError):
         return is_tiff(file) and len(Tiff(file).readable_frames(2)[0]) == 2
     return False

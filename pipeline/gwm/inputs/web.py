@@ -1,7 +1,7 @@
-"""Web addresses of lists: their names without secrets, and their content, fetched many at a time.
+"""Fetches the web URLs in lists concurrently, and derives names without secrets from them.
 
-A list names many servers, of which some are dead. So each address gets seconds, where storage gets minutes
-(`io/retries.py`), and whatever goes wrong is the fault of that address alone.
+A list names many servers, some of them dead. So each URL times out in seconds, whereas storage is retried for minutes
+(`io/retries.py`), and an error fails only that URL.
 """
 
 import asyncio
@@ -27,33 +27,33 @@ from gwm.io.retries import is_transient
 from gwm.io.storage_errors import server_status
 
 Fetched = bytes | UnitError
-"""The content of an address, or why there is none."""
+"""The content of a URL, or the error that says why it could not be fetched."""
 
 AT_ONCE, AT_ONCE_OF_A_HOST = 64, 16
 AHEAD_BYTES = 2**27
-"""What downloads may hold together, unpacked, before their turn has come."""
+"""The total decompressed size that prefetched downloads may hold before they are needed."""
 NO_AI = frozenset(("noai", "noimageai", "noindex", "noimageindex", "none"))
-"""Those of img2dataset, and `none`, which stands for `noindex, nofollow`."""
+"""The X-Robots-Tag values that opt an image out: img2dataset's, and `none`, which means `noindex, nofollow`."""
 SKIPPED_FOR_NOAI = "and is skipped: decode.skip_noai=false reads it"
 RETRY_AFTER_S = (0.2, 1.0)
-"""A busy server, or a broken connection, gets another try after each of these."""
+"""The delays before each retry after a busy server or a broken connection."""
 SLOWEST_BYTES_PER_S = 32_000
-"""What arrives at this rate adds to the time limit, so that large images pass a slow line."""
+"""Received bytes extend a download's time limit at this rate, so that large images succeed on slow connections."""
 OWN_ERRNO = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
-"""Faults of this machine."""
+"""The error numbers that mean this machine ran out of resources, rather than that a server failed."""
 
 SIGNING = re.compile(
     r"x-(amz|goog|oss|tos|obs)-[\w-]+|q-(sign|key|header|url)-[\w-]+|q-ak|q-signature|signature|sig|hmac|expires|exp"
     r"|(aws|oss)accesskeyid|googleaccessid|key-pair-id|keyname|policy|hdnts",
     re.IGNORECASE,
 )
-"""Parameters of signatures, which differ when the same file is signed anew."""
+"""Matches the query parameters of URL signatures, which change when the same file is signed again."""
 AZURE_SIGNING = re.compile(r"s(v|s|rt|p|e|t|pr|ip|i|r|dd|es|koid|ktid|kt|ke|ks|kv)")
-"""The same of a shared access signature; they count as such only beside `sig`."""
+"""Matches the parameters of an Azure shared access signature. They count only if `sig` is present too."""
 TOKENS = re.compile(
     r"_*((access|auth|api|session)[_-]?)?token_*|api[_-]?key|auth(orization)?|jwt", re.IGNORECASE
 )
-"""These too, unless nothing else in the address says which file is meant."""
+"""Matches token parameters, which are dropped like signatures unless nothing else in the URL identifies the file."""
 NAMES_A_FILE = re.compile(r"\w*(id|name|file|path|key|url|image|photo)=", re.IGNORECASE)
 HARMLESS = re.compile(
     r"(?![\w.-]*(?i:sig|token|key|secret|pass|pwd|auth|cred|hash|session|code))[\w.-]{1,24}=(\d{0,12}|[a-z._-]{1,16})"
@@ -62,9 +62,9 @@ HARMLESS = re.compile(
 
 
 def public_url(url: str) -> str:
-    """A URL as outputs show it: equal when it is signed anew, different for another file, and without secrets.
+    """Returns a URL as outputs store it: without secrets, stable when re-signed, and distinct for each file.
 
-    Password and signature go. A query that may still hold a secret becomes a digest in the file's name.
+    Passwords and signatures are removed. A query that may still hold a secret becomes a hash in the file name.
     """
     if "://" not in url or ("?" not in url and "@" not in url):
         return url
@@ -88,7 +88,7 @@ def is_signed(url: str) -> bool:
 
 
 def _unsigned(base: str, parameters: list[str]) -> list[str]:
-    """The parameters of a query that say which file is meant."""
+    """Returns the query parameters that identify the file, without signatures and tokens."""
 
     def without(names: re.Pattern[str], of: list[str]) -> list[str]:
         return [each for each in of if not names.fullmatch(each.partition("=")[0])]
@@ -105,7 +105,7 @@ def _unsigned(base: str, parameters: list[str]) -> list[str]:
 def fetch_all(
     urls: Sequence[str], *, timeout_s: float, max_bytes: int | None, skip_noai: bool = False
 ) -> list[Fetched]:
-    """All results of `Downloads`."""
+    """Downloads the URLs concurrently with `Downloads`, and returns the bytes or UnitError of each, in order."""
     downloads, results = Downloads(urls, timeout_s=timeout_s, max_bytes=max_bytes, skip_noai=skip_noai), {}
     for url in dict.fromkeys(urls):
         results[url] = cast("Fetched", downloads.result(url))
@@ -121,14 +121,14 @@ class _Download:
     wanted_bytes: int = 0
     has_room: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event = field(default_factory=asyncio.Event)
-    """Whether all before it are released."""
+    """Set once all earlier downloads have been released."""
 
 
 class Downloads:
-    """Fetches different web addresses in the background; without `max_bytes`, only how each begins.
+    """Fetches distinct URLs in the background. If `max_bytes` is None, it fetches only their first bytes.
 
-    Their user takes and releases them in their order. The first that is not released may have `max_bytes`. All others
-    share AHEAD_BYTES, and pause when these are used up.
+    The caller takes and releases the results in order. The first unreleased download may hold `max_bytes`. All others
+    share AHEAD_BYTES, and pause when that is used up.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class Downloads:
     ) -> None:
         self._timeout_s, self._max_bytes, self._skips_noai = timeout_s, max_bytes, skip_noai
         self._open = {url: _Download(url) for url in urls}
-        """Those that are not released."""
+        """The downloads that have not been released, by URL."""
         self._results = {url: each.result for url, each in self._open.items()}
         self._paused: dict[str, _Download] = {}
         self._held_bytes = 0
@@ -153,22 +153,22 @@ class Downloads:
         Thread(target=self._run, name="gwm-web", daemon=True).start()
 
     def begins_with(self, urls: Sequence[str]) -> bool:
-        """Whether these are the next ones that are not released."""
+        """Whether these URLs are the next unreleased downloads, in order."""
         return [*islice(self._results, len(urls))] == [*urls]
 
     def result(self, url: str) -> Fetched | None:
-        """Waits for an address; None if it is none of these. Only a fault of this machine is raised, as a GwmError."""
+        """Waits for a URL's result; None if it is not one of these downloads. Raises GwmError only for local faults."""
         coming = self._results.get(url)
         return None if coming is None else coming.result()
 
     def release(self, url: str) -> None:
-        """Forgets the content of an address, which makes room for others."""
+        """Frees a URL's content, which makes room for other downloads."""
         if self._results.pop(url, None):
             with suppress(RuntimeError):  # all have arrived
                 self._loop.call_soon_threadsafe(self._make_room, url)
 
     def close(self) -> None:
-        """Gives up those that are not released."""
+        """Cancels the downloads that have not been released."""
         if self._results:
             self._results = {}
             with suppress(RuntimeError):
@@ -202,7 +202,7 @@ class Downloads:
         return True
 
     async def _hold(self, download: _Download, num_bytes: int) -> None:
-        """Waits until a download may have so many bytes."""
+        """Waits until the memory budget lets a download hold `num_bytes`."""
         from gwm.io.web_client import without_deadline
 
         download.wanted_bytes = num_bytes
@@ -285,7 +285,7 @@ class Downloads:
 
 @asynccontextmanager
 async def _slot(slots: asyncio.Semaphore, *, unless: asyncio.Event) -> AsyncIterator[None]:
-    """Waits for a slot, or for the event: paused downloads may have all slots, and wait for the one that has none."""
+    """Waits for a slot or for `unless`, which avoids a deadlock when paused downloads hold all slots."""
     taking, excused = asyncio.ensure_future(slots.acquire()), asyncio.ensure_future(unless.wait())
     await asyncio.wait((taking, excused), return_when=asyncio.FIRST_COMPLETED)
     excused.cancel()
@@ -298,7 +298,7 @@ async def _slot(slots: asyncio.Semaphore, *, unless: asyncio.Event) -> AsyncIter
 
 
 def opts_out(tags: Iterable[str]) -> str | None:
-    """The word of X-Robots-Tag headers that keeps an image from gwm; those for another robot do not count."""
+    """Returns the X-Robots-Tag value that opts an image out, or None. Rules for other robots are ignored."""
     for tag in tags:
         robot = "gwm"
         for rule in tag.lower().split(","):
@@ -312,12 +312,12 @@ def opts_out(tags: Iterable[str]) -> str | None:
 
 
 def too_large(name: str, max_bytes: int) -> str:
-    """Why an image is not read."""
+    """Returns the error message for an image file that exceeds the size limit."""
     return f"{name} has more than {max_bytes:,} bytes, which is an eighth of decode.max_bytes"
 
 
 def _reason(url: str, error: Exception, timeout_s: float) -> str:
-    """Why an address gave no content; the libraries' own words may hold its query."""
+    """Returns an error message for a failed download. The libraries' own messages could leak the URL's query."""
     status = server_status(error)
     if isinstance(error, UnitError):
         return str(error)

@@ -1,1 +1,1 @@
-"""Reads videos, images and lists of them in a sandbox, and writes pictures and videos for people."""
+"""Decodes images and videos, and draws masks and flow for display."""

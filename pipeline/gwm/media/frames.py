@@ -1,4 +1,4 @@
-"""Frames of one video, wherever they lie: in image files, in a video file, or in the shards of a flow dataset."""
+"""Reads the frames of one video from image files, a video file or the shards of a flow dataset."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -25,27 +25,27 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrameList:
-    """Frames in ascending order, and all that it takes to read them."""
+    """References to frames of one video, in ascending order, with everything that is needed to read them."""
 
     kind: Literal["files", "video", "flow"]
     urls: tuple[str, ...]
-    """One for each frame: image files, or the flow shards that hold them. Of a video file only its own."""
+    """The image file or flow shard of each frame, or the single URL of a video file."""
     numbers: tuple[int, ...] = ()
-    """Of flow shards: each frame's row. Of a video file whose index is not known: each frame's number, from 0."""
+    """Each frame's row in its flow shard, or its 0-based index in a video file that has not been probed yet."""
     pts: tuple[int, ...] = ()
-    """Of a video file: presentation time stamps."""
+    """For a video file, each frame's presentation timestamp."""
     seek_pts: tuple[int, ...] = ()
-    """Of a video file: the keyframe before each frame; FROM_START where there is none."""
+    """For a video file, the timestamp of the keyframe before each frame; FROM_START if there is none."""
     seek_dts: tuple[int, ...] = ()
-    """Of a video file that is not `timed`: the decoding time of that keyframe, by which the container finds it."""
+    """For a video file that is not `timed`, the decoding timestamp by which to seek to each frame's keyframe."""
     seek_bytes: tuple[int, ...] = ()
-    """Of such a file: where that keyframe lies."""
+    """For a video file that is not `timed`, the byte offset of each frame's keyframe."""
     checksums: tuple[int, ...] = ()
-    """Of such a file: by which each frame is known."""
+    """For a video file that is not `timed`, each frame's checksum, which verifies it after a seek."""
     timed: bool = False
-    """Of a video file: whether `pts` are the container's time stamps."""
+    """For a video file, whether `pts` are the container's timestamps rather than frame indices."""
     version: str = ""
-    """Of a video file: that of its index."""
+    """The video file's version when it was indexed, to detect that it was replaced."""
 
     def __len__(self) -> int:
         return len(self.pts or self.numbers if self.kind == "video" else self.urls)
@@ -78,7 +78,7 @@ class FrameList:
         keep_open: bool = False,
         channels: int = 3,
     ) -> Frames:
-        """The frames, resized. UnitError if one cannot be read; with `skip_broken` it is left out instead.
+        """Decodes and resizes the frames. An unreadable one raises UnitError, or is omitted with `skip_broken`.
 
         `keep_open` and `channels` are as in `decode_frames`.
         """
@@ -109,7 +109,7 @@ class FrameList:
         keep_open: bool = False,
         channels: int = 3,
     ) -> list[Frames]:
-        """The frames of a video file at each of these heights and widths; otherwise as `read`."""
+        """Decodes the frames of a video file once, and returns them at each of these sizes. Otherwise like `read`."""
         source = Source(url=self.urls[0], name=self.urls[0], kind="video")
         frames = probed_frames(source, limits).pick(self.numbers) if self.numbers else self
         return sandboxed(
@@ -131,7 +131,7 @@ class FrameList:
         )
 
     def notes(self, name: str, limits: DecodeLimits) -> list[str]:
-        """What the user should know of the frames of this video that were just read; mostly nothing."""
+        """Returns a warning if the frames just decoded from this video changed size, else an empty list."""
         if self.kind == "video" and sandboxed(limits, changes_size, self.urls[0]):
             return [
                 f"gwm: {printable(name)} changes its size, so all its frames are scaled to the size of the first."
@@ -140,7 +140,7 @@ class FrameList:
 
 
 def all_frames(source: Source, index: VideoIndex) -> FrameList:
-    """All frames of a video or of a folder of frames, by its index."""
+    """Returns a `FrameList` of all frames of a video file or frame folder, given its index."""
     if source.kind == "frames":
         return FrameList(kind="files", urls=tuple(frame_urls(source)))
     before = (np.searchsorted(index.keyframe_pts, index.pts, side="right") - 1).tolist()
@@ -164,12 +164,12 @@ def all_frames(source: Source, index: VideoIndex) -> FrameList:
 
 @lru_cache(maxsize=4)
 def probed_frames(source: Source, limits: DecodeLimits) -> FrameList:
-    """`all_frames` of a source without an index; UnitError if it cannot be read."""
+    """Indexes a video in the sandbox, and returns all its frames (cached). Raises UnitError if it is unreadable."""
     return all_frames(source, sandboxed(limits, probe, source))
 
 
 def _stored_frames(urls: Sequence[str], rows: Sequence[int], *, height_px: int, width_px: int) -> Frames:
-    """Frames of flow shards; a shard's file is opened once for each run of its frames."""
+    """Reads and resizes frames from flow shards. Consecutive frames of one shard share one read of the file."""
     frames = np.empty((len(urls), 3, height_px, width_px), np.uint8)
     opened, column = "", None
     for number, (url, row) in enumerate(zip(urls, rows, strict=True)):

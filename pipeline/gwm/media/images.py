@@ -1,6 +1,6 @@
-"""Image files as uint8 RGB [H, W, 3], turned upright as they ask for.
+"""Decodes image files to uint8 RGB [H, W, 3], rotated upright according to their EXIF data.
 
-Grey, CMYK, 16 bits and palettes become sRGB, before a plain background; of an animation the first picture remains.
+Grey, CMYK, 16-bit and palette images become sRGB on a plain background. An animation gives its first frame.
 """
 
 import io
@@ -46,7 +46,7 @@ Mask = npt.NDArray[np.bool_]
 
 REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.IMREAD_REDUCED_COLOR_8}
 HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
-"""The tag of EXIF's GPS data in both byte orders, and XMP's."""
+"""Matches the GPS tag of EXIF, in both byte orders, and of XMP."""
 
 
 def read_image(url: str) -> Image:
@@ -55,17 +55,17 @@ def read_image(url: str) -> Image:
 
 
 def decode_photograph(name: str, encoded: bytes, *, is_single: bool = False) -> Image:
-    """Decodes a file's bytes; an image that `is_single` shares its value range with no others."""
+    """Decodes an image file's bytes to RGB. With `is_single`, its value range is not shared with other images."""
     return swapped(decode_within_limits(name, encoded, IN_COLOUR, is_single=is_single))
 
 
 def read_original(url: str) -> Original:
-    """The image with all that its file says about it; UnitError if it cannot be read."""
+    """Reads an image as stored, with its alpha channel and metadata. Raises UnitError if it cannot be read."""
     return _original(url, image_bytes(url))
 
 
 def open_single(image: str | bytes) -> tuple[Original, Image, bytes]:
-    """A file or its bytes by itself: as it is stored, as it is shown, and downscaled as `decode_downscaled` does it."""
+    """Decodes one standalone URL or bytes. Returns the image as stored, as displayed, and as a downscaled JPEG."""
     name, encoded = ("the image", image) if isinstance(image, bytes) else (image, image_bytes(image))
     original, small = _original(name, encoded, is_single=True), _downscaled_large_jpeg(name, encoded)
     pixels = original.shown()
@@ -85,7 +85,7 @@ def read_downscaled(url: str) -> tuple[bytes, tuple[int, int]]:
 def downscale_fetched(
     image: tuple[str, bytes | UnitError | None], skip_noai: bool = False
 ) -> tuple[bytes, tuple[int, int]]:
-    """`read_downscaled` of a URL, with what fetching it has given, or None if it is yet to be read."""
+    """Like `read_downscaled`, for a (URL, prefetched bytes or error) pair. With None, the URL is read here."""
     url, content = image
     if isinstance(content, UnitError):
         raise content
@@ -137,9 +137,9 @@ def _resized(image: Image, height_px: int, width_px: int) -> tuple[Image, tuple[
 
 
 def read_jpeg(url: str) -> tuple[bytes, tuple[int, int]]:
-    """The image as an upright JPEG, and its height and width; UnitError if it cannot be read.
+    """Returns an image as an upright JPEG, and its height and width. Raises UnitError if it cannot be read.
 
-    An upright JPEG keeps its own bytes, but for its location; any other is encoded anew (quality 95, full chroma).
+    An upright JPEG keeps its bytes, minus GPS data. Any other image is re-encoded (quality 95, full chroma).
     """
     encoded = image_bytes(url)
     image = decode_within_limits(url, encoded, IN_COLOUR)
@@ -151,7 +151,7 @@ def read_jpeg(url: str) -> tuple[bytes, tuple[int, int]]:
 
 
 def _without_location(jpeg: bytes) -> bytes:
-    """A JPEG without those of its EXIF and XMP segments that say where it was taken."""
+    """Returns a JPEG without the EXIF and XMP segments that contain GPS data."""
     parts, start = [jpeg[:2]], 2
     while jpeg[start : start + 1] == b"\xff" and 0xE0 <= jpeg[start + 1] <= 0xFE:
         segment = jpeg[start : start + 2 + int.from_bytes(jpeg[start + 2 : start + 4])]
@@ -163,10 +163,7 @@ def _without_location(jpeg: bytes) -> bytes:
 def decode_images(
     urls: Sequence[str], *, height_px: int, width_px: int, skip_broken: bool = False, channels: int = 3
 ) -> npt.NDArray[np.uint8]:
-    """The images, resized: [T, channels, height_px, width_px]; with `skip_broken` without those that cannot be read.
-
-    A fourth channel is their opacity.
-    """
+    """Reads and resizes images to [T, channels, H, W], RGB or RGBA. `skip_broken` omits the unreadable ones."""
     frames = np.full((len(urls), channels, height_px, width_px), 255, dtype=np.uint8)
     num_read = 0
     for url in urls:

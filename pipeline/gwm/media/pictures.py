@@ -1,4 +1,4 @@
-"""Draws and encodes pictures for people: numpy uint8 RGB [H, W, 3]."""
+"""Draws masks, regions and flow for display, and encodes the images (uint8 RGB [H, W, 3])."""
 
 import struct
 import zlib
@@ -25,10 +25,10 @@ REGION_COLOURS = np.array(
     np.uint8,
 )
 picture_size = downscaled_size
-"""Height and width of the picture by which a page shows an image; by default no side is longer than 854 px."""
+"""Returns the height and width at which a page shows an image, by default at most 854 px per side."""
 OBJECT_COLOUR = np.array([255, 64, 96], np.uint8)
 TINT = 0.38
-"""Share of an object's colour in its pixels."""
+"""The opacity of the colour that tints an object in an overlay."""
 DARKER_AND_GREYER = np.float32(0.6) * (np.float32(0.5) * np.eye(3, dtype=np.float32) + np.float32(0.5 / 3))
 """Matrix for the background's colours: halfway to grey, then 0.6 of the brightness."""
 PNG_HEADER_BYTES = 33
@@ -72,7 +72,7 @@ def overlay(
 
 
 def covered_shares(mask: Bool[np.ndarray, "H W"], height_px: int, width_px: int) -> Float[np.ndarray, "h w"]:
-    """The share of each pixel of a smaller or larger picture that a mask covers."""
+    """Resizes a binary mask by area averaging, which gives the share of each new pixel that it covers."""
     shown = cv2.resize(mask.astype(np.uint8) * 255, (width_px, height_px), interpolation=cv2.INTER_AREA)
     return np.asarray(shown / np.float32(255), np.float32)
 
@@ -80,7 +80,7 @@ def covered_shares(mask: Bool[np.ndarray, "H W"], height_px: int, width_px: int)
 def overlay_objects(
     image: UInt8[np.ndarray, "H W 3"], numbers: UInt8[np.ndarray, "H W"], *, outline_px: int = 1
 ) -> UInt8[np.ndarray, "H W 3"]:
-    """Like `overlay`, with each object in the colour of its number (`voc_palette`); 0 is background."""
+    """Like `overlay`, but colours each object by its ID in `numbers` (`voc_palette`); 0 is background."""
     colours = cv2.LUT(cv2.merge([numbers] * 3), voc_palette()[None])
     picture = overlay(image, numbers > 0, colour=colours, outline_px=outline_px)
     for number in np.unique(numbers[numbers > 0]):
@@ -91,7 +91,6 @@ def overlay_objects(
 def _outlined(
     picture: UInt8[np.ndarray, "H W 3"], mask: Bool[np.ndarray, "H W"], outline_px: int
 ) -> UInt8[np.ndarray, "H W 3"]:
-    """Draws the mask's outline on the picture, and returns it."""
     contours, _ = cv2.findContours(mask.astype(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_NONE)
     cv2.drawContours(picture, contours, -1, (255, 255, 255), outline_px)
     return picture
@@ -105,7 +104,7 @@ def resize(image: UInt8[np.ndarray, "H W 3"], *, height_px: int) -> UInt8[np.nda
 def side_by_side(
     pictures: Sequence[UInt8[np.ndarray, "H W 3"]], gap_px: int = 4
 ) -> UInt8[np.ndarray, "H W2 3"]:
-    """The pictures in one row at the height of the first, with white gaps between them."""
+    """Joins images in one row at the height of the first, with white gaps between them."""
     height_px = pictures[0].shape[0]
     gap = np.full((height_px, gap_px, 3), 255, np.uint8)
     row = [pictures[0]]
@@ -115,7 +114,7 @@ def side_by_side(
 
 
 def encode_png(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"]) -> bytes:
-    """PNG bytes of an RGB or grey picture."""
+    """Encodes an RGB or greyscale image as PNG."""
     return encode_pixels(".png", image, [cv2.IMWRITE_PNG_COMPRESSION, 6])
 
 
@@ -125,23 +124,23 @@ def encode_mask_png(mask: Bool[np.ndarray, "H W"]) -> bytes:
 
 
 def voc_palette() -> UInt8[np.ndarray, "256 3"]:
-    """Colours of numbers as PASCAL VOC defines them: a number's bits in turn become the highest bits of R, G and B."""
+    """Returns the PASCAL VOC palette, in which an index's bits become, in turn, the high bits of R, G and B."""
     numbers = np.arange(256)[:, None]
     bits = [(numbers >> (3 * place + np.arange(3)) & 1) << (7 - place) for place in range(8)]
     return np.asarray(np.sum(bits, axis=0), np.uint8)
 
 
 def encode_jpeg(image: UInt8[np.ndarray, "H W 3"] | UInt8[np.ndarray, "H W"], quality: int = 88) -> bytes:
-    """JPEG bytes of an RGB or grey picture."""
+    """Encodes an RGB or greyscale image as JPEG."""
     return encode_pixels(".jpg", image, [cv2.IMWRITE_JPEG_QUALITY, quality])
 
 
 def text_chunk(keyword: str, text: str) -> bytes:
-    """Type and data of a PNG's chunk with a text."""
+    """Returns the type and data of a PNG iTXt chunk, for `with_chunks`."""
     return b"iTXt" + keyword.encode() + bytes(5) + text.encode(errors="replace")
 
 
 def with_chunks(png: bytes, chunks: list[bytes]) -> bytes:
-    """The PNG with more chunks behind its header, each given as its type and data."""
+    """Returns the PNG with extra chunks inserted after its header. Each is given as its type and data."""
     whole = (struct.pack(">I", len(each) - 4) + each + struct.pack(">I", zlib.crc32(each)) for each in chunks)
     return b"".join([png[:PNG_HEADER_BYTES], *whole, memoryview(png)[PNG_HEADER_BYTES:]]) if chunks else png

@@ -1,10 +1,8 @@
-"""Runs: units of one video that a worker decodes one after another, so that hardly any frame is decoded twice.
+"""Groups a video's units into runs: consecutive chunks that one worker decodes, so few frames are decoded twice.
 
-Decoding can begin at keyframes only, and these may be 250 frames apart (x264) or more, while a unit is a few dozen
-frames long. So units may begin anywhere, but runs begin near a keyframe.
-
-Units as long as the distance between keyframes would need no runs, but then their memory, their names and the work lost
-in a kill would depend on how a video was encoded.
+Decoding can start only at keyframes, which may be 250 frames apart (x264) or more, while a unit has a few dozen frames.
+So units may start anywhere, but runs start near a keyframe. Keyframe-aligned units would need no runs, but their
+memory, their IDs and the work lost in a kill would then depend on how a video was encoded.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,13 +14,12 @@ import numpy.typing as npt
 from gwm.media.ffmpeg.index import VideoIndex
 
 RUN_FRAMES = 512
-"""A run is at least so long, unless its video is shorter. Its chunks form windows of at most so many frames, which are
-decoded at once for a model that needs anchors: some frames of a shot decide for all of them what the object
-is."""
+"""The minimum frames in a run, unless the video is shorter, and the maximum in a window. A window's chunks are decoded
+together for models that choose a shot's object from sample frames (anchors)."""
 WINDOW_CHUNKS = 16
-"""Most chunks of a window."""
+"""The maximum number of chunks in a window, the group of chunks that are decoded together."""
 MOST_UNITS = 48
-"""Most units of a run. A task that is 64 units ahead of the next stage waits, with its CPUs, which that may need."""
+"""The maximum units per run. A task 64 units ahead of the next stage blocks, holding CPUs which that stage may need."""
 LARGEST_SHARE = 1 / 8
 """Largest share of a run's frames that the next run may decode a second time."""
 
@@ -30,7 +27,7 @@ Numbers = npt.NDArray[np.int64]
 
 
 def keyframes_before(index: VideoIndex) -> Numbers:
-    """For each frame of a video, the number of the one at which its decoding begins; in a folder it is the frame."""
+    """Returns, for each frame, the index of the keyframe at which its decoding starts (itself, in a frame folder)."""
     before = np.searchsorted(index.keyframe_pts, index.pts, side="right") - 1
     numbers = np.searchsorted(index.pts, index.keyframe_pts)
     return np.append(numbers, 0)[before]  # -1 takes the last
@@ -39,7 +36,7 @@ def keyframes_before(index: VideoIndex) -> Numbers:
 def continued(spans: Sequence[tuple[int, int]], windows: Sequence[int], keyframes: Numbers) -> Iterator[bool]:
     """For each unit of a video, in order, whether the next one belongs to the same run.
 
-    `spans` has its frames [start, stop), and `windows` the number of its window, no two of which are cut apart.
+    `spans` has each unit's frames [start, stop), and `windows` its window's index. A window is never split across runs.
     """
     num_frames, num_units = 0, 0
     units = list(zip(spans, windows, strict=True))

@@ -1,4 +1,4 @@
-"""Measures which values are black and white in images and videos with more than 8 bits."""
+"""Estimates the black and white levels of images and videos with more than 8 bits per channel."""
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -22,14 +22,14 @@ from gwm_model.decoding import AS_STORED, PNG_MARK, Values, common_range, values
 from gwm_model.images import anchor_positions
 
 FRAMES_MEASURED = 5
-"""Of a video with more than 8 bits."""
+"""The number of frames that are sampled to estimate the value range of a video with more than 8 bits."""
 DEEP_SUFFIXES = frozenset((".png", ".tif", ".tiff", ".pgm", ".ppm", ".jp2"))
-"""Of images that may have more than 8 bits."""
+"""The suffixes of image formats that may have more than 8 bits per channel."""
 IMAGES_MEASURED = 8
 
 
 def values_in_video(url: str) -> list[Values]:
-    """The values of some frames of a video or a stack with more than 8 bits; UnitError if it cannot be read."""
+    """Measures the value ranges of a few frames of a video or TIFF stack over 8 bits, or raises UnitError."""
     from gwm.media.ffmpeg.streams import errors_of, open_stream, sampled_values  # FFmpeg; help needs none
 
     with errors_of(url), open_input(url) as file:
@@ -50,7 +50,7 @@ def _deep_values(encoded: bytes) -> list[Values]:
 
 
 def used_values(urls: Sequence[str], of_videos: Sequence[Values] = ()) -> tuple[float, float] | None:
-    """Black and white of images with more than 8 bits; None where they use all values, or differ in kind."""
+    """Returns the black and white levels of images over 8 bits; None if they use the full range or differ in type."""
     found = [*of_videos]
     for url in urls:
         with suppress(GwmError, UnitError):  # a stage reports what cannot be read
@@ -62,7 +62,7 @@ def used_values(urls: Sequence[str], of_videos: Sequence[Values] = ()) -> tuple[
 
 
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
-    """The values that are black and white in inputs with more than 8 bits, by a look at some of the first ones."""
+    """Estimates the black and white levels of inputs with more than 8 bits, from a sample of the first inputs."""
     deep, videos, num_folders = Spread[str](IMAGES_MEASURED), Spread[str](IMAGES_MEASURED), 0
     for source in islice(unpacked(islice(sources, READ_AT_ONCE), limits, READ_AT_ONCE), READ_AT_ONCE):
         url = source.url

@@ -1,4 +1,4 @@
-"""Reading a video's frames: an index of them, then only the requested ones."""
+"""Reads videos in two steps: `probe` indexes the frames, and `decode_frames` decodes only the requested ones."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -37,14 +37,14 @@ from gwm.media.ffmpeg.streams import Place, Reader, errors_of, open_stream
 from gwm.media.images import decode_photograph
 
 Frames = npt.NDArray[np.uint8]
-"""uint8 [T, 3, H, W], RGB, upright."""
+"""Upright RGB frames, uint8 [T, 3, H, W]."""
 SizesPx = tuple[tuple[int, int], ...]
-"""Heights and widths."""
+"""The (height, width) pairs at which frames are wanted."""
 
 FROM_START = -(2**62)
 """A time stamp before any other."""
 FAR_FRAMES = 16
-"""Decoding jumps to a keyframe that is further ahead than this; up to there, decoding all frames is as fast."""
+"""The decoder seeks only to keyframes more than this many frames ahead. For nearer ones, decoding on is as fast."""
 HELD_FRAMES = 16
 """Number of frames that a clip keeps for the next one, which may begin with them."""
 
@@ -53,11 +53,11 @@ class MissingFramesError(UnitError):
     """Some of the requested frames cannot be decoded."""
 
     positions: Sequence[int] = ()
-    """Among those requested."""
+    """The indices of the missing frames among the requested ones."""
 
 
 def probe(source: Source) -> VideoIndex:
-    """The index of a video, a stack or a folder of frames; UnitError says why there is none."""
+    """Returns the frame index of a video file, TIFF stack or frame folder. Raises UnitError if it is unreadable."""
     if source.span_s is not None:
         if not source.span_s[0] < source.span_s[1]:
             raise UnitError(
@@ -81,7 +81,7 @@ def probe(source: Source) -> VideoIndex:
 
 
 def size_and_look(source: Source) -> tuple[tuple[int, int], Look]:
-    """The height and width of any input, and its look, by its first frame alone; UnitError if it has none."""
+    """Returns an input's (height, width) and display properties from its first frame, or raises UnitError."""
     if source.kind == "image":
         return look_at_image(source.url)[0], PLAIN
     index = None
@@ -129,9 +129,9 @@ def fitted_size(
     width_px: int | None,
     short_side_px: int | None = None,
 ) -> tuple[int, int]:
-    """Height and width: as given; one from the other by aspect ratio, made even; or the source's.
+    """Returns the target height and width. A missing side follows the source's aspect ratio, rounded to even.
 
-    `short_side_px` is the shorter of the two where neither is given.
+    If neither is given, `short_side_px` sets the shorter side; without that too, the source's size is returned.
     """
     if height_px is None and width_px is None:
         is_upright = source_height_px > source_width_px
@@ -161,13 +161,13 @@ def decode_frames(
     keep_open: bool = False,
     channels: int = 3,
 ) -> list[Frames]:
-    """The frames at exactly the ascending time stamps `pts`, each decoded once and resized to all upright `sizes_px`.
+    """Decodes the frames at the ascending timestamps `pts` once, and returns them upright at each of `sizes_px`.
 
-    The next arguments have the `Place` of each. UnitError: a frame cannot be decoded; with `skip_broken` it is left
-    out. Or the file has another `version`.
+    The `seek_*` arguments and `checksums` give each frame's `Place`. A fourth channel is alpha. Raises UnitError if the
+    file's `version` has changed, or if a frame cannot be decoded, unless `skip_broken` omits it.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
-    clips is decoded once, even if these overlap by a few frames. A fourth of the `channels` is the opacity.
+    clips is decoded once, even if these overlap by a few frames.
     """
     sizes = [np.empty((len(pts), channels, *size), dtype=np.uint8) for size in sizes_px]
     if not pts:
@@ -199,7 +199,7 @@ class _Video:
     """An open video file that is read forwards."""
 
     def __init__(self, url: str, version: str, timed: bool, num_threads: int, sizes_px: SizesPx) -> None:
-        self.file, self.timed, self.sizes_px = (url, version), timed, sizes_px
+        self.file, self.sizes_px = (url, version), sizes_px
         self._passed, self._reformatters = FROM_START, [VideoReformatter() for _ in sizes_px]
         self._held: dict[int, Sizes] = {}
         with ExitStack() as opened:
@@ -213,7 +213,7 @@ class _Video:
             self._opened = opened.pop_all()
 
     def has_all(self, pts: Sequence[int]) -> bool:
-        """Whether each of these frames is still ahead, or held."""
+        """Whether all these frames can be read without rewinding: each is still ahead, or cached."""
         return all(stamp > self._passed or stamp in self._held for stamp in pts)
 
     def hold(self, pts: Sequence[int], frames: Sequence[Sizes], missing: Sequence[int]) -> None:
@@ -243,13 +243,12 @@ class _Video:
         return True
 
     def close(self) -> None:
-        """Closes the file."""
         self._opened.close()
 
 
 _video: _Video | None = None
 _resized: set[str] = set()
-"""Videos of which a frame was decoded that has another size than the first."""
+"""The URLs of videos in which a decoded frame's size differed from the first frame's."""
 
 
 def _open_video(
@@ -281,7 +280,7 @@ def changes_size(url: str) -> bool:
 def open_video(
     url: str, num_threads: int = 1, version: str = ""
 ) -> Iterator[tuple[InputContainer, VideoStream]]:
-    """Opens a video file; yields the container and its video stream. UnitError: it is not the one of this `version`."""
+    """Opens a video file, and yields its container and video stream. Raises UnitError if its `version` changed."""
     with errors_of(url), _open_file(url, version) as file, open_stream(url, file, num_threads) as opened:
         yield opened
 

@@ -1,4 +1,4 @@
-"""Reading regions: polygons as text, mask images, files of LabelMe and COCO, and folders of these."""
+"""Reads regions of interest from polygons as text, mask images, LabelMe and COCO files, and folders of these."""
 
 import json
 import posixpath
@@ -26,9 +26,9 @@ POLYGONS = re.compile(r"[-\d.,;:x%\s]+")
 NUMBER = re.compile(r"-?(\d{1,5}(\.\d*)?|\.\d+)%?")
 DRAWN_ON = re.compile(r"\s*([1-9]\d{0,4}) ?x ?([1-9]\d{0,4}) ?:")
 LARGEST_FRACTION = 1.1
-"""Tools that write fractions let corners lie a little outside."""
+"""Coordinates up to this value are read as normalised, because tools let vertices lie slightly outside the image."""
 MOST_GREY = 0.2
-"""Of the pixels of a mask image that are not black: soft edges and compression make fewer."""
+"""A mask image gets a warning if a larger share of its non-black pixels is grey. Soft edges and JPEG cause less."""
 
 
 @contextmanager
@@ -41,7 +41,7 @@ def errors_of(option: str, spec: str) -> Iterator[None]:
 
 
 def files_of(spec: str) -> dict[str, str]:
-    """A folder's files by their paths without suffix, or one file for EVERY_INPUT; none if `spec` is polygons."""
+    """Returns region files by path without suffix, a single file under EVERY_INPUT, or {} for inline polygons."""
     if POLYGONS.fullmatch(spec) and len(re.findall(r"[\d.]+", spec)) > 2 and re.search(r"[,\s]", spec):
         return {}
     if not storage.exists(spec):
@@ -71,7 +71,7 @@ def stem_of(url: str) -> str:
 
 
 def keys_of(name: str) -> Iterator[str]:
-    """What a file for an input may be called: the ends of its path, longest first, then those of its folders."""
+    """Yields the names that an input's region file may have: its path's tails, longest first, then its folders'."""
     parts = name.split("/")
     for stop in range(len(parts), 0, -1):
         for path in ("/".join(parts[start:stop]) for start in range(stop)):
@@ -79,9 +79,9 @@ def keys_of(name: str) -> Iterator[str]:
 
 
 def key_for(name: str, keys: Container[str]) -> str:
-    """The one of these that is for an input: the nearest to its file, unless that is a number below another number.
+    """Returns the most specific region key that matches an input, or EVERY_INPUT if none does.
 
-    In CAMERA/YEAR/MONTH/DAY, a day or an hour may have the number of another camera.
+    Among numeric keys the outermost wins, since in CAMERA/YEAR/MONTH/DAY a day may have another camera's number.
     """
     fitting = [key for key in keys_of(name) if key in keys]
     if fitting and fitting[0].isdecimal():
@@ -90,7 +90,7 @@ def key_for(name: str, keys: Container[str]) -> str:
 
 
 def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:
-    """Warns once of an input that two files fit, and of a number that fits paths at different depths."""
+    """Warns once if two region files match one input, or if a numeric name matches paths at different depths."""
     by_depth = defaultdict[str, dict[int, str]](dict)
     for name in names:
         key = key_for(name, keys)
@@ -118,7 +118,7 @@ def say_rivals(option: str, names: Iterable[str], keys: Container[str]) -> None:
 
 
 def say_other_camera(option: str, url: str, names: Sequence[str]) -> None:
-    """Warns if one file for all videos is named like only some of them."""
+    """Warns if a single region file applies to all videos but is named after only some of them."""
     others = [name for name in names if stem_of(url) not in keys_of(name)]
     if 0 < len(others) < len(names):
         say_once(
@@ -128,7 +128,7 @@ def say_other_camera(option: str, url: str, names: Sequence[str]) -> None:
 
 
 def read_regions(url: str, limits: DecodeLimits, *, by_label: bool = False) -> dict[str, Roi]:
-    """A file's region by the file's name, or its regions by their labels; UnitError if it has none."""
+    """Returns a file's region under the file's stem, or its regions by label. Raises UnitError if it has none."""
     if suffix_of(url) == ".json":
         return sandboxed(limits, _of_outlines, url, by_label)
     if suffix_of(url) == ".txt":
@@ -163,7 +163,7 @@ def _outlined(masks: Sequence[ExampleMask], name: str) -> Roi:
 
 
 def _of_image(url: str) -> tuple[Roi, bool]:
-    """Also whether it is unlike a mask, as a frame that was painted on."""
+    """Returns a mask image's region, and whether it has too much grey for a mask, like a painted-over frame."""
     pixels = np.atleast_3d(read_original(url).pixels)
     is_transparent = pixels.shape[2] == 4 and pixels[..., 3].min() < 128
     levels = pixels[..., 3] if is_transparent else pixels[..., :3].max(2)
@@ -176,7 +176,7 @@ def _of_image(url: str) -> tuple[Roi, bool]:
 
 
 def parse_polygons(text: str, name: str) -> Roi:
-    """One for each line, or between semicolons; two corners are a rectangle. `name` is for messages."""
+    """Parses polygons separated by newlines or semicolons. Two points make a rectangle. `name` is for errors."""
     size = DRAWN_ON.match(text)
     lines = text[size.end() if size else 0 :].replace(";", "\n").splitlines()
     polygons = [_polygon(line, name, in_percent="%" in text) for line in lines if line.strip()]

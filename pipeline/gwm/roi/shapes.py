@@ -1,4 +1,4 @@
-"""A region on a frame: its pixels, and the signs that it was meant for another frame."""
+"""Rasterises regions of interest, and detects signs that a region was drawn for a different frame."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -14,15 +14,14 @@ from gwm.media.ffmpeg.index import Look
 from gwm.media.images import Mask
 
 Roi = Mapping[str, Any]
-"""`counts`, which are COCO's run lengths, or `polygons`. With the `size` of the picture that it was drawn on, it is
-stretched to any frame, unless its `units` are `pixels`. Polygons without one are in pixels, or their `units` are
-`fractions` of the sides."""
+"""A region of interest: `counts` (COCO RLE) or `polygons`. With the `size` of the image it was drawn on, it is scaled
+to each frame unless `units` is `pixels`. Polygons without a size are in pixels unless `units` is `fractions`."""
 Size = tuple[int, int]
 
 SLACK = 0.03
-"""Of a side: a hand overshoots the border, and codecs pad 1080 lines to 1088."""
+"""The tolerance as a share of a side, since drawing overshoots the border and codecs pad 1080 lines to 1088."""
 PERCENT_SIDE_PX = 200
-"""In a frame with a longer side than this, corners that all stay within 100 look like percent."""
+"""In a frame with a longer side than this, coordinates that all stay within 100 were probably meant as percent."""
 MOST_TYPED_CORNERS = 100
 STATE_SIZE = (
     "if it was drawn at another size, put that size before its corners, as in 1920x1080:10,20,300,200"
@@ -30,15 +29,15 @@ STATE_SIZE = (
 
 
 class Misfit(NamedTuple):
-    """Why a region may not be where its user meant it."""
+    """A sign that a region of interest is not where the user intended."""
 
     reason: str
-    """Continues a sentence that begins with the region."""
+    """The rest of a message that starts with the region's name."""
     is_certain: bool = False
 
 
 def drawn(region: Roi, size_px: Size) -> Mask:
-    """Its pixels in a frame of this height and width."""
+    """Rasterises a region as a mask of this height and width."""
     if "polygons" in region:
         polygons = [each.ravel().tolist() for each in _corners(region, size_px)]
         return decode_mask(coco.merge(coco.frPyObjects(polygons, *size_px))["counts"], *size_px)
@@ -51,12 +50,12 @@ def drawn(region: Roi, size_px: Size) -> Mask:
 
 
 def is_in_pixels(region: Roi) -> bool:
-    """Whether it keeps its size in frames of any size."""
+    """Whether a region is in absolute pixels, rather than scaled to the frame."""
     return bool(region.get("units", "" if "size" in region else "pixels") == "pixels")
 
 
 def misfits(region: Roi, size_px: Size, look: Look) -> Iterator[Misfit]:
-    """The signs that it was not drawn on such a frame."""
+    """Yields the signs that a region was not drawn on a frame of this size, pixel aspect ratio and rotation."""
     frame = f"a frame of {size_px[1]} x {size_px[0]} pixels"
     corners = _corners(region, size_px) if "polygons" in region else []
     reach = np.concatenate([[(0, 0)], *corners]).max(0)

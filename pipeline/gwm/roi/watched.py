@@ -1,7 +1,6 @@
-"""Where gwm looks: the regions of `decode.roi` and `decode.ignore`.
+"""The regions of interest of a job: `decode.roi` includes areas of the frame, and `decode.ignore` excludes them.
 
-The command reads the user's files once, and copies their content into its output as regions.json. Workers read that,
-and a rerun is compared with it.
+The driver copies the user's regions into the output as regions.json, which workers read and reruns are compared with.
 """
 
 import json
@@ -32,25 +31,25 @@ from gwm_model.images import anchor_positions
 FILE = "regions.json"
 OPTIONS = ("roi", "ignore")
 MOST_LISTED, MOST_OPENED = 4096, 16
-"""Inputs that are checked before any work: by their names, and of each region by their first frames."""
+"""Limits of the initial check: the inputs whose names are checked, and the first frames opened per region."""
 
 
 class RegionsOfInterest:
-    """The regions of both options, each by the name of the video or the folder that it is for."""
+    """The include (`decode.roi`) and ignore (`decode.ignore`) regions, by video or folder name."""
 
     def __init__(self, by_option: Mapping[str, Mapping[str, Roi]]) -> None:
         self._by_option = by_option
 
     @staticmethod
     def given(decode: FrameSelection) -> "RegionsOfInterest":
-        """Those that the options name; GwmError if one cannot be read."""
+        """Reads the regions that `decode.roi` and `decode.ignore` name. Raises GwmError if one cannot be read."""
         return RegionsOfInterest(
             {option: _read(option, getattr(decode, option), decode) for option in OPTIONS}
         )
 
     @staticmethod
     def of(output: Dataset) -> "RegionsOfInterest":
-        """Those of an output."""
+        """Reads the regions that are saved in an output."""
         url = storage.join(output.url, FILE)
         try:
             return RegionsOfInterest(json.loads(storage.read_bytes(url)) if output.record.has_roi else {})
@@ -58,7 +57,7 @@ class RegionsOfInterest:
             raise GwmError(f"{url} is damaged: delete it, and rerun the command that made it.") from error
 
     def keep_in(self, output: Dataset) -> None:
-        """Writes them into a begun output; GwmError if they differ for an input that it has, or may have."""
+        """Saves the regions in an output. Raises GwmError if they changed for an input that it has, or may have."""
         url = storage.join(output.url, FILE)
         if not output.record.has_roi or storage.create_bytes(url, json.dumps(self._by_option).encode()):
             return
@@ -81,14 +80,14 @@ class RegionsOfInterest:
     def watched(
         self, name: str, source_px: tuple[int, int], size_px: tuple[int, int] | None = None
     ) -> Mask | None:
-        """Where to look in an input, at its own size or another; None for everywhere."""
+        """Returns the mask of the area to segment in an input, at its own size or `size_px`; None if unrestricted."""
         regions = self._of_input(name)
         return _watched(json.dumps(regions), source_px, size_px or source_px) if any(regions) else None
 
     def check(self, inputs: Iterable[Source], decode: FrameSelection, output: str) -> None:
-        """Tries them on some inputs, and says what is in doubt. GwmError if a new output's cannot be meant so.
+        """Checks the regions against some inputs and warns of doubts. Raises GwmError if one clearly does not fit.
 
-        A begun output goes on, and `check_video` fails its single videos.
+        An existing output is resumed instead, and `check_video` fails only the affected videos.
         """
         if not any(self._by_option.values()):
             return
@@ -104,7 +103,7 @@ class RegionsOfInterest:
             self.say_unused(names)
 
     def check_frames(self, inputs: Sequence[Source], limits: DecodeLimits, output: str) -> None:
-        """The part of `check` that needs only some of the inputs."""
+        """Checks the regions against the first frames of a sample of the inputs, as in `check`."""
         alike = defaultdict[tuple[str, ...], list[Source]](list)
         for source in inputs:
             if source.kind != "archive" and any(self._of_input(source.name)):
@@ -114,7 +113,7 @@ class RegionsOfInterest:
             self._try_on(some, limits, may_refuse=Dataset.found(output) is None)
 
     def check_video(self, name: str, index: VideoIndex, output: Dataset) -> list[str]:
-        """What the user should know of a video's regions; UnitError if they cannot be meant for it."""
+        """Returns warnings about a video's regions. Raises UnitError if they clearly do not fit the video."""
         found = self._misfits(name, (index.height_px, index.width_px), index.look)
         if (certain := [each for each in found if each.is_certain]) and not output.record.has_old_times:
             error = UnitError(certain[0].reason)
@@ -123,13 +122,13 @@ class RegionsOfInterest:
         return [f"gwm: {each.reason}." for each in found]
 
     def say_misfits(self, name: str, size_px: Size) -> None:
-        """Warns if a video has masks of regions that cannot be meant for it."""
+        """Warns if a video's existing masks were made with regions that clearly do not fit it."""
         for misfit in self._misfits(name, size_px, PLAIN):
             if misfit.is_certain:
                 say_once(f"gwm: {misfit.reason}.")
 
     def say_unused(self, names: Iterable[str]) -> None:
-        """Tells of files that are named like none of these videos or like several, and of videos without a file."""
+        """Warns of region files that match none of these videos or several, and of videos without a region file."""
         names = sorted(names)
         for option, regions in self._by_option.items():
             files.say_rivals(f"decode.{option}", names if regions else (), regions)
@@ -146,7 +145,7 @@ class RegionsOfInterest:
                     say_once(f"gwm: decode.{option} has one file for {_some(namesakes)}, in several folders.")
 
     def _try_on(self, sources: Sequence[Source], limits: DecodeLimits, *, may_refuse: bool) -> None:
-        """The inputs have the same regions. Photographs come in all shapes, so these must fit only one of them."""
+        """Checks inputs that share their regions. Still images vary in shape, so the regions need fit only one."""
         found, sizes = dict[str, Sequence[Misfit]](), set[Size]()
         for source in sources:
             try:

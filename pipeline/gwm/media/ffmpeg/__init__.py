@@ -1,1 +1,1 @@
-"""Decodes video with FFmpeg: streams and packets, the tables of MP4 files, and pixels. `media/video.py` uses it."""
+"""Decodes video with FFmpeg for `media/video.py`: streams, frame indexes, timing, MP4 tables and pixels."""

@@ -1,4 +1,4 @@
-"""A video's clock: when its frames are shown, and what its container states of the time of day."""
+"""Video timing: when frames are displayed, and the recording time that the container's metadata states."""
 
 import json
 import re
@@ -16,65 +16,65 @@ from gwm.media.ffmpeg.streams import MOST_REORDERED, NO_TIME, Counted, Numbers
 
 Seconds = npt.NDArray[np.float64]
 Meaning = Literal["unknown", "start", "local_start", "end"]
-"""What a stated time is. Only the offsets of `start` and `end` are true."""
+"""What a container's recording time refers to. Its UTC offset is reliable only for `start` and `end`."""
 Stamps = Literal["all", "some", "none"]
-"""Which frames have a time that the file tells. The others' are estimated from a rate."""
+"""Which frames have a timestamp in the file. The others' times are estimated from the frame rate."""
 
 APPLE_DATE = "com.apple.quicktime.creationdate"
 DATE_TAGS = (APPLE_DATE, "creation_time", "date")
 LOCAL_MAKES = re.compile(r"gopro|niko", re.IGNORECASE)
-"""They write the local time where UTC belongs."""
+"""Matches the camera makers that write local time into fields that should hold UTC."""
 MAKE_TAGS = ("make", "compatible_brands", "handler_name", "encoder")
 UNSET_YEAR = 1970
 ROUNDING_S = 1e-3
 LONGEST_DELAY_FRAMES = 4
-"""If a decoder gives its first frame later than this, frames were dropped there."""
+"""The longest plausible decoder delay. If the first frame comes later, frames were dropped at the start."""
 
 
 class Stated(NamedTuple):
-    """What a container says of the time of day."""
+    """The recording time that a container's metadata states."""
 
     began: str = ""
-    """In ISO 8601."""
+    """The recording time in ISO 8601; empty if there is none."""
     meaning: Meaning = "unknown"
     timecode_s: int | None = None
-    """The time code of the first frame, which goes on from chapter to chapter."""
+    """The first frame's timecode in seconds, which continues across the files of a split recording."""
 
 
 UNSTATED = Stated()
 
 
 class Clock(NamedTuple):
-    """How the time stamps of a video's masks become the times that people know; it is in their shards' metadata."""
+    """Maps the timestamps of a video's masks to player time and time of day. It is stored in the shards' metadata."""
 
     start_s: float
     """The time stamp at which a player shows 0:00."""
     step_s: float
     """The usual time from one mask to the next."""
     began: str
-    """This and the next two as in `Stated`."""
+    """The recording time. This field, `meaning` and `timecode_s` are as in `Stated`."""
     meaning: Meaning = "unknown"
     timecode_s: int | None = None
     stamps: Stamps = "all"
     num_masks: int = 0
-    """Of the finished video. 0 in shards of earlier versions, which have only the first three fields."""
+    """The number of masks of the whole video; 0 in shards of earlier versions, which have only three fields."""
     end_s: float = 0.0
     """The player's time at which the last mask ends."""
     length_s: float = 0.0
-    """That at which the video ends."""
+    """The player's time at which the video ends."""
 
     @classmethod
     def of_metadata(cls, metadata: Mapping[bytes, bytes]) -> Self:
-        """That of a shard."""
+        """Reads the clock from a shard's schema metadata."""
         return cls(**json.loads(metadata[b"clock"]))
 
     def as_metadata(self) -> dict[bytes, bytes]:
-        """For a shard."""
+        """Returns the clock as an entry for a shard's schema metadata."""
         return {b"clock": json.dumps(self._asdict()).encode()}
 
 
 def stated_start(container: InputContainer) -> tuple[float, Stated]:
-    """The time stamp at which a file begins, and what it states of the time of day."""
+    """Returns a file's start timestamp in seconds, and the recording time in its metadata."""
     start_s = (container.start_time or 0) / av.time_base
     every = [*(stream.metadata for stream in container.streams), container.metadata]
     pairs = [(name.lower(), text) for each in every for name, text in each.items()]
@@ -100,10 +100,10 @@ def stated_start(container: InputContainer) -> tuple[float, Stated]:
 
 
 def counted_times(found: Counted, tick_s: float, frame_s: float, *, has_pts: bool) -> tuple[Seconds, Stamps]:
-    """The ascending times at which FFmpeg shows these frames.
+    """Returns the ascending display times of fully decoded frames, and which of them the file itself gives.
 
-    A frame without a presentation time is shown when the decoder gives it, and one without any time a step after the
-    one before. If no frame `has_pts`, the decoder's delay at the first one is taken off.
+    A frame without a PTS is shown when the decoder outputs it, and one without any timestamp one step after the
+    previous frame. Without `has_pts`, the decoder's initial delay is subtracted.
     """
     stamps = np.where((found.pts != NO_TIME) & has_pts, found.pts, found.dts)
     number, known = np.arange(len(stamps)), np.flatnonzero(stamps != NO_TIME)
@@ -125,9 +125,9 @@ def counted_times(found: Counted, tick_s: float, frame_s: float, *, has_pts: boo
 
 
 def steady_times(times_s: Seconds, keyframes: Numbers, frame_s: float) -> Seconds:
-    """Ascending times of the frames: their own, as far as these rise.
+    """Makes frame times strictly ascending, keeping the original times where they already rise.
 
-    Where the clock begins again, the times go on. Frames that share a time are spread up to the next one.
+    After a timestamp reset, times continue from the previous frame. Frames that share a time are spread up to the next.
     """
     steps_s = np.diff(np.unique(times_s))
     usual_s = float(np.median(steps_s)) if len(steps_s) else frame_s

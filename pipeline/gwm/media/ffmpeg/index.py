@@ -2,7 +2,7 @@
 
 Frame n is the n-th that FFmpeg shows of the stream that a player plays (`streams.py`). It is found by its time
 stamp, never by `number / rate`: rates vary, B-frames are stored out of order, and edit lists hide frames. Where time
-stamps are missing or out of order, frames are counted from the keyframe before them, and known by a checksum.
+stamps are missing or out of order, frames are counted from the keyframe before them, and verified by a checksum.
 """
 
 import os
@@ -39,33 +39,32 @@ from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})
-"""These have decoding times alone, too. The presentation times that FFmpeg makes up for them are wrong."""
+"""(Container, codec) pairs that store only decoding times, like AVI. FFmpeg's guessed PTS for them are wrong."""
 RAW_STREAMS = frozenset({"h264", "hevc", "mjpeg", "jpeg_pipe", "mpjpeg"})
-"""Pictures without any times."""
+"""The formats of raw streams, which have no timestamps at all."""
 EARLY_FRAME_S = 1e-3
-"""Containers round times to milliseconds, so a frame may be this early for its tick."""
+"""The tolerance when selecting frames by time, because containers round timestamps to milliseconds."""
 SLOWEST_BYTES_PER_S = 1e6
-"""Lowest speed of planning where it reads a whole file, and decodes it if it is an AVI. An old film of two hours has
-180,000 frames in 700 MB."""
+"""The speed assumed for timeouts when indexing reads a whole file. A 700 MB AVI can have 180,000 frames to decode."""
 SLOWEST_PIXELS_PER_S = 1e7
-"""Lowest speed of planning where it decodes a whole file."""
+"""The speed assumed for timeouts when indexing decodes a whole file."""
 LONGEST_LEAD_S = 600.0
-"""Sound, or frames that cannot be decoded, may come before the first frame. A longer lead is another clock."""
+"""The most audio or undecodable video that may precede the first frame. A longer gap means unrelated timestamps."""
 FRAMES_TRIED = 16
-"""So many frames are decoded to see whether they are those that the packets promise."""
+"""The number of frames that are decoded to verify the timestamps that were listed from packets."""
 FPS = 24
-"""Rate of frames without times, and of a single frame."""
+"""The frame rate assumed for frames without timestamps, and for a single frame."""
 
 
 class Look(NamedTuple):
-    """How players show the pixels of a video."""
+    """A video's display properties: pixel aspect ratio, transfer function, frame rate and rotation."""
 
     pixel_aspect: Fraction = Fraction(1)
     """Width of a pixel by its height, once the video is upright."""
     transfer: int = ColorTrc.UNSPECIFIED
-    """The number in H.264 for how brightness is stored, by which HDR is known."""
+    """The H.264 code of the transfer function, which identifies HDR."""
     rate: Fraction | None = None
-    """The frames a second that the file states."""
+    """The frame rate that the file states."""
     turns: int = 0
     """Quarter turns that put the stored frames upright."""
 
@@ -84,7 +83,7 @@ class VideoIndex:
     keyframe_pts: npt.NDArray[np.int64]
     """Time stamps at which decoding can start, ascending."""
     keyframe_dts: npt.NDArray[np.int64]
-    """Decoding times, by which the container finds these keyframes; empty where `timed` is true."""
+    """The keyframes' decoding timestamps, used for seeking; empty if `timed` is true."""
     timed: bool
     """Whether `pts` are the container's time stamps."""
     height_px: int
@@ -94,16 +93,16 @@ class VideoIndex:
     """Number of frames in the container's own index: more than len(pts) when the end of the file is missing."""
     look: Look = PLAIN
     version: str = ""
-    """Of the file (`storage.version_of`); another one has other frames."""
+    """The file's version (`storage.version_of`). The index is not valid for any other version."""
     keyframe_bytes: Numbers = field(default_factory=lambda: np.zeros(0, np.int64))
     """Where the keyframes lie in the file; empty where `timed` is true."""
     checksums: Numbers = field(default_factory=lambda: np.zeros(0, np.int64))
-    """Of each frame that was counted."""
+    """Each frame's checksum, if the video was indexed by decoding it; otherwise empty."""
     num_undecodable: int = 0
-    """Frames of the file that FFmpeg does not show. They have no number."""
+    """The number of frames in the file that FFmpeg does not output. They get no frame index."""
     has_sound: bool = False
     is_revised: bool = False
-    """Whether earlier versions, which trusted the first stream's packets, gave other frames for these numbers."""
+    """Whether earlier versions of gwm, which trusted the first stream's packets, numbered the frames differently."""
     start_s: float | None = None
     """The time stamp at which a player shows 0:00; None in a folder of frames."""
     stated: Stated = UNSTATED
@@ -111,13 +110,13 @@ class VideoIndex:
     last_duration_s: float = 0.0
     """How long the last frame is shown; 0 if the file does not say."""
     former_times_s: Seconds | None = None
-    """The `times_s` of earlier versions, where frames are counted."""
+    """The `times_s` that earlier versions of gwm computed, for videos that are indexed by decoding."""
     selects_as_before: bool = False
-    """Whether `selected` gives the frames that those versions gave."""
+    """Whether `selected` reproduces the frame selection of earlier versions of gwm."""
     is_retimed: bool = False
-    """Whether a job's options select other frames than they did in those versions."""
+    """Whether a job's options select other frames than they did in earlier versions of gwm."""
     span_s: tuple[float, float] = (0.0, np.inf)
-    """The clip that its list names; `selected` keeps no frames outside it."""
+    """The start and end in seconds of the clip that a list row selects. `selected` keeps no frames outside it."""
 
     @property
     def times_s(self) -> npt.NDArray[np.float64]:
@@ -125,7 +124,7 @@ class VideoIndex:
         return self.pts_s / FPS if self.start_s is None else self.pts_s - self.start_s
 
     def at_rate(self, frame_rate: float | None) -> "VideoIndex":
-        """With frame n at n / `frame_rate` seconds, if one is given. The sound then fits no more."""
+        """Returns the index retimed to a constant `frame_rate`, if one is given, and without its now unsynced audio."""
         if frame_rate is None:
             return self
         return replace(
@@ -152,7 +151,7 @@ class VideoIndex:
         return np.asarray(first + kept_frames(ticks_s[first:stop], stride=decode.stride, fps=decode.fps))
 
     def clock(self, numbers: Sequence[int] | Numbers) -> Clock:
-        """That of these frames. The last of them stands for as many as the one before it."""
+        """Returns the `Clock` for masks of these frames. The last mask spans as many frames as the one before it."""
         times_s, kept, frame_s = self.times_s, np.asarray(numbers, np.intp), 1 / float(self.look.rate or FPS)
         steps_s = np.diff(times_s[kept])
         last_s = self.last_duration_s or min(np.diff(times_s[-3:]), default=frame_s)
@@ -181,7 +180,7 @@ def kept_frames(pts_s: npt.NDArray[np.float64], *, stride: int, fps: float | Non
 
 
 def first_look(url: str, name: str, file: BinaryIO) -> VideoIndex:
-    """An index without frames, of the size and look of a video file's first."""
+    """Returns an index without frames, with only the size and display properties of a video's first frame."""
     with open_stream(url, file) as (container, stream):
         return _index_like(_first_frame(name, container, stream), stream)
 
@@ -244,7 +243,7 @@ def _zero_s(pts_s: Seconds, stated_s: float) -> float:
 
 
 def numbered(num_frames: int, height_px: int, width_px: int) -> VideoIndex:
-    """The index of pictures that have no times, and can each be read by itself."""
+    """Returns the index of a sequence of images that have no timestamps and can each be read independently."""
     number = np.arange(num_frames, dtype=np.int64)
     return VideoIndex(
         pts=number,
@@ -260,7 +259,6 @@ def numbered(num_frames: int, height_px: int, width_px: int) -> VideoIndex:
 
 
 def _index_like(first: VideoFrame, stream: VideoStream) -> VideoIndex:
-    """An index without frames, of the size and look of this one."""
     height_px, width_px = first.height, first.width
     pixel_aspect = stream.sample_aspect_ratio or Fraction(1)
     if quarter_turns(first) % 2:
@@ -274,10 +272,10 @@ def _index_like(first: VideoFrame, stream: VideoStream) -> VideoIndex:
 
 
 def _listed(url: str, file: BinaryIO, kind: str, number: int, may_reorder: bool) -> Listed | None:
-    """The frames by the tables of an MP4 or MOV file, or else by all packets.
+    """Lists the frames from an MP4 or MOV file's sample tables, or else by reading all packets.
 
-    The tables do not tell where they name no keyframe, nor with VP8, which hides some frames. The pictures cannot be
-    read beside them, and so the packets are neither probed nor parsed.
+    The tables are not enough if they name no keyframe, or for VP8, which hides some frames. The media data is masked
+    while they are read, so packets are neither probed nor parsed.
     """
     if "mp4" in kind and (tables := Tables(file)).hide_pictures():
         with open_stream(url, tables, fflags="noparse", probesize="32") as (container, _):
@@ -291,7 +289,7 @@ def _listed(url: str, file: BinaryIO, kind: str, number: int, may_reorder: bool)
 
 
 def _shown(url: str, file: BinaryIO, listed: Listed, first: VideoFrame, *, is_tried: bool) -> Numbers | None:
-    """The time stamps of the frames from the `first` that is shown; None where only decoding all of them tells."""
+    """Returns the timestamps from the `first` displayed frame on, or None if only a full decode can tell them."""
     if not listed.is_in_order or first.pts is None:
         return None
     pts = listed.pts[np.searchsorted(listed.pts, first.pts) :]
@@ -306,15 +304,12 @@ def _shown(url: str, file: BinaryIO, listed: Listed, first: VideoFrame, *, is_tr
 
 
 def _counted(url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None) -> VideoIndex:
-    """The index with the frames that decoding the whole file gives."""
+    """Fills in the index by decoding the whole file."""
     allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
     frame_s = index.height_px * index.width_px / SLOWEST_PIXELS_PER_S
     with open_stream(url, file) as (container, stream):
-        num_indexed, has_pts, start_s = (
-            len(stream.index_entries),
-            _has_pts(stream),
-            stated_start(container)[0],
-        )
+        num_indexed, has_pts = len(stream.index_entries), _has_pts(stream)
+        start_s = stated_start(container)[0]
         found = streams.counted_frames(container, stream, lambda: allow_more_time(frame_s))
         tick_s, step_s = float(stream.time_base or 0.0), 1.0 / float(streams.counted_rate(stream))
         kind, num_chunks = container.format.name, stream.frames

@@ -1,4 +1,4 @@
-"""MP4 and MOV files without their pictures: the times of all frames are in tables, a thousandth of the file."""
+"""Reads only the sample tables of MP4 and MOV files, which hold all frame times in a thousandth of the file."""
 
 from typing import BinaryIO
 
@@ -7,7 +7,7 @@ SHORT_HEADER_BYTES, LONG_HEADER_BYTES = 8, 16
 
 
 class Tables:
-    """An open file for FFmpeg, whose pictures read as zeros once `hide_pictures` was called.
+    """A file wrapper for FFmpeg whose media data (`mdat`) reads as zeros once `hide_pictures` was called.
 
     So FFmpeg can list all packets of a remote video, edit lists included, while little of the file is fetched.
     """
@@ -17,7 +17,7 @@ class Tables:
         self._hidden: list[tuple[int, int]] = []
 
     def hide_pictures(self) -> bool:
-        """Hides the pictures, and returns whether it can: the tables of a fragmented file lie between its pictures."""
+        """Masks the media data, and returns whether it could. A fragmented file interleaves it with the tables."""
         end = self._file.seek(0, 2)
         start, hidden = 0, []
         while start + SHORT_HEADER_BYTES <= end:
@@ -36,7 +36,7 @@ class Tables:
         return bool(hidden)
 
     def read(self, num_bytes: int) -> bytes:
-        """Reads at most so many bytes, and none at the end of the file."""
+        """Reads up to `num_bytes`, as zeros within masked media data. Returns no bytes at the end of the file."""
         for start, stop in self._hidden:
             if start <= self._position < stop:
                 data = bytes(min(num_bytes, stop - self._position))
@@ -50,7 +50,7 @@ class Tables:
         return data
 
     def seek(self, offset: int, whence: int = 0) -> int:
-        """Works like a file's."""
+        """Moves to a position in the file, like `io.IOBase.seek`."""
         if whence == 1:
             offset, whence = offset + self._position, 0
         self._position = self._file.seek(offset, whence)

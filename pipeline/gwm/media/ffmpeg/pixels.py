@@ -1,4 +1,4 @@
-"""A video's decoded frames as pixels: in the right colours, upright, and with their transparency."""
+"""Converts decoded video frames to arrays, with correct colours, rotation and transparency."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -16,18 +16,18 @@ from gwm_model.decoding import FAR_BEYOND, between
 from gwm_model.originals import Original
 
 HD_LINES = 720
-"""Frames that do not name their colours have those of HD (BT.709) from this height on, and below it those of SD."""
+"""Frames with an unspecified colour space are read as BT.709 from this height on, and as SD below it."""
 UNNAMED_COLOURS = 2
-"""AVCOL_SPC_UNSPECIFIED."""
+"""FFmpeg's code for an unspecified colour space, AVCOL_SPC_UNSPECIFIED."""
 FULL_CHROMA = Interpolation.FULL_CHR_H_INT | Interpolation.FULL_CHR_H_INP
 EXACT = Interpolation.ACCURATE_RND | Interpolation.BITEXACT | FULL_CHROMA
-"""Resizing that gives the same pixels on every processor, nearer to a true area average than the default."""
+"""Scaler flags that give identical pixels on every CPU, closer to a true area average than the default."""
 WITH_ALPHA = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
-"""FFmpeg's own decoders ignore the transparency of WebM."""
+"""The decoders to use for WebM with transparency, which FFmpeg's built-in decoders ignore."""
 
 
 def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[object]]:
-    """What decodes the stream's packets, from a keyframe on."""
+    """Returns the function that decodes the stream's packets. It must start at a keyframe."""
     has_alpha = any(name.lower() == "alpha_mode" and value == "1" for name, value in stream.metadata.items())
     name = WITH_ALPHA.get(stream.codec_context.name) if has_alpha else None
     codec: Any = av.CodecContext.create(name, "r") if name in av.codecs_available else stream
@@ -35,13 +35,13 @@ def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[object]]:
 
 
 def is_deep(pixels: VideoFormat) -> bool:
-    """Whether such pixels are an instrument's values: grey with more than 8 bits, or any with 16. HDR has 10 or 12."""
+    """Whether a pixel format holds raw sensor values: grey over 8 bits, or any with 16. HDR video has 10 or 12."""
     parts = pixels.components
     return not any(part.is_alpha for part in parts) and parts[0].bits > (8 if len(parts) == 1 else 15)
 
 
 def deep_values(frame: VideoFrame) -> npt.NDArray[Any]:
-    """The values of a frame that `is_deep`, as they are stored: [H, W] or [H, W, 3]."""
+    """Returns the stored values of a high-bit-depth (`is_deep`) frame, as [H, W] or [H, W, 3]."""
     parts, whole = frame.format.components, ColorRange.JPEG
     if frame.format.name.startswith(("grayf32", "gbrpf32")):
         return frame.to_ndarray()
@@ -70,10 +70,10 @@ def upright(
     value_range: Sequence[float] = (),
     reformatter: VideoReformatter | None = None,
 ) -> npt.NDArray[np.uint8]:
-    """The frame [channels, H, W]: RGB before a plain background, or RGBA.
+    """Converts a frame to an upright array [channels, H, W]: RGB on a plain background, or RGBA.
 
-    It is resized before the conversion, then rotated by the file's display matrix. `value_range` is black and white of
-    a frame that `is_deep`. A `reformatter` that is kept from frame to frame spares a quarter of the time.
+    It is resized before colour conversion, then rotated by the file's display matrix. `value_range` gives the black and
+    white levels of an `is_deep` frame. Reusing a `reformatter` across frames saves a quarter of the time.
     """
     has_alpha = any(component.is_alpha for component in frame.format.components)
     turns = quarter_turns(frame)

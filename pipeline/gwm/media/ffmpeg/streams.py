@@ -35,18 +35,18 @@ Numbers = npt.NDArray[np.int64]
 NO_OTHER_FILES = {"protocol_whitelist": "none"}
 """Security: a playlist that is named like a video must not make FFmpeg open other files or URLs."""
 STREAMS = frozenset({"mpegts", "mpeg", "mpegvideo", "m4v", "h264", "hevc", "mjpeg", "jpeg_pipe", "flv"})
-"""Containers that can be read from the first byte of any packet."""
+"""The container formats in which decoding can start at the byte offset of any packet."""
 NO_TIME = -(2**62)
 MOST_REORDERED = 16
-"""No codec holds back more frames than this."""
+"""The maximum number of frames that any codec holds back for reordering."""
 JUMP_FRAMES = 1000
-"""A longer pause is a clock that was set. Amid B-frames, that may give a frame an earlier time than the one before."""
+"""A gap of more frames than this is a clock jump, which among B-frames can put timestamps out of order."""
 MPEG_SIZE = re.compile(rb"\0\0\x01\xb3(...)", re.DOTALL)
-"""In a keyframe of MPEG-1 or MPEG-2. Where it changes, FFmpeg drops a frame."""
+"""Matches the frame size in an MPEG-1 or MPEG-2 keyframe. FFmpeg drops a frame where the size changes."""
 PLACEHOLDER_BYTES = 19
-"""A packet of MPEG-4 that is no larger may only say that the picture stays."""
+"""An MPEG-4 packet of at most this size may be a placeholder that only repeats the previous frame."""
 CHECKED_ROWS = 64
-"""Rows of a picture that make its checksum."""
+"""The number of pixel rows from which a frame's checksum is computed."""
 
 
 @contextmanager
@@ -85,13 +85,13 @@ def open_stream(
 
 
 def video_streams(container: InputContainer) -> list[VideoStream]:
-    """The video streams, without cover pictures and thumbnails."""
+    """Returns a container's video streams, without cover art and thumbnails."""
     pictures = Disposition.attached_pic | Disposition.timed_thumbnails
     return [stream for stream in container.streams.video if not stream.disposition & pictures]
 
 
 def _preference(stream: Any) -> tuple[int, ...]:
-    """Players take a stream that moves, then the file's default, then the largest."""
+    """Ranks streams as players do: moving video first, then the file's default, then the largest."""
     if stream.codec_context is None:
         return ()
     moves = stream.frames != 1 and not stream.disposition & Disposition.still_image
@@ -111,7 +111,7 @@ def packets_of(container: InputContainer, stream: VideoStream) -> Iterator[Any]:
 
 
 def decoded(packets: Iterable[Any], stream: VideoStream) -> Iterator[VideoFrame]:
-    """The frames that FFmpeg shows of these packets, in its order; it goes on after a packet that it cannot decode."""
+    """Yields the frames that FFmpeg decodes from these packets, in display order, skipping undecodable packets."""
     decode = decoder_of(stream)
 
     def frames_of(packet: Any) -> Iterable[Any]:
@@ -128,18 +128,18 @@ def decoded(packets: Iterable[Any], stream: VideoStream) -> Iterator[VideoFrame]
 
 
 def all_decoded(container: InputContainer, stream: VideoStream) -> Iterator[VideoFrame]:
-    """The frames from the container's position on."""
+    """Yields the decoded frames from the container's current position on."""
     return decoded(packets_of(container, stream), stream)
 
 
 def counted_rate(stream: VideoStream) -> Fraction:
-    """The frames a second of a stream without times; a raw stream has them in its pictures alone."""
+    """Returns the frame rate of a stream without timestamps. Raw H.264 and HEVC state it only in the bitstream."""
     is_raw = stream.container.format.name in ("h264", "hevc")
     return (is_raw and stream.codec_context.framerate) or stream.average_rate or Fraction(25)
 
 
 def sampled_values(container: InputContainer, stream: VideoStream, count: int) -> Iterator[npt.NDArray[Any]]:
-    """The `deep_values` of some frames from all over a stream, if it has such."""
+    """Yields the stored values of `count` evenly spaced frames, if the stream has a high bit depth (`is_deep`)."""
     if stream.format is None or not is_deep(stream.format):
         return
     for number in range(count):
@@ -152,7 +152,7 @@ def sampled_values(container: InputContainer, stream: VideoStream, count: int) -
 
 
 class Listed(NamedTuple):
-    """What the packets of a stream say of its frames."""
+    """The frames of a stream, as listed from its packets without decoding."""
 
     pts: Numbers
     """The time stamps of the frames, ascending, each once."""
@@ -160,16 +160,16 @@ class Listed(NamedTuple):
     num_cut_off: int
     """Frames that the container lists, and that are missing at the end of the file."""
     is_in_order: bool
-    """Whether each packet is whole and has a time of its own, in an order in which a decoder can give them."""
+    """Whether all packets are intact and have distinct timestamps, in an order that a decoder can output."""
     begins_at_keyframe: bool
     has_delay: bool
     """Whether some frame is shown later than it is decoded, as with B-frames."""
     last_duration: int
-    """Of the last packet, in ticks; 0 if it has none."""
+    """The last packet's duration in time-base ticks; 0 if it has none."""
 
 
 def listed_frames(container: InputContainer, stream: VideoStream, *, may_reorder: bool) -> Listed | None:
-    """The frames by their packets, which are read, not decoded; None if one has no time stamp.
+    """Lists the frames from the stream's packets, without decoding. Returns None if one has no timestamp.
 
     The container's own index would not do: it has decoding times, which differ from presentation times wherever there
     are B-frames.
@@ -229,19 +229,19 @@ def _is_in_order(pts: Numbers, keyframes: Numbers, may_reorder: bool) -> bool:
 
 
 def _is_hidden(packet: Any) -> bool:
-    """Whether a packet of VP8 only serves others (RFC 6386: show_frame)."""
+    """Whether a VP8 packet is a reference frame that is never displayed (RFC 6386: show_frame)."""
     return not memoryview(packet)[0] & 0x10
 
 
 class Counted(NamedTuple):
-    """What decoding a whole stream has found."""
+    """The frames of a stream, as found by decoding all of it."""
 
     pts: Numbers
     """The time stamp of each frame, in the order in which they are shown; NO_TIME where there is none."""
     dts: Numbers
-    """Likewise, the decoding time at which the decoder gives each."""
+    """The decoding timestamp at which the decoder outputs each frame; NO_TIME if there is none."""
     delay: int
-    """Ticks from the first frame's own packet until then."""
+    """The decoder's delay in ticks, from the first frame's packet to that frame's output."""
     checksums: Numbers
     keyframes: Numbers
     """[K, 3]: number, decoding time and position in the file of the frames at which decoding can begin."""
@@ -252,7 +252,7 @@ class Counted(NamedTuple):
 def counted_frames(
     container: InputContainer, stream: VideoStream, after_frame: Callable[[], None]
 ) -> Counted:
-    """The frames by decoding them all."""
+    """Lists a stream's frames by decoding all of them, and calls `after_frame` after each."""
     codec, stamps, is_due = stream.codec_context.name, array("q"), bytearray()
     places: dict[int, tuple[int, int]] = {}
     has_damaged_packets, packet_dts, dts, delay = False, array("q"), array("q"), 0
@@ -299,7 +299,7 @@ def counted_frames(
 
 
 def checksum(frame: VideoFrame) -> int:
-    """Tells a picture from others, by some rows of its first plane."""
+    """Returns a CRC of some rows of a frame's first plane, to recognise the frame after a seek."""
     plane: Any = frame.planes[0]
     row_bytes, step = plane.line_size, max(1, frame.height // CHECKED_ROWS)
     if row_bytes < 0:  # stored from the bottom up
@@ -310,27 +310,27 @@ def checksum(frame: VideoFrame) -> int:
 
 
 class Place(NamedTuple):
-    """How a frame is found."""
+    """The information that is needed to seek to a frame and verify it."""
 
     pts: int
-    """Its time stamp, or its number where frames are counted."""
+    """The frame's timestamp, or its index in a video without usable timestamps."""
     seek_pts: int
-    """The same of the keyframe before it."""
+    """The timestamp or index of the keyframe before the frame."""
     seek_dts: int | None = None
-    """Where frames are counted: the keyframe's decoding time and position, and the frame's own checksum."""
+    """The keyframe's decoding timestamp. It and the next two fields are set only without usable timestamps."""
     seek_bytes: int | None = None
     checksum: int | None = None
 
 
 class Reader:
-    """Finds the frames of a stream, in ascending order, as decoding from the start gives them.
+    """Reads frames of a stream in ascending order, with the same result as decoding from the start.
 
-    It jumps to keyframes, and at the first doubt about a frame begins at the start instead: an index may lead astray,
-    and what a file calls a keyframe may need earlier ones.
+    It seeks to keyframes, but restarts from the beginning if a frame looks wrong, because a container's index may be
+    wrong, and a declared keyframe may depend on earlier frames.
     """
 
     def __init__(self, url: str, file: BinaryIO, *, timed: bool, num_threads: int, far_frames: int) -> None:
-        """Frames are counted on one thread: with more, a damaged packet takes frames of others along."""
+        """Untimed streams are decoded on one thread, because with more, a damaged packet loses other frames too."""
         self._open = partial(open_stream, url, file, num_threads if timed else 1)
         self._timed, self._may_jump, self._opened = timed, True, ExitStack()
         self._rewind()
@@ -338,7 +338,7 @@ class Reader:
         self._far = far_frames / ticks if ticks else 0.0
 
     def find(self, place: Place) -> VideoFrame | None:
-        """The frame; None if it cannot be decoded."""
+        """Returns the frame at `place`, or None if it cannot be decoded."""
         if self._may_jump and self._next and place.seek_pts - self._next[0] > self._far:
             self._jump(place)
         frame = self._advance(place.pts)
@@ -353,7 +353,7 @@ class Reader:
         self._opened.close()
 
     def _rewind(self) -> None:
-        """Decodes the first frame too: its packet may tell how all others are decoded, as x264's version does."""
+        """Reopens the stream and decodes frame 0, whose packet may affect all others (as x264's version does)."""
         self._opened.close()
         self._container, self._stream = self._opened.enter_context(self._open())
         self._has_jumped = False
@@ -371,7 +371,7 @@ class Reader:
         return self._next[1] if self._next and self._next[0] == pts else None
 
     def _jump(self, place: Place) -> None:
-        """Where the container does not find the keyframe, the packets before it are read, but not decoded."""
+        """Seeks to a frame's keyframe. If seeking fails, it skips packets from the start without decoding them."""
         seek, stream = self._container.seek, self._stream
         seeks: list[Callable[[], None]]
         if self._timed:  # some containers search by decoding times, which are earlier
@@ -407,7 +407,7 @@ class Reader:
 
 
 def _while_intact(frames: Iterator[VideoFrame], keyframe_pts: int) -> Iterator[VideoFrame]:
-    """The frames from a keyframe on, if it is one, up to the first that is damaged."""
+    """Yields the frames from a keyframe up to the first corrupt one, or nothing if it is not a true keyframe."""
     for number, frame in enumerate(dropwhile(lambda frame: (frame.pts or 0) < keyframe_pts, frames)):
         if frame.is_corrupt or not (number or frame.key_frame or frame.pict_type == PictureType.I):
             return
