@@ -18,6 +18,7 @@ import pytest
 import torch
 
 from gwm.cli.main import main
+from gwm.commands.segment import file_writers
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import (
@@ -177,7 +178,7 @@ class StagesOfCommand:
     """The stages of a command in one process, one unit after another."""
 
     def pass_on(
-        self, config: Any, *stages: type[Stage[Any, Any]], planned: Sequence[Any] | None = None
+        self, config: Any, *stages: Callable[[Any], Stage[Any, Any]], planned: Sequence[Any] | None = None
     ) -> Any:
         """What these stages make of all that is planned, or of what was planned before."""
         job = self.job(config)
@@ -273,7 +274,8 @@ class StagesOfSegment(StagesOfCommand):
     ) -> list[Outcome]:
         """The outcomes of a whole run, or of what another one has planned."""
         refine = [RefineMasks] if config.refines_apart else []
-        outcomes = self.pass_on(config, LoadChunk, SegmentImages, *refine, WriteMaskShard, planned=planned)
+        stages = LoadChunk, SegmentImages, *refine, lambda job: WriteMaskShard(job, file_writers(job))
+        outcomes = self.pass_on(config, *stages, planned=planned)
         if config.write_objects:
             job = self.job(config)
             videos = [*videos_with_masks(job.output, videos_of(JobInputs(config), job.output))]
@@ -336,6 +338,7 @@ def tour(
     make_bucket: Callable[[], Any],
     mlflow_server: str,
     ray_local: None,
+    dinov2_weights: str,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Tour:
     """What is left after all commands ran once; not to be changed."""

@@ -1,4 +1,4 @@
-"""Pages do what they say: their blocks are run, in order, in a folder with what the tour left.
+"""Pages do what they say: their blocks are run, in order, in a folder with videos, flow, a model and masks.
 
 Blocks of `bash`, `python` and `sql` run; those of python share their names. A block that needs what a test does not
 have says so on the line above it, in a comment that readers do not see: `<!-- needs Docker -->`. What is only to be
@@ -133,14 +133,26 @@ def test_every_command_is_taken(
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The inputs of the tour, and what its commands make of them on the local disk and without Ray."""
+    """The inputs of the tour, with flow of all their frames, a small U-Net and its masks; made without Ray."""
     folder = tour.render_inputs(tmp_path_factory.mktemp("guides"))
-    here = tour.Tour(root=str(folder), material=folder)
+    videos, flow, model, masks = (str(folder / name) for name in ("videos", "flow", "model", "masks"))
+    unet = ("architecture=unet", "num_masks=3", "height_px=48", "width_px=80", "hidden_channels=8")
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
-        for command in ("prepare", "train", "segment"):
-            given = [word for word in tour.words(here)[command] if word != "num_workers=2"]
-            made = tour.answer(command, *given)
+        for words in (
+            ("prepare", videos, flow, "decode.clip_frames=6", "estimate_flow.estimator=dis"),
+            ("train", flow, model, *(f"segmenter.{word}" for word in unet), "num_steps=4", "batch_size=2"),
+            (
+                "segment",
+                videos,
+                masks,
+                f"model={model}",
+                "chunk_images=8",
+                "batch_size=4",
+                "write_files=true",
+            ),
+        ):
+            made = tour.answer(*words)
             assert made.code in (DONE, PARTIAL), made.err
     return folder
 
@@ -174,10 +186,9 @@ def free_port() -> int:
 
 
 OTHERS = {block.page for block in BLOCKS if block.runs} - {"buckets.md", "mlflow.md"}
-SLOW = {"export.md"}
+SLOW = {"cutouts.md", "export.md"}
 
 
-@pytest.mark.xdist_group("guides")  # or each process would make the material
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=[pytest.mark.slow] * (page in SLOW)) for page in sorted(OTHERS)]
 )

@@ -1,23 +1,31 @@
 """What the tour left: datasets, a model, scores, reports, MLflow's runs, and nowhere a secret. See tour.py."""
 
 import json
+import math
 import os
+from io import BytesIO
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import mlflow
+import pyarrow.parquet as pq
 import pytest
 import ray
 
 from gwm.cli.main import main
-from gwm.cli.places import with_keys
 from gwm.common.errors import DONE, PARTIAL
-from gwm.common.load_config import load_config
-from gwm.config import PrepareConfig, SegmentConfig, TrainConfig
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
-from tests.pipeline.tour import EXPERIMENT, NUM_FRAMES, SECRETS, SEQUENCES, Tour, words
+from tests.pipeline.tour import (
+    CLIP_FRAMES,
+    EXPERIMENT,
+    NUM_CLIPS,
+    NUM_FRAMES,
+    SECRETS,
+    SEQUENCES,
+    Tour,
+    words,
+)
 
 COMMANDS = {"prepare": "flow", "train": "model", "segment": "masks", "evaluate": "scores"}
 
@@ -32,17 +40,35 @@ def test_each_command_does_its_units_and_its_exit_code_tells_of_the_broken_video
         stored = json.loads(tour.left[f"{folder}/summary.json"])
         assert stored == {key: value for key, value in answer.summary.items() if key != "next"}
         assert "Traceback" not in answer.err
-    assert tour.first["prepare"].summary["units"]["done"] == 4  # two clips of each video
+    assert tour.first["prepare"].summary["units"]["done"] == NUM_CLIPS
     following = {command: answer.summary["next"] for command, answer in tour.first.items()}
     assert following["prepare"] == f"gwm train {tour.at('flow')} {tour.at('flow-model')}"
     assert following["train"].startswith(f"gwm segment {tour.at('videos')} {tour.at('videos-masks')} model=")
     assert following["segment"] == f"open {tour.at('masks/report.html')}"
-    assert tour.first["prepare"].summary["rows"] == len(SEQUENCES) * NUM_FRAMES
+    assert tour.first["prepare"].summary["rows"] == NUM_CLIPS * CLIP_FRAMES
     for folder in ("flow", "masks"):
         (record,) = Dataset.read(tour.at(folder), kind=folder).quarantined()
         assert record["source"] == "broken.mp4"
         assert "is not a video" in record["reason"]
         assert main(["verify", tour.at(folder)]) == DONE
+
+
+def test_the_label_stage_takes_pages_of_several_units_and_leaves_nothing_to_the_ranks(tour: Tour) -> None:
+    assert tour.label_pages.total() == NUM_CLIPS
+    assert max(tour.label_pages.values()) > 1
+    before, after = tour.label_files
+    assert after == before != [], "a rank writes the labels that it computes"
+    assert not [name for name in tour.left if name.startswith("model/labels/")]
+
+
+def test_the_default_model_is_validated_and_scores_its_objects(tour: Tour) -> None:
+    summary = tour.first["train"].summary
+    assert math.isfinite(summary["loss"])
+    assert (summary["steps"], summary["held_out"]["videos"]) == (4, len(SEQUENCES))
+    tables = (pq.read_table(BytesIO(shard)) for shard in shards(tour.at("masks")))
+    scores = [score for table in tables for score in table["object_score"].to_pylist()]
+    assert len(scores) == len(SEQUENCES) * NUM_FRAMES
+    assert all(0 <= score <= 1 for score in scores)
 
 
 def test_a_rerun_does_nothing_again(tour: Tour) -> None:
@@ -67,26 +93,28 @@ def shards(url: str) -> list[bytes]:
     return sorted(storage.read_bytes(shard) for shard in Dataset(url=url).shards())
 
 
-def test_shards_are_those_that_the_stages_make_on_a_local_disk(
-    tour: Tour, stages: Any, segment_stages: Any, tmp_path: Path
+def test_shards_are_those_that_one_process_makes_on_a_local_disk(
+    tour: Tour, without_ray: None, tmp_path: Path
 ) -> None:
     """Without Ray: the same bytes."""
-    here = [f"videos={tour.material}/videos", f"output={tmp_path}/flow"]
-    stages.run(load_config(PrepareConfig, None, [*with_keys("prepare", words(tour)["prepare"]), *here]))
-    assert shards(f"{tmp_path}/flow") == shards(tour.at("flow"))
-    here = [f"images={tour.material}/videos", f"output={tmp_path}/masks"]
-    segment_stages.run(
-        load_config(SegmentConfig, None, [*with_keys("segment", words(tour)["segment"]), *here])
+    for command in ("prepare", "segment"):
+        output = tmp_path / COMMANDS[command]
+        here = [str(tour.material / "videos"), str(output)]
+        assert main([command, *here, *words(tour)[command][2:]]) == PARTIAL
+        assert shards(str(output)) == shards(tour.at(COMMANDS[command]))
+
+
+def test_two_ranks_on_ray_learn_what_one_process_learns(
+    tour: Tour, without_ray: None, tmp_path: Path
+) -> None:
+    flow, _, *options = words(tour)["train"]
+    assert main(["train", flow, str(tmp_path / "model"), *options, "num_workers=1"]) == DONE
+    alone, together = (
+        [entry["loss"] for entry in json.loads(metrics)]
+        for metrics in ((tmp_path / "model/metrics.json").read_bytes(), tour.left["model/metrics.json"])
     )
-    assert shards(f"{tmp_path}/masks") == shards(tour.at("masks"))
-
-
-def test_two_ranks_on_ray_learn_what_one_process_learns(tour: Tour, one_process: Any, tmp_path: Path) -> None:
-    here = [f"output={tmp_path}/model", f"cache.directory={tmp_path}", "num_workers=1"]
-    config = load_config(TrainConfig, None, [*with_keys("train", words(tour)["train"]), *here])
-    alone = [event["values"]["loss"] for event in one_process.train(config) if "values" in event]
-    together = json.loads(storage.read_bytes(tour.at("model/metrics.json")))
-    assert [entry["loss"] for entry in together] == pytest.approx(alone, rel=1e-3)
+    assert len(alone) == 2
+    assert together == pytest.approx(alone, rel=1e-3)
 
 
 def test_reports_films_and_scores_are_there_to_look_at(tour: Tour) -> None:

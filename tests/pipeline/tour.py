@@ -1,12 +1,15 @@
-"""One tour: every command once, on a bucket, as a user gives it; test_tour.py and test_guides.py look at what it left.
+"""One tour: every command once, on a bucket, as a user gives it; test_tour.py looks at what it left.
 
+It prepares flow with a frame budget, trains the default model with two workers, and segments with it, on a real Ray.
 A broken video lies among the others, MLflow is a real server, and secrets are planted wherever a user can put them.
 """
 
 import io
 import json
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,10 +20,13 @@ import pytest
 from gwm.cli.main import main
 from gwm.extras.demo.scenes import render_scene, write_davis_layout, write_video
 from gwm.io import storage
-from tests import few_workers
+from gwm.training import label_job, label_store
+from tests import default_model, few_workers
 
 SEQUENCES = ("blackswan", "camel")
 NUM_FRAMES = 10
+NUM_CLIPS, CLIP_FRAMES = 4, 3
+"""What the frame budget buys. Ray gets units in pages of 1, 1, 2, ...: so four are the fewest that share a page."""
 EXPERIMENT = "tour"
 SECRETS = {name: f"canary-{name}" for name in ("user", "password", "query", "mlflow", "hub")}
 ENVIRONMENT = {"MLFLOW_TRACKING_TOKEN": SECRETS["mlflow"], "HF_TOKEN": SECRETS["hub"]}
@@ -54,6 +60,10 @@ class Tour:
     left: dict[str, bytes] = field(default_factory=dict)
     """Every file after that."""
     again: dict[str, Answer] = field(default_factory=dict)
+    label_pages: Counter[int] = field(default_factory=Counter)
+    """The number of units on each page that the label stage got, by the position of the page."""
+    label_files: list[list[str]] = field(default_factory=list)
+    """The files of pseudo-labels before the ranks started, and after they ended."""
 
     def at(self, name: str) -> str:
         """A place in the bucket."""
@@ -79,10 +89,10 @@ def render_inputs(folder: Path) -> Path:
 
 def words(tour: Tour) -> dict[str, list[str]]:
     """The words of each command."""
-    unet = ("architecture=unet", "num_masks=3", "height_px=48", "width_px=80", "hidden_channels=8")
     return {
         "prepare": [
-            *(tour.at("videos/"), tour.at("flow"), "decode.clip_frames=6"),
+            *(tour.at("videos/"), tour.at("flow"), f"max_frames={NUM_CLIPS * CLIP_FRAMES}"),
+            *(f"decode.clip_frames={CLIP_FRAMES}", f"decode.spread_frames={CLIP_FRAMES}"),
             *(
                 "estimate_flow.estimator=dis",
                 f"estimate_flow.weights={WEIGHTS}",
@@ -90,9 +100,8 @@ def words(tour: Tour) -> dict[str, list[str]]:
             ),
         ],
         "train": [
-            *(tour.at("flow"), tour.at("model"), *(f"segmenter.{word}" for word in unet)),
-            *("num_steps=4", "batch_size=2", "log_every_steps=2", "checkpoint_every_steps=2"),
-            *("num_workers=2", "picture_every_steps=4", "placement.train_worker.num_cpus=0.5"),
+            *(tour.at("flow"), tour.at("model"), *default_model.OPTIONS, "num_workers=2"),
+            *("log_every_steps=2", "checkpoint_every_steps=2", "picture_every_steps=4"),
         ],
         "segment": [
             *(tour.at("videos"), tour.at("masks"), f"model={tour.at('model')}"),
@@ -113,6 +122,31 @@ def answer(command: str, *given: str) -> Answer:
     return Answer(code=code, out=out.getvalue(), err=err.getvalue())
 
 
+@contextmanager
+def watched_labelling(tour: Tour) -> Iterator[None]:
+    """Makes each shard a unit of the label stage, and notes the stage's pages and the files of labels."""
+    from gwm.engine import feed  # both import Ray, which most tests do not need
+    from gwm.training import on_ray
+
+    note_result, train_on_ray = feed.Feed.note_result, on_ray.train_on_ray
+
+    def noted(stream: feed.Feed, position: int) -> None:
+        tour.label_pages[position] += 1
+        note_result(stream, position)
+
+    def train(job: Any) -> None:
+        tour.label_files.append(sorted(tour.files(f"model/{label_store.FOLDER}")))
+        train_on_ray(job)
+        tour.label_files.append(sorted(tour.files(f"model/{label_store.FOLDER}")))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(label_job, "UNIT_FRAMES", 1)
+        patch.setattr(feed, "PAGE_S", float("inf"))  # or a busy machine would end a page early
+        patch.setattr(feed.Feed, "note_result", noted)
+        patch.setattr(on_ray, "train_on_ray", train)
+        yield
+
+
 def take(bucket: str, mlflow_server: str, folder: Path) -> Tour:
     """Runs all commands, and those that write units once more."""
     tour = Tour(root=storage.join(bucket, "project"), material=render_inputs(folder))
@@ -123,7 +157,8 @@ def take(bucket: str, mlflow_server: str, folder: Path) -> Tour:
         for name, value in ENVIRONMENT.items():
             patch.setenv(name, value)
         for command, given in words(tour).items():
-            tour.first[command] = answer(command, *given, *(tracking if command != "export" else ()))
+            with watched_labelling(tour) if command == "train" else nullcontext():
+                tour.first[command] = answer(command, *given, *(tracking if command != "export" else ()))
         tour.left.update(tour.files())
         patch.setitem(sys.modules, "ray", None)  # a rerun with nothing to do needs no workers
         for command in ("prepare", "train", "segment"):

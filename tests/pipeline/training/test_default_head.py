@@ -1,6 +1,7 @@
 """The default head learns the same wherever it is trained: on a CPU, on the pretended GPU, and by two workers."""
 
 import json
+import pickle
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -8,26 +9,27 @@ from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 import torch
 
 from gwm.commands.train import train
 from gwm.common import torch_setup
 from gwm.common.placement import TrainPlacement, WorkerPlacement
-from gwm.config import CacheConfig, TrainConfig
+from gwm.config import TrainConfig
 from gwm.engine.executor import Executor
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.training import label_job
+from gwm.training import label_job, label_store
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.log import Listener
 from gwm.training.loop import TrainJob
 from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm_model import load_segmenter
-from gwm_model.config import OptimizerConfig, SegmenterConfig
 from gwm_model.scene.background import Background
-from tests.pipeline.conftest import StagesOfPrepare
+from tests import default_model
+from tests.pipeline.conftest import StagesOfPrepare, pass_stages
 from tests.pretended_gpu import pretended_gpu
 
 SCENE = render_scene(0, height_px=64, width_px=96)
@@ -43,18 +45,7 @@ def on_cpu(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Tra
     for name, frames in videos.items():
         write_video(stages.folder / f"videos/{name}.mp4", frames[::3])  # fast enough to count as motion
     stages.run(prepared := stages.config(decode={"spread_frames": 4}))
-    config = TrainConfig(
-        flow=prepared.output,
-        output=str(stages.folder / "model"),
-        segmenter=SegmenterConfig(height_px=56, width_px=84),
-        optimizer=OptimizerConfig(warmup_steps=2),
-        cache=CacheConfig(directory=str(stages.folder)),
-        precision="float32",
-        num_steps=4,
-        batch_size=4,
-        log_every_steps=1,
-        placement=TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5)),
-    )
+    config = default_model.training(prepared.output, stages.folder / "model", "log_every_steps=1")
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
         train(config)
@@ -155,3 +146,31 @@ def test_the_label_stages_compute_each_background_once_and_give_the_ranks_their_
     label_job.compute_labels(job, segmenter)
     assert np.array_equal(labels(stores_labels=True), expected)
     assert len(counted) == alone
+
+
+def test_the_two_label_stages_of_a_gpu_cluster_give_the_labels_of_one_stage(
+    on_cpu: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They run on CPUs here. Stages and units travel as pickles, as they do on Ray."""
+    flow, segmenter, passed = open_flow_dataset(on_cpu.flow), load_segmenter(on_cpu.output), list[Any]()
+
+    class OnCpus(Executor):
+        def run(self, stages: Any, pending: Any) -> Any:
+            units = pending()
+            for stage in stages:
+                passed.append((type(stage), getattr(self._resources_of(stage), "num_gpus", 0)))
+                stage, units = pickle.loads(pickle.dumps((stage, [*units])))
+                units = pass_stages([stage], units)
+                assert all(bool(unit.cues) == (type(stage) is label_job.ComputeCues) for unit in units)
+            return units
+
+    def labels(num_gpus: int) -> dict[int, bytes]:
+        place = TrainPlacement(train_worker=WorkerPlacement(num_gpus=num_gpus))
+        config = replace(on_cpu, output=str(tmp_path / str(num_gpus)), placement=place, num_steps=1)
+        label_job.compute_labels(TrainJob(config=config, flow=flow, events=Listener(print)), segmenter)
+        files = pq.read_table(Path(config.output, label_store.FOLDER))
+        return {row["frame_id"]: row["label"] for row in files.to_pylist()}
+
+    monkeypatch.setattr(label_job, "Executor", OnCpus)
+    assert labels(num_gpus=1) == labels(num_gpus=0) != {}
+    assert passed == [(label_job.ComputeCues, 0), (label_job.LabelFrames, 1), (label_job.LabelFrames, 0)]

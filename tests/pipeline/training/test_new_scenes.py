@@ -16,7 +16,7 @@ import torch
 import gwm
 from gwm.cli.main import main
 from gwm.commands.train import train
-from gwm.config import CacheConfig, ReportConfig, TrainConfig
+from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.comparison import read_comparison, write_comparison
 from gwm.formats.flow_reader import open_flow_dataset
@@ -25,12 +25,13 @@ from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop, split
 from gwm.training.batches import BatchLoader
 from gwm_model import load_segmenter
-from gwm_model.config import OptimizerConfig, SegmenterConfig
+from gwm_model.config import SegmenterConfig
 from gwm_model.extras.export import export_onnx
+from tests import default_model
 from tests.fixed_camera import footage, scenery
 
 NUM_VIDEOS = 8
-pytestmark = [pytest.mark.usefixtures("without_ray"), pytest.mark.xdist_group("new scenes")]
+pytestmark = pytest.mark.usefixtures("without_ray")
 
 
 @pytest.fixture(scope="module")
@@ -45,19 +46,12 @@ def trained(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Tr
         frames, masks = footage(24, seed, visit=range(24))
         cv2.imwrite(str(folder / f"stills/images/{seed}.png"), frames[12, ..., ::-1])
         cv2.imwrite(str(folder / f"stills/masks/{seed}.png"), masks[12] * np.uint8(255))
-    config = TrainConfig(
-        flow=str(folder / "flow"),
-        output=str(folder / "model"),
-        validation=str(folder / "stills"),
-        segmenter=SegmenterConfig(height_px=84, width_px=126, hidden_channels=8),
-        optimizer=OptimizerConfig(warmup_steps=2, learning_rate=3e-3),
-        cache=CacheConfig(directory=str(folder)),
-        report=ReportConfig(num_samples=2),
-        precision="float32",
-        num_steps=20,
-        batch_size=4,
-        log_every_steps=2,
-        checkpoint_every_steps=8,
+    config = default_model.training(
+        folder / "flow",
+        folder / "model",
+        *(f"validation={folder}/stills", "report.num_samples=2", "optimizer.learning_rate=0.003"),
+        *("segmenter.height_px=84", "segmenter.width_px=126", "segmenter.hidden_channels=8"),
+        *("num_steps=20", "log_every_steps=2", "checkpoint_every_steps=8"),
     )
     logged = dict[str, float]()
     with pytest.MonkeyPatch.context() as patch:
