@@ -4,6 +4,7 @@ Ray's workers inherit the environment of the moment Ray starts. So the S3 endpoi
 before it, whether a test of the session needs the S3 server or not.
 """
 
+import gc
 import os
 import random
 import secrets
@@ -27,6 +28,8 @@ import numpy as np
 import psutil
 import pytest
 
+from tests.groups import FIRST, SLOW_GROUPS, slow_groups_of
+
 PROJECT = Path(__file__).parents[1]
 START_TIMEOUT_S = 120.0
 LOOPBACK = ("127.0.0.1", "::1", "::ffff:127.0.0.1")
@@ -36,6 +39,8 @@ cli.ray_constants = types.SimpleNamespace(**vars(cli.ray_constants) | {"ENABLE_R
 cli.main()
 """
 """The command `ray`, without the check that refuses a second node where Ray stays on loopback."""
+YOUNG_OBJECTS = 50_000
+"""With Python's 700, importing torch and Ray spends much of its time in the garbage collector."""
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
 
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # botocore would ask there for missing credentials
@@ -54,6 +59,9 @@ os.environ.pop("GWM_RAFT_WEIGHTS", None)  # tests name their own
 def pytest_configure(config: pytest.Config) -> None:
     """A terminated test run ends its servers, as an interrupted one does; its Rays ask nobody where they run."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for group in SLOW_GROUPS:
+        config.addinivalue_line("markers", f"{group}: the slow tests that `infra/scripts/test {group}` runs")
+    gc.set_threshold(YOUNG_OBJECTS)
     # Without this file of Ray's cluster launcher, every dashboard asks the metadata addresses of clouds.
     if not (Path.home() / LAUNCHED_BY).exists():
         home = tempfile.TemporaryDirectory(prefix="gwm-home-")
@@ -64,23 +72,35 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["HOME"] = home.name  # processes of pytest-xdist inherit it
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
+@pytest.hookimpl(tryfirst=True)  # before `-m` and pytest-xdist read the markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests of the session's Ray, MLflow or learned model go to one process, and begin first: one is enough.
+    """Gives each slow test its group, and keeps tests that share a server or a file in one process.
 
-    The other process does the rest. Tests on a cluster are slow.
+    Tests of the session's Ray, MLflow or learned model begin first, and then the long files: so both processes end at
+    about the same time. Tests on a cluster are slow.
     """
-
-    def is_on_servers(item: pytest.Item) -> bool:
-        return not {"ray_local", "mlflow_server", "photo_model"}.isdisjoint(getattr(item, "fixturenames", ()))
-
+    order = {}
     for item in items:
-        if is_on_servers(item):
-            item.add_marker(pytest.mark.xdist_group("servers"))
-        if "ray_cluster" in getattr(item, "fixturenames", ()):
+        file = item.path.relative_to(PROJECT / "tests").as_posix()
+        fixtures = set(getattr(item, "fixturenames", ()))
+        is_on_servers = not fixtures.isdisjoint({"ray_local", "mlflow_server", "photo_model"})
+        if "ray_cluster" in fixtures:
             item.add_marker("slow")
             item.add_marker(pytest.mark.xdist_group("cluster"))
-    items.sort(key=lambda item: not is_on_servers(item))
+        elif not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group("servers" if is_on_servers else file))
+        if item.get_closest_marker("slow"):
+            groups = {*slow_groups_of(file), *filter(item.get_closest_marker, SLOW_GROUPS)}
+            if len(groups) != 1:
+                raise pytest.UsageError(f"{item.nodeid} must be in exactly one group of tests/groups.py.")
+            item.add_marker(*groups)
+        order[item] = not is_on_servers, not file.startswith(FIRST)
+    items.sort(key=order.__getitem__)
+
+
+def pytest_collection_finish() -> None:
+    """What has been imported stays, so no garbage collection needs to search it again."""
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -263,7 +283,8 @@ def s3_server(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -> 
         # With its default gRPC port, the master of 4.18 makes its clients reconnect, and may then spin on a whole core.
         f"-master.port.grpc={_free_port()}",
     ]
-    with _server(command, folder / "weed.log", lambda: _takes_objects(s3_environment)):
+    # It has no children, and its data is thrown away: so nobody waits for it to end in good order.
+    with _server(command, folder / "weed.log", lambda: _takes_objects(s3_environment), seconds_to_end=0):
         yield s3_environment
 
 
@@ -326,7 +347,12 @@ def mlflow_server(mlflow_store: Path) -> Iterator[str]:
 
 @contextmanager
 def _server(
-    command: list[str], log: Path, is_ready: Callable[[], bool], environment: dict[str, str] | None = None
+    command: list[str],
+    log: Path,
+    is_ready: Callable[[], bool],
+    environment: dict[str, str] | None = None,
+    *,
+    seconds_to_end: float = 5.0,
 ) -> Iterator[None]:
     """Starts a server in its own process group, waits for it, and ends the whole group afterwards."""
     with log.open("wb") as output:
@@ -346,7 +372,7 @@ def _server(
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGTERM)
             try:
-                process.wait(5)
+                process.wait(seconds_to_end)
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()

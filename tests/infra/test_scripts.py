@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.groups import SLOW_GROUPS
+
 PROJECT = Path(__file__).parents[2]
 
 # A Python that writes down how it is called, and whose virtual environments hold the same.
@@ -21,6 +23,7 @@ if [ "$1 $2" = "-m venv" ]; then
     mkdir -p "$4/bin"
     for name in python gwm ruff mypy lint-imports; do cp "$0" "$4/bin/$name"; done
 fi
+if [ "$1 $2" = "${FAILING:-}" ]; then echo "this has failed"; exit 1; fi
 if [ "$1 $2" = "-m pip" ] && [ -n "${NO_NETWORK:-}" ]; then exit 7; fi
 """
 
@@ -92,7 +95,7 @@ def test_a_failed_installation_is_tried_again(checkout: Checkout) -> None:
     assert len(checkout.calls("-m pip install")) == 1
 
 
-def test_test_checks_and_then_runs_pytest_with_the_test_extra(checkout: Checkout) -> None:
+def test_test_checks_and_runs_pytest_with_the_test_extra(checkout: Checkout) -> None:
     done = checkout.run("test", "-k", "motion")
     assert done.returncode == 0, done.stderr
     install, flow = checkout.calls("-m pip install")
@@ -105,6 +108,26 @@ def test_test_checks_and_then_runs_pytest_with_the_test_extra(checkout: Checkout
     assert checkout.calls("-m pytest") == [f"{run} -m not by_hand -x"]
     checkout.run("demo")
     assert checkout.calls("-m pip install") == []
+
+
+@pytest.mark.parametrize("failing", ["format --check", "-m pytest"])
+def test_test_fails_if_the_checks_or_the_tests_do(checkout: Checkout, failing: str) -> None:
+    done = checkout.run("test", FAILING=failing)
+    assert (done.returncode, "this has failed" in done.stdout) == (1, True)
+    assert checkout.calls("format --check")
+    assert checkout.calls("-m pytest")
+
+
+def test_the_core_and_each_slow_group_can_be_run_alone(checkout: Checkout) -> None:
+    assert checkout.run("test", "core", "-x").returncode == 0
+    (call,) = checkout.calls("-m pytest")
+    extras = {str(path.relative_to(PROJECT)) for path in PROJECT.glob("tests/*/extras")}
+    assert set(re.findall(r"--ignore (\S+)", call)) == extras
+    assert call.endswith(" -x")
+    for group in SLOW_GROUPS:
+        assert checkout.run("test", group, "-x").returncode == 0
+        assert checkout.calls("-m pytest")[0].endswith(f" -m {group} -x")
+        assert f"| `{group}` |" in (PROJECT / ".github/CONTRIBUTING.md").read_text()
 
 
 def test_bench_measures_a_gpu_only_where_it_is_asked_to(checkout: Checkout) -> None:
