@@ -34,6 +34,7 @@ REVIEWED = {
     GWM / "inputs": "one module for each way in which inputs are stored or named",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
+    PROJECT / "gwm_model/released/aliases.py": "one table of former names",
 }
 MAX_FUNCTION_LINES = 60
 MAX_ENTRIES_OF_GWM = 18
@@ -90,15 +91,17 @@ def test_public_names_are_sorted_and_importable() -> None:
 
 
 BLOCKED_IMPORT = """
-import sys
+import gc, os, sys
 
 class Blocked:
     def find_spec(self, name, path=None, target=None):
         if name.partition(".")[0] in {blocked}:
             raise ImportError("blocked: " + name)
 
+gc.disable()  # collections and the cleanup at the end only take time
 sys.meta_path.insert(0, Blocked())
 {statements}
+os._exit(0)
 """
 
 

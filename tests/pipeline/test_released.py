@@ -148,7 +148,7 @@ def rows_of(output: str) -> dict[tuple[str, int | None], MaskRow]:
     ("inputs", "output", "options"),
     [
         ("photos", "masks", ["write_files=true", "cutouts=true", "write_segments=true", "names=stem"]),
-        ("videos", "video-masks", ["write_objects=true"]),
+        pytest.param("videos", "video-masks", ["write_objects=true"], marks=pytest.mark.slow),
     ],
 )
 def test_masks_with_soft_borders_go_on_and_are_those_of_today(
@@ -241,6 +241,7 @@ def test_a_stopped_training_of_the_residual_head_goes_on_from_its_checkpoint(
     assert np.isfinite(resumed).all()
 
 
+@pytest.mark.slow
 def test_a_video_whose_masks_were_stopped_gets_the_others(run: Run, residual_model: str) -> None:
     output = f"{THIRD}/half-masks"
     before = rows_of(output)
@@ -280,6 +281,7 @@ def segment_fourth(run: Run, name: str, *options: str) -> dict[str, Any]:
     return summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [("student", ["write_objects=true"]), ("regions", ["decode.roi=0,0,64,64", "decode.ignore=0,0,96,28"])],
@@ -299,6 +301,7 @@ def test_finished_recordings_stay_and_a_lost_shard_comes_back_alike(
     assert_similar_masks(before, rows_of(output))
 
 
+@pytest.mark.slow
 def test_a_video_whose_tracking_was_stopped_gets_its_tracks(run: Run, dinov2_weights: str) -> None:
     before = rows_of(output := f"{FOURTH}/half-tracked")
     assert {row.object_ids is None for row in before.values()} == {True, False}
@@ -326,6 +329,7 @@ def test_flow_with_a_frame_budget_is_kept_and_grows_in_the_same_clips(run: Run) 
     assert verify(flow.url) == []
 
 
+@pytest.mark.slow
 def test_a_stopped_training_ends_as_the_released_version_ended_it(run: Run, dinov2_weights: str) -> None:
     run("train", f"{FIFTH}/flow", f"{FIFTH}/half", "--config", str(FIFTH_FOLDER / "train.yaml"))
     resumed, whole = (
@@ -335,6 +339,7 @@ def test_a_stopped_training_ends_as_the_released_version_ended_it(run: Run, dino
     assert resumed == pytest.approx(whole, rel=0.02)
 
 
+@pytest.mark.slow
 def test_a_trained_model_gives_the_masks_that_it_gave(run: Run, dinov2_weights: str) -> None:
     model = with_backbone(FIFTH_FOLDER / "model", f"{FIFTH}/model")
     trained = run("train", f"{FIFTH}/flow", model, "--config", str(FIFTH_FOLDER / "train.yaml"))

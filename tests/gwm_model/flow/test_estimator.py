@@ -88,7 +88,10 @@ def test_published_flow_is_reproduced_within_a_third_of_a_pixel() -> None:
 
 
 @needs_weights
-@pytest.mark.parametrize(("name", "weights"), [("raft_small", SMALL_WEIGHTS), ("raft_large", LARGE_WEIGHTS)])
+@pytest.mark.parametrize(
+    ("name", "weights"),
+    [("raft_small", SMALL_WEIGHTS), pytest.param("raft_large", LARGE_WEIGHTS, marks=pytest.mark.slow)],
+)
 def test_all_pairs_equal_torchvision_pair_by_pair(name: str, weights: Path) -> None:
     frames = textured_clip(4, 128, 136, dx=2, dy=1)
     words = {"iterations": 6, "precision": "float32", "pairs_per_batch": 3}
@@ -227,6 +230,7 @@ def test_newer_networks_give_the_flow_of_ptlflow(newer_weights: str) -> None:
     assert estimator(frames[:1])[1].isnan().all()  # the last frame of a video may be a clip of its own
 
 
+@pytest.mark.slow
 def test_weights_of_newer_networks_that_cannot_be_had(
     random_weights: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -328,7 +332,6 @@ def test_a_download_that_fails_is_named_and_not_kept(
 def broken_file(folder: Path, kind: str, random_weights: dict[str, str]) -> str:
     """The path of something that is not a usable raft_large checkpoint."""
     complete = Path(random_weights["raft_large"])
-    state = torch.load(complete, weights_only=True)
     texts = {
         "web page": b"<!doctype html><title>Sign in</title>",
         "lfs pointer": b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1\n",
@@ -336,17 +339,17 @@ def broken_file(folder: Path, kind: str, random_weights: dict[str, str]) -> str:
         "cut off": complete.read_bytes()[:100_000],
     }
     objects = {
-        "raft_small": torch.load(random_weights["raft_small"], weights_only=True),
-        "pickled network": raft_small(weights=None),
-        "other network": {"conv.weight": torch.zeros(3)},
-        "list": [torch.zeros(3)],
-        "incomplete": {key: state[key] for key in list(state)[:-1]},
+        "raft_small": lambda: torch.load(random_weights["raft_small"], weights_only=True),
+        "pickled network": lambda: raft_small(weights=None),
+        "other network": lambda: {"conv.weight": torch.zeros(3)},
+        "list": lambda: [torch.zeros(3)],
+        "incomplete": lambda: dict([*torch.load(complete, weights_only=True).items()][:-1]),
     }
     path = folder / f"{kind}.pth"
     if kind in texts:
         path.write_bytes(texts[kind])
     elif kind in objects:
-        torch.save(objects[kind], path)
+        torch.save(objects[kind](), path)
     elif kind == "safetensors":
         path = path.with_suffix(".safetensors")
         path.write_bytes(b"\x00\x01\x02")

@@ -3,11 +3,11 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 import torch
-from gwm_model.refine import at_image_size
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
 from gwm_model.postprocessing.upsampling import CRF_SIDE_PX, crf_upsample, guided_upsample
+from gwm_model.released.wrappers import at_image_size
 
 needs_crf = pytest.mark.skipif(find_spec("pydensecrf") is None, reason="the extra crf is not installed")
 BOTH = [

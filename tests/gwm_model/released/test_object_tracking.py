@@ -57,6 +57,7 @@ def test_labels_spread_over_the_mask_but_not_to_components_of_their_own() -> Non
     assert (spread[6:24, 24:40] == 5).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "num_objects"), [(6, 2), (9, 3)])
 def test_objects_keep_their_numbers_through_a_video(seed: int, num_objects: int) -> None:
     """Seed 6 keeps its objects apart; in seed 9 all three touch from the 13th frame on."""

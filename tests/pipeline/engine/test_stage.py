@@ -10,9 +10,9 @@ import pytest
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.engine.stage import LastStage, Stage
-from gwm.flow.plan_clips import planned
 from gwm.formats.dataset import Dataset
 from gwm.media.frames import FrameList
+from gwm.released import planned
 from gwm.resume.units import Clip, Failure, Outcome, Unit
 
 

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from gwm.formats import manifest
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import ShardEntry, batches_of, content_digest, input_key
 from gwm.formats.shard_index import ShardTable

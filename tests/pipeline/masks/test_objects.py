@@ -11,8 +11,7 @@ from pycocotools import mask as coco
 from gwm.extras.demo.scenes import render_scene
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, decode_mask, encode_mask
-from gwm.masks.segment_images import ImageObjects, VideoObjects
-from gwm.released import indexed_objects
+from gwm.released import ImageObjects, VideoObjects, indexed_objects
 from tests.object_scores import object_jaccards
 
 

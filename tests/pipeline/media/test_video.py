@@ -14,9 +14,10 @@ from gwm.common.errors import UnitError
 from gwm.inputs.kinds import Source
 from gwm.media import video
 from gwm.media.ffmpeg import streams
-from gwm.media.ffmpeg.index import VideoIndex
+from gwm.media.ffmpeg.index import VideoIndex, kept_frames
+from gwm.media.ffmpeg.pixels import EXACT, UNNAMED_COLOURS
 from gwm.media.frames import all_frames
-from gwm.media.video import EXACT, Frames, close_video, decode_frames, fitted_size, kept_frames, probe
+from gwm.media.video import Frames, close_video, decode_frames, fitted_size, probe
 
 VARIABLE_MS = np.cumsum([0] + [40, 20, 70] * 10)[:30].tolist()
 
@@ -150,7 +151,7 @@ def test_colours_that_a_video_does_not_name_are_those_of_its_size(tmp_path, heig
         if tagged:
             stream.codec_context.colorspace = matrix
         frame = av.VideoFrame.from_ndarray(grass).reformat(format="yuv420p", dst_colorspace=matrix)
-        frame.colorspace = matrix if tagged else video.UNNAMED_COLOURS
+        frame.colorspace = matrix if tagged else UNNAMED_COLOURS
         container.mux(stream.encode(frame))
         container.mux(stream.encode())
     found = decoded(path, [0], (height_px, 64))[0].transpose(1, 2, 0)

@@ -53,7 +53,12 @@ def test_training_leaves_a_segmenter_losses_and_pictures(train_config: TrainConf
 
 
 @pytest.mark.parametrize(
-    "network", ["frozen", pytest.param("fine-tuned", marks=pytest.mark.slow), "residual"]
+    "network",
+    [
+        "frozen",
+        pytest.param("fine-tuned", marks=pytest.mark.slow),
+        pytest.param("residual", marks=pytest.mark.slow),
+    ],
 )
 def test_an_interrupted_run_ends_as_an_uninterrupted_one(
     network: str,

@@ -13,6 +13,7 @@ from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.extras.demo import demo as page
+from gwm.extras.demo import networks, scenes
 from gwm.extras.demo.demo import demo
 from gwm.extras.demo.networks import VALUES, prepare_config, train_config
 from gwm.extras.demo.scenes import render_scene, write_video
@@ -60,7 +61,7 @@ def test_weights_of_raft_that_are_there_are_used(
     assert prepare_config(FLOW).estimate_flow.estimator == name
     monkeypatch.delenv("GWM_RAFT_WEIGHTS")
     no_weights.mkdir(parents=True)
-    (no_weights / Path(page.get_model_weights(name)["DEFAULT"].url).name).symlink_to(weights)
+    (no_weights / Path(networks.get_model_weights(name)["DEFAULT"].url).name).symlink_to(weights)
     assert prepare_config(FLOW).estimate_flow.estimator == name
 
 
@@ -118,10 +119,12 @@ def small_demo(no_weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     for name, placement in (("prepare", few_workers.PREPARE), ("segment", few_workers.SEGMENT)):
         with (values / f"{name}.yaml").open("a") as file:
             yaml.safe_dump({"placement": asdict(placement)}, file)
-    monkeypatch.setattr(page, "render_scene", partial(render_scene, height_px=60, width_px=108))
-    monkeypatch.setattr(page, "VALUES", str(values))
-    monkeypatch.setattr(page, "NUM_SCENES", 2)
-    monkeypatch.setattr(page, "NUM_FRAMES", 10)
+    for module in (page, scenes):
+        monkeypatch.setattr(module, "render_scene", partial(render_scene, height_px=60, width_px=108))
+        monkeypatch.setattr(module, "NUM_SCENES", 2)
+    for module in (page, networks):
+        monkeypatch.setattr(module, "VALUES", str(values))
+    monkeypatch.setattr(scenes, "NUM_FRAMES", 10)
     return tmp_path
 
 
@@ -140,7 +143,9 @@ def test_demo_ends_in_a_report_and_a_rerun_does_nothing_again(
     assert json.loads((output / "summary.json").read_text()) == summary
 
     videos = {path: path.stat().st_mtime_ns for path in (output / "videos").iterdir()}
-    monkeypatch.setattr(page, "published_dinov2", Mock())  # the network is back: it goes on with its U-Net
+    monkeypatch.setattr(
+        networks, "published_dinov2", Mock()
+    )  # the network is back: it goes on with its U-Net
     again = demo(str(output))
     assert {path: path.stat().st_mtime_ns for path in videos} == videos
     assert again["j_mean"] == summary["j_mean"]

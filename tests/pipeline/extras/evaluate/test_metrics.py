@@ -1,4 +1,4 @@
-"""Metrics against scikit-learn, and their conventions. Published J and F are in tests/pipeline/extras/evaluate/test_evaluate.py."""
+"""Metrics against scikit-learn, and their conventions. Published J and F are in test_evaluate.py."""
 
 import cv2
 import numpy as np

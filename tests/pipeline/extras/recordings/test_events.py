@@ -24,11 +24,10 @@ from gwm.config import ExportConfig
 from gwm.extras.export.tables import Table
 from gwm.extras.export.track_rows import track_sums
 from gwm.extras.recordings import check
-from gwm.extras.recordings.report import event_files
+from gwm.extras.recordings.report import event_files, section
 from gwm.extras.recordings.report import pages as recordings
 from gwm.formats.model import Model
 from gwm.formats.validation import Checks, write_validation
-from gwm.report import samples
 from gwm.resume.verify import verify
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
@@ -178,7 +177,7 @@ def test_an_interrupted_check_goes_on_until_every_video_has_one(monkeypatch):
     assert segment() == 130
     assert [*statuses().values()] == ["empty", *["unfinished"] * 8, "events"]
     monkeypatch.setattr(
-        "gwm.commands.segment.check_videos",
+        "gwm.extras.recordings.steps.check_videos",
         lambda running, images, *_, **__: check.check_videos(running, images, {"8.mp4": 0.9, "9.mp4": 0.1}),
     )
     assert segment() == segment() == DONE
@@ -292,7 +291,7 @@ def test_the_hour_of_an_unreadable_video_is_in_doubt():
 
 
 def test_samples_of_a_large_video_are_keyframes(monkeypatch):
-    monkeypatch.setattr(samples, "LARGE_VIDEO_PX", 1)
+    monkeypatch.setattr(section, "LARGE_VIDEO_PX", 1)
     record("cam.mp4", "." * 10 + "x" * 18)
     assert segment("report.num_samples=28") == DONE
     shown = re.findall(r"Enlarge cam.mp4, frame (\d+)", Path("masks/report.html").read_text("utf-8"))

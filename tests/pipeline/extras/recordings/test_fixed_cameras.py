@@ -22,6 +22,7 @@ from gwm.cli.main import main
 from gwm.common.errors import DONE, GwmError
 from gwm.extras.adapt import plan, steps
 from gwm.extras.demo.scenes import write_video
+from gwm.extras.recordings import check
 from gwm.extras.recordings.students.predictors import student_columns
 from gwm.extras.recordings.students.stages import Segment
 from gwm.extras.render import video_writer
@@ -66,6 +67,8 @@ def small(clips, without_ray, monkeypatch):
 
 @pytest.fixture
 def hasty(small, monkeypatch):
+    """For tests that do not look at the quality of masks: hardly any training, and no check against the motion."""
+    monkeypatch.setattr(check, "agreements", lambda *_: [0.9])
     monkeypatch.setattr(teaching, "STEPS", 4)
     monkeypatch.setattr(teaching, "FURTHER_STEPS", 4)
     monkeypatch.setattr(teaching, "GOOD", -1.0)
@@ -197,7 +200,11 @@ def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
 
 @pytest.mark.usefixtures("hasty")
 @pytest.mark.parametrize(
-    "error", [torch.OutOfMemoryError("out of memory"), torch.AcceleratorError("CUDA error")]
+    "error",
+    [
+        pytest.param(torch.OutOfMemoryError("out of memory"), marks=pytest.mark.slow),
+        torch.AcceleratorError("CUDA error"),
+    ],
 )
 def test_a_rerun_trains_the_student_that_a_failed_device_could_not(error, monkeypatch, capsys):
     with monkeypatch.context() as patch:

@@ -292,7 +292,7 @@ def test_the_full_model_takes_over_where_distilling_lacks_memory(monkeypatch, se
 
 
 @pytest.mark.usefixtures("short_segments")
-@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("is_replaced", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_nothing_stays_of_a_deleted_or_replaced_video(is_replaced):
     record("videos/door/1.mp4", np.arange(30) / 10)
     options = "write_objects=true", "report.num_samples=2"

@@ -20,9 +20,8 @@ from safetensors.torch import save_file
 import gwm
 from gwm.extras.demo.scenes import render_scene
 from gwm.extras.evaluate.metrics import jaccard
-from gwm.extras.render.write_overlay import read_masks
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import decode_mask
+from gwm.formats.masks import decode_mask, mask_rows
 from gwm_model.config import BackboneConfig
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.general import general_probe
@@ -32,7 +31,7 @@ from gwm_model.networks.general import general_probe
 def photographs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Three, of which one is turned by its EXIF data, and one as large as a phone's."""
     folder = tmp_path_factory.mktemp("photographs")
-    scene = render_scene(0, num_frames=1, height_px=1500, width_px=2000).frames[0]
+    scene = cv2.resize(render_scene(0, num_frames=1, height_px=150, width_px=200).frames[0], (2000, 1500))
     PIL.Image.fromarray(scene).save(folder / "large.jpg")
     for number, name in enumerate(("a.jpg", "b.jpg")):
         noise = np.random.default_rng(number).integers(0, 99, (40, 60, 3), np.uint8)
@@ -73,8 +72,9 @@ def test_many_images_come_one_after_another_as_the_command_finds_them(
     monkeypatch.setattr(ray, "is_initialized", lambda: False)  # other tests may have started it
     summary = gwm.segment(photographs, tmp_path / "masks", model=tiny_model, report={"num_samples": 0})
     assert (summary["images"], summary["errors"]) == (3, 0)
-    (shard,) = Dataset.read(str(tmp_path / "masks"), kind="masks").shards()
-    (rows,) = read_masks(shard)
+    masks = Dataset.read(str(tmp_path / "masks"), kind="masks")
+    (entry,) = masks.entries()
+    rows = mask_rows(masks.read_shard(entry.unit))
     for found, row in zip(find(photographs / row.source for row in rows), rows, strict=True):
         assert np.array_equal(found.mask, decode_mask(row.mask_rle or b"", *found.mask.shape))
         assert found.quality == pytest.approx(row.quality)
@@ -114,6 +114,7 @@ def test_a_revision_is_asked_of_the_hub(tiny_model: str) -> None:
         gwm.load(tiny_model, revision="v2")
 
 
+@pytest.mark.slow
 def test_the_built_in_model_finds_objects_that_it_has_not_seen(dinov2_weights: str, test_data: Path) -> None:
     """Of twelve, since it misses the second, by more or less in the precision that the CPU takes."""
     images, masks = (sorted((test_data / "ECSSD" / name).iterdir())[:12] for name in ("images", "masks"))
