@@ -18,6 +18,11 @@ NewerEstimator = Literal["neuflow2", "rpknet", "sea_raft_s", "dpflow", "waft_dav
 """Optical flow networks of the package ptlflow, under its names."""
 FlowNetwork = Literal["raft_large", "raft_small", NewerEstimator]
 
+MIN_CONFIDENCE = 0.3
+"""The default lowest confidence of an object. On new scenes, it balances missed and false objects."""
+MAX_TILES = 8
+"""The most tiles along each side of an image."""
+
 CONFIG_FILE = "segmenter.json"
 WEIGHTS_FILE = "segmenter.safetensors"
 """The files of a segmenter's folder."""

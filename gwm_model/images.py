@@ -25,6 +25,8 @@ JPEG_OPTIONS = [
     cv2.IMWRITE_JPEG_SAMPLING_FACTOR,
     cv2.IMWRITE_JPEG_SAMPLING_FACTOR_444,
 ]
+TILE_OVERLAP = 0.15
+"""The share of a tile's side that it has in common with its neighbour."""
 LONGEST_SHAPE = 4.0
 """The most extreme aspect ratio of a network's input; beyond it, the shorter side would have too few patches."""
 
@@ -44,6 +46,11 @@ class InputSize:
         stretch = (shape * self.size[1] / self.size[0]) ** 0.5
         own = scaled_size((self.size[0] * stretch, self.size[1] / stretch), 1.0, self.multiple_px)
         return self.size if own == scaled_size(self.size, 1.0, self.multiple_px) else own
+
+    def downscaled_side_px(self, tiles: int) -> int:
+        """The longest side to which an image is downscaled, so that none of its tiles has to be enlarged again."""
+        needed = 1.25 * max(self.size) * (tiles - TILE_OVERLAP * (tiles - 1))  # with room for panoramas
+        return DOWNSCALED_SIDE_PX if tiles == 1 else max(DOWNSCALED_SIDE_PX, round(needed))
 
     def resize(self, image: Downscaled) -> npt.NDArray[np.uint8]:
         """Resizes an image to the network's input size; returns it as [3, h, w]."""
@@ -114,12 +121,12 @@ def downscaled_size(height_px: int, width_px: int, side_px: int = DOWNSCALED_SID
     return max(1, round(height_px * scale)), max(1, round(width_px * scale))
 
 
-def encode_downscaled(image: Image) -> bytes:
+def encode_downscaled(image: Image, side_px: int = DOWNSCALED_SIDE_PX) -> bytes:
     """Downscales an image and encodes it as JPEG, the form in which it is sent between processes.
 
     The compression changes single pixels along a mask's edges, so every caller uses it: equal images get equal masks.
     """
-    return encode_image(resize_image(image, *downscaled_size(*image.shape[:2])))
+    return encode_image(resize_image(image, *downscaled_size(len(image), image.shape[1], side_px)))
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:

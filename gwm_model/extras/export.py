@@ -3,18 +3,20 @@
 from copy import deepcopy
 
 import torch
-from jaxtyping import Float, UInt8
+from jaxtyping import UInt8
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
 from gwm_model.config import RefineConfig
-from gwm_model.inference.merge import foreground_probability
-from gwm_model.inference.object_finder import ObjectFinder, drop_full_masks
+from gwm_model.inference.merge import drop_full_masks, foreground_probability
+from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import load_decoder
 
 INPUT = "images"
 OUTPUTS = ("masks", "object")
+CELLS = "cells"
+"""The third output, which only a segmenter with an instance head has."""
 OPSET = 20
 EXAMPLES = 2
 """Size of the example batch: torch.export would take a batch of one for a constant."""
@@ -33,10 +35,8 @@ class ObjectNetwork(nn.Module):
         self.finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="decoder"))
         self.decoder = deepcopy(load_decoder(self.finder.device)).to(memory_format=torch.contiguous_format)
 
-    def forward(
-        self, images: UInt8[Tensor, "B 3 H W"]
-    ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B H W"]]:
-        """Region and object probabilities of RGB images."""
+    def forward(self, images: UInt8[Tensor, "B 3 H W"]) -> tuple[Tensor, ...]:
+        """Region and object probabilities of RGB images, and the instance head's cells if there is one."""
         logits, maps = self.segmenter.forward_resized(images.float() / 255, still=True)
         masks = logits.softmax(1)
         if self.segmenter.finds_objects(still=True):
@@ -45,13 +45,15 @@ class ObjectNetwork(nn.Module):
             coarse = foreground_probability(
                 masks, *self.finder.sides(masks, maps[self.segmenter.compared_map])
             )
-        return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine)
+        cells = [self.segmenter.instance_cells(maps)] if self.segmenter.finds_instances else []
+        return masks, self.decoder(images, drop_full_masks(coarse), self.finder.refine), *cells
 
 
 def export_program(segmenter: Segmenter) -> ExportedProgram:
     """The network as a graph: `images` uint8 RGB [B, 3, H, W] -> `masks` [B, K, h, w], `object` [B, H, W].
 
     B, H and W are dynamic. The caller resizes an image to `segmenter.inputs().for_image(height, width)`.
+    With an instance head, a third output `cells` [B, 7, i, j] is that of `Segmenter.instance_cells`.
     """
     network = ObjectNetwork(segmenter).eval()
     device = next(segmenter.parameters()).device
@@ -72,7 +74,7 @@ def export_onnx(segmenter: Segmenter) -> bytes:
         export_program(segmenter),
         dynamo=True,
         input_names=[INPUT],
-        output_names=list(OUTPUTS),
+        output_names=[*OUTPUTS, CELLS] if segmenter.finds_instances else [*OUTPUTS],
         opset_version=OPSET,
         verbose=False,
         optimize=False,  # its rewrite rules compare all pairs of slices, which takes many minutes

@@ -30,6 +30,8 @@ BORDER_SHARE = 0.3
 TIE = 1e-9
 CUT_TIE = 1e-6
 """Tolerance within which two cut costs count as equal; float32 sums have rounding errors of this size."""
+FULL_MASK = 0.95
+"""A mask that covers more than this fraction of a still image is not considered an object."""
 
 
 def bipartitions(num_regions: int, device: torch.device | str = "cpu") -> Int64[Tensor, "P K"]:
@@ -209,3 +211,9 @@ def _first_minimum(costs: Float[Tensor, "V P"]) -> Int64[Tensor, " V"]:
     is_lowest = (costs <= lowest + CUT_TIE) | (costs == lowest)
     index = torch.arange(costs.shape[1], device=costs.device)
     return torch.where(is_lowest, index, costs.shape[1]).amin(1)
+
+
+def drop_full_masks(probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
+    """Empties the masks that fill their whole image, as those of skies, walls and blurred images do."""
+    is_full = (probability > 0.5).float().mean((1, 2)) > FULL_MASK
+    return probability.masked_fill(is_full[:, None, None], 0.0)

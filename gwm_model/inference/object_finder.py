@@ -24,18 +24,21 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content, find_content
-from gwm_model.config import InferencePrecision, MergeConfig, RefineConfig
+from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
+    DOWNSCALED_SIDE_PX,
     Downscaled,
     Image,
     InputSize,
     as_pixels,
     batches_by_key,
     digest_of,
+    downscaled_size,
     encode_downscaled,
+    resize_image,
     scaled_size,
 )
 from gwm_model.inference.crop_refinement import (
@@ -46,11 +49,13 @@ from gwm_model.inference.crop_refinement import (
 )
 from gwm_model.inference.merge import (
     choose_foreground,
+    drop_full_masks,
     foreground_probability,
     merge_by_border,
     merge_regions,
 )
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
+from gwm_model.inference.tiles import with_tiles
 from gwm_model.inference.transfer import outputs_on_cpu
 from gwm_model.inference.uncrop import uncropped
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
@@ -62,13 +67,11 @@ from gwm_model.networks.precision import autocast, inference_precision, mixed_in
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
+from gwm_model.postprocessing.votes import View
 
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
 Features = Literal["none", "compared", "all"]
-
-FULL_MASK = 0.95
-"""A mask that covers more than this fraction of a still image is not considered an object."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +94,12 @@ class ObjectFinder:
     """Precomputed patch logits of the linear probe, by `digest_of` the resized image; these skip the first pass."""
     progress: Callable[[int], None] | None = None
     """A callback that receives the number of images or crops in each finished batch."""
+    with_instances: bool = True
+    """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
+    min_confidence: float = MIN_CONFIDENCE
+    """Objects with a lower confidence are left out."""
+    tiles: int = 1
+    """Still images are also seen in so many tiles along each side. They must then be downscaled to `side_px`."""
 
     def __post_init__(self) -> None:
         supervision, config = self.segmenter.supervision, self.segmenter.config
@@ -122,6 +131,8 @@ class ObjectFinder:
             FloatingPointError: the network's output is not finite.
         """
         survive_fork(self.device.type)
+        if self.tiles > 1 and decision is None:
+            return self._predict_tiled(images, features, within)
         if resized is None:
             resized = [*map(self.inputs.resize, images)]
         contents = [*map(self.content_of, resized)]
@@ -147,6 +158,25 @@ class ObjectFinder:
             for output, own in zip(outputs, probabilities, strict=True)
         ]
         return [*map(uncropped, outputs_on_cpu(outputs), contents)]
+
+    def _predict_tiled(
+        self, images: Sequence[Downscaled], features: Features, within: Sequence[np.ndarray | None]
+    ) -> list[NetworkOutput]:
+        """Runs `predict` on still images, and on the tiles of one image after another."""
+        plain = replace(self, tiles=1, with_instances=True)
+        small = [resize_image(each, *downscaled_size(*each.shape[:2])) for each in map(as_pixels, images)]
+        # Tiles need no crop, and beside an instance head no refined mask.
+        method = "none" if self.segmenter.finds_instances else self.refine.method
+        closer = replace(
+            plain, refine=replace(self.refine, method=method, remove_bars=False, crop_refinement=False)
+        )
+        outputs = zip(plain.predict(small, features=features, within=within), images, strict=True)
+        return [with_tiles(output, image, self.tiles, closer.predict) for output, image in outputs]
+
+    @property
+    def side_px(self) -> int:
+        """The longest side to which still images are downscaled before `predict`."""
+        return self.inputs.downscaled_side_px(self.tiles)
 
     def content_of(self, resized: Resized) -> Content:
         """Returns the part of an image inside its letterboxing, or all of it if `refine.remove_bars` is off."""
@@ -177,7 +207,8 @@ class ObjectFinder:
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
         outputs = zip(self.predict(images), sizes_px, images, strict=True)
-        return [*on_all_cores(lambda each: postprocess(*each, self.refine, device=str(self.device)), outputs)]
+        finish = partial(postprocess, device=str(self.device), min_confidence=self.min_confidence)
+        return [*on_all_cores(lambda each: finish(*each, self.refine), outputs)]
 
     def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on video frames; only for segmenters that need no anchor frames."""
@@ -194,7 +225,9 @@ class ObjectFinder:
             FloatingPointError: the network's output is not finite.
         """
         survive_fork(self.device.type)
-        (prediction,) = self.segment(_downscaled(image[None]), [(image.shape[1], image.shape[2])])
+        (prediction,) = self.segment(
+            _downscaled(image[None], self.side_px), [(image.shape[1], image.shape[2])]
+        )
         return torch.from_numpy(prediction.mask)
 
     def find_in_video(
@@ -251,6 +284,9 @@ class ObjectFinder:
         """Runs one pass of the network, without crop refinement; the results stay on the device."""
         probe = self.segmenter.object_probe if with_score else None
         with_maps = features == "all" or probe is not None
+        with_views = (
+            with_score and decision is None and self.with_instances and self.segmenter.finds_instances
+        )
 
         def predict_batch(indices: list[int]) -> dict[int, NetworkOutput]:
             batch = torch.from_numpy(np.stack([resized[index] for index in indices]))
@@ -264,10 +300,13 @@ class ObjectFinder:
             kept = torch.empty(len(indices), 0) if features == "none" else compared
             scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
             kept_maps = maps if features == "all" else []
-            rows = zip(indices, scores, regions, kept, objects, *kept_maps, strict=True)
+            with torch.inference_mode():
+                cells = self.segmenter.instance_cells(maps) if with_views else ()
+            views: Sequence[tuple[View, ...]] = [(View(each),) for each in cells] or [()] * len(indices)
+            rows = zip(indices, scores, views, regions, kept, objects, *kept_maps, strict=True)
             return {
-                index: NetworkOutput(masks, own, probability, tuple(own_maps), object_score=score)
-                for index, score, masks, own, probability, *own_maps in rows
+                index: NetworkOutput(masks, own, probability, tuple(own_maps), object_score=score, views=view)
+                for index, score, view, masks, own, probability, *own_maps in rows
             }
 
         outputs = self._cached(resized) if self.cached_logits and decision is None and probe is None else {}
@@ -423,12 +462,6 @@ class ObjectFinder:
         return torch.cat(objects)
 
 
-def drop_full_masks(probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
-    """Empties the masks that fill their whole image, as those of skies, walls and blurred images do."""
-    is_full = (probability > 0.5).float().mean((1, 2)) > FULL_MASK
-    return probability.masked_fill(is_full[:, None, None], 0.0)
-
-
 def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> ObjectFinder:
     """Loads an object finder with the default config of `gwm segment`. Raises ValueError if there is no segmenter.
 
@@ -454,8 +487,8 @@ def _pixels(image: UInt8[Tensor, "3 H W"]) -> Image:
     return np.ascontiguousarray(image.permute(1, 2, 0).cpu().numpy())
 
 
-def _downscaled(images: UInt8[Tensor, "B 3 H W"]) -> list[bytes]:
+def _downscaled(images: UInt8[Tensor, "B 3 H W"], side_px: int = DOWNSCALED_SIDE_PX) -> list[bytes]:
     """Checks images, and downscales them as `gwm segment` does."""
     if images.dtype != torch.uint8 or images.ndim != 4 or images.shape[1] != 3:
         raise ValueError(f"images are uint8 RGB [3, H, W], not {images.dtype} {list(images.shape[1:])}.")
-    return [encode_downscaled(_pixels(image)) for image in images]
+    return [encode_downscaled(_pixels(image), side_px) for image in images]

@@ -31,7 +31,8 @@ from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
-from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet
+from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
+from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.residual_head import ResidualHead
 
@@ -51,6 +52,8 @@ class Segmenter(nn.Module):
         self.head: UNet | MaskFormerHead | LinearProbe | ResidualHead
         self.photo_layer: LinearProbe | None = None
         self.appearance: Appearance | None = None
+        self.instance_head: InstanceHead | None = None
+        """Tells objects apart. `gwm train` adds it to the default model when everything else is trained."""
         self.supervision: Supervision | None = None
         """The record of the example masks that the model has seen, if any."""
         if config.architecture == "unet":
@@ -162,6 +165,19 @@ class Segmenter(nn.Module):
         logits: Tensor = self.head(images)[0] if isinstance(self.head, UNet) else self.head(features, images)
         return logits.float()
 
+    @property
+    def finds_instances(self) -> bool:
+        """Whether an instance head tells objects apart; not after example masks have defined other objects."""
+        return self.instance_head is not None and self.object_probe is not None and self.supervision is None
+
+    def instance_cells(self, features: list[Tensor]) -> Float[Tensor, "B 7 h w"]:
+        """Runs the instance head; returns each cell's four distances, expected IoU, objectness and likeness."""
+        if self.instance_head is None or self.object_probe is None:
+            raise ValueError("this segmenter has no instance head")
+        distances, logits = torch.split(self.instance_head(joined(features).float()), [4, 2], 1)
+        likeness = F.interpolate(self.object_probe.likeness(features[-1].float()), scale_factor=2.0)
+        return torch.cat([distances, logits.sigmoid(), likeness], 1)
+
     def finds_objects(self, *, still: bool) -> bool:
         """Returns whether the two regions already are background and object, for `still` images or video frames."""
         return isinstance(self.head, LinearProbe | ResidualHead) or (still and self.photo_layer is not None)
@@ -211,6 +227,7 @@ class Segmenter(nn.Module):
     def with_linear_probe(self, layer: LinearProbe) -> "Segmenter":
         """Returns a copy that uses this linear probe for still images; it replaces the head if that is a probe too."""
         other = copy.deepcopy(self)
+        other.instance_head = None  # it knows other objects than the probe
         if isinstance(other.head, LinearProbe):
             other.head = layer
         else:
@@ -340,6 +357,8 @@ def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segme
         segmenter.appearance = None
     if "head.probe.weight" in weights and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
+    if "instance_head.stem.weight" in weights and segmenter.backbone is not None:
+        segmenter.instance_head = InstanceHead(sum(segmenter.backbone.channels))
     if "head.least_peak" in weights and segmenter.backbone is not None:
         segmenter.head = PeakedProbe(sum(segmenter.backbone.channels))
     return segmenter

@@ -18,12 +18,14 @@ import torch
 from jaxtyping import Bool, Float
 from torch import Tensor
 
-from gwm_model.config import RefineConfig
+from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.postprocessing.colour_cut import along_colours
-from gwm_model.postprocessing.components import separate_objects
+from gwm_model.postprocessing.components import MIN_AREA, separate_objects
+from gwm_model.postprocessing.instances import Instance, find_instances
 from gwm_model.postprocessing.sam import load_sam
 from gwm_model.postprocessing.upsampling import upsample
+from gwm_model.postprocessing.votes import View
 
 SURE, POSSIBLE = 0.8, 0.2
 """The probabilities above which `quality_of` counts a pixel as surely, and as possibly, part of the object."""
@@ -45,6 +47,10 @@ class NetworkOutput:
     """Whether `probability` follows the image's edges already, and has only to be enlarged."""
     object_score: Float[Tensor, ""] | None = None
     """How strongly the image resembles the trained objects, 0 to 1; None for models without an object probe."""
+    views: tuple[View, ...] = ()
+    """The instance head's outputs for the whole image and then for each tile; empty if the head did not run."""
+    tiles: int = 1
+    """The number of tiles along each side of the image."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -61,6 +67,10 @@ class Prediction:
     """The probabilities of the network's K regions, if they were asked for."""
     object_score: float | None = field(default=None, kw_only=True)
     """How much the image shows of the objects that the model was trained on, 0 to 1; None for models without one."""
+    instances: Sequence[Instance] | None = field(default=None, kw_only=True)
+    """The instance head's objects, the most confident first; None for a model without that head."""
+    min_area: float = field(default=MIN_AREA, kw_only=True)
+    """Without an instance head: a component that covers a smaller share of the image is no object."""
 
     @property
     def probability(self) -> Float[np.ndarray, "H W"]:
@@ -71,8 +81,30 @@ class Prediction:
 
     @cached_property
     def objects(self) -> list[Bool[np.ndarray, "H W"]]:
-        """The mask's connected components, the largest first."""
-        return separate_objects(self.mask)
+        """The mask of each object. Without an instance head, these are the mask's components, the largest first."""
+        if self.instances is None:
+            return separate_objects(self.mask, self.min_area)
+        return [each.whole_mask(self.mask.shape) for each in self.instances]
+
+    @property
+    def masks(self) -> Bool[np.ndarray, "N H W"]:
+        """The masks of `objects` as one array. No pixel belongs to two of them."""
+        return np.array(self.objects, np.bool_).reshape(-1, *self.mask.shape)
+
+    @property
+    def boxes(self) -> Float[np.ndarray, "N 4"]:
+        """The tight box of each object as x1, y1, x2, y2 in pixels, as torchvision and supervision take them."""
+        instances = self.instances
+        if instances is None:
+            instances = [Instance.of(mask, self.quality) for mask in self.objects]
+        return np.array([each.box for each in instances], np.float32).reshape(-1, 4)
+
+    @property
+    def confidences(self) -> Float[np.ndarray, " N"]:
+        """The confidence of each object, 0 to 1. Without an instance head, each has the mask's `quality`."""
+        if self.instances is None:
+            return np.full(len(self.objects), self.quality, np.float32)
+        return np.array([each.confidence for each in self.instances], np.float32)
 
     def __repr__(self) -> str:
         height, width = self.mask.shape
@@ -88,6 +120,7 @@ def postprocess(
     with_regions: bool = False,
     device: str = "cpu",
     within: Bool[np.ndarray, "H W"] | None = None,
+    min_confidence: float = MIN_CONFIDENCE,
 ) -> Prediction:
     """Turns the network's coarse probabilities into a mask at the image's size.
 
@@ -99,13 +132,21 @@ def postprocess(
         with_regions: also upsample the K regions.
         device: where SAM 2 computes, with `config.method` sam2.
         within: where the object may be; None for anywhere.
+        min_confidence: objects with a lower confidence are left out.
     """
-    is_read = config.needs_image and (with_regions or not output.is_refined)
+    is_read = config.needs_image and (with_regions or bool(output.views) or not output.is_refined)
     pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
     refined = (
         coarse.numpy() if output.is_refined else _refined(only_near(coarse, within), pixels, config, device)
     )
-    probability, regions = _enlarged(refined, size_px), None
+    probability, regions, instances = _enlarged(refined, size_px), None, None
+    if output.views:
+        lowest = min(min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else min_confidence
+        instances = find_instances(output.views, size_px, pixels, within=within, min_confidence=lowest)
+    if instances and output.tiles > 1:  # the mask gains the small objects, whatever `min_confidence` is
+        for each in instances:
+            probability[each.place][each.mask & (each.confidence >= MIN_CONFIDENCE)] = 1.0
+        refined = probability
     if within is not None:
         probability, refined = probability * within, refined * _covered(within, refined.shape)
     if with_regions:
@@ -119,6 +160,8 @@ def postprocess(
         small_probability=refined,
         regions=regions,
         object_score=score,
+        min_area=MIN_AREA / output.tiles**2,
+        instances=instances and [each for each in instances if each.confidence >= min_confidence],
     )
 
 

@@ -216,7 +216,7 @@ MODULES = {
     "gwm_model.learning.fitting": "gwm_model.extras.cameras.fitting",
     "gwm_model.learning.linear_probe": "gwm_model.extras.adapt.still_image_probe",
     "gwm_model.scene.views": "gwm_model.extras.cameras.views",
-    "gwm_model.tracks.boxes": "gwm_model.extras.tracks.boxes",
+    "gwm_model.tracks.boxes": "gwm_model.postprocessing.boxes",
     "gwm_model.tracks.composites": "gwm_model.extras.tracks.composites",
     "gwm_model.tracks.detection": "gwm_model.extras.tracks.detection",
     "gwm_model.tracks.joins": "gwm_model.extras.tracks.joins",

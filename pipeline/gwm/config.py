@@ -17,6 +17,8 @@ from gwm.common.placement import (
     TrainPlacement,
 )
 from gwm_model.config import (
+    MAX_TILES,
+    MIN_CONFIDENCE,
     FlowEstimatorConfig,
     InferencePrecision,
     MergeConfig,
@@ -360,8 +362,8 @@ class TrainConfig:
     """A segmenter to start from, as `model` of segment, instead of a fresh head. It brings its own `segmenter` options;
     the input size, backbone.frozen and backbone.patch_stride_px may be changed."""
     validation: str | None = None
-    """Images with true masks, in a layout that gwm evaluate reads, as images/ beside masks/. The trained and the
-    built-in model are scored on up to 200 of them; they never enter training."""
+    """Images with true masks or boxes, in a layout that gwm evaluate reads: images/ beside masks/, COCO or YOLO. The
+    trained and the built-in model are scored on up to 200 of them; they never enter training."""
     segmenter: SegmenterConfig = SegmenterConfig()
     objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
@@ -370,6 +372,9 @@ class TrainConfig:
     num_steps: int = 0
     """0 takes one step for each frame, but at least 300 (800 for MaskFormer and the U-Net) and at most 20,000. A larger
     number continues a training, also a finished one."""
+    instance_steps: int | None = None
+    """Training steps of the instance head, which tells objects apart in still images. It is trained after the default
+    model, by default for as many steps; 0 trains none."""
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
@@ -390,7 +395,7 @@ class TrainConfig:
     placement: TrainPlacement = TrainPlacement()
 
     def __post_init__(self) -> None:
-        at_least(0, num_steps=self.num_steps)
+        at_least(0, num_steps=self.num_steps, instance_steps=self.instance_steps)
         at_least(1, batch_size=self.batch_size, num_workers=self.num_workers)
         at_least(1, checkpoint_every_steps=self.checkpoint_every_steps, log_every_steps=self.log_every_steps)
         at_least(1, picture_every_steps=self.picture_every_steps)
@@ -493,6 +498,11 @@ class SegmentConfig:
     """Also write the K regions (column segments_rle)."""
     write_objects: bool = False
     """Also write separate objects (columns object_ids, objects_rle), each with one track ID throughout a video."""
+    min_confidence: float = MIN_CONFIDENCE
+    """Objects of still images with a lower confidence, 0 to 1, are left out. It needs a model with an instance head."""
+    tiles: int | Literal["auto"] = 1
+    """Also look at N x N overlapping tiles of each still image, to find small objects; up to 8. It takes about N x N
+    times as long. auto chooses N once for an output, from a sample of its images."""
     tracks: TracksConfig = TracksConfig()
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
@@ -526,7 +536,12 @@ class SegmentConfig:
         at_least(1, anchor_frames=self.anchor_frames)
         _check_scales(self.input_scales)
         _check_part(self.part)
-        _check_score(self.min_object_score)
+        _check_scores(min_object_score=self.min_object_score, min_confidence=self.min_confidence)
+        _check_tiles(self.tiles)
+        require(
+            self.write_objects or self.min_confidence == MIN_CONFIDENCE,
+            "min_confidence needs write_objects=true",
+        )
         require(
             self.min_object_score is None or not self.makes_model,
             "min_object_score needs model= with the output of gwm train",
@@ -573,9 +588,10 @@ class EvaluateConfig:
     """gwm evaluate: masks, or a segmenter, against ground truth -> scores."""
 
     dataset: str = "auto"
-    """davis2016, segtrackv2, fbms59, images (folders images/ and masks/), or mot (tracks); auto finds out."""
+    """davis2016, segtrackv2, fbms59, images (folders images/ and masks/), coco or yolo (boxes or instances), or mot
+    (tracks); auto finds out."""
     data: str
-    """Root of the ground truth."""
+    """Root of the ground truth, or its COCO JSON file or YOLO data.yaml."""
     masks: str | None = None
     """Mask shards written by gwm segment, or a folder or zip of PNG predictions, or MOTChallenge files."""
     model: str | None = None
@@ -593,6 +609,8 @@ class EvaluateConfig:
     refine: RefineConfig = RefineConfig()
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
+    tiles: int = 1
+    """With model: also look at N x N overlapping tiles of each still image, as in gwm segment."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
@@ -605,6 +623,7 @@ class EvaluateConfig:
 
     def __post_init__(self) -> None:
         at_least(1, batch_size=self.batch_size, anchor_frames=self.anchor_frames)
+        _check_tiles(self.tiles)
         _check_scales(self.input_scales)
 
 
@@ -614,7 +633,7 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    label_studio, cvat, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
+    yolo_boxes, label_studio, cvat, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
     for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
@@ -631,6 +650,8 @@ class ExportConfig:
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     min_object_score: float | None = None
     """Masks of images with a lower object_score, 0 to 1, are left out. The report of gwm train suggests a value."""
+    min_confidence: float | None = None
+    """Objects with a lower confidence, 0 to 1, are left out. By default, all that gwm segment has written are kept."""
     crop: bool = False
     """Crop cut-outs to the object's bounding box."""
     background: str | None = None
@@ -653,7 +674,7 @@ class ExportConfig:
 
     def __post_init__(self) -> None:
         require(0 <= self.min_quality <= 1, f"min_quality must be 0 to 1, not {self.min_quality:g}")
-        _check_score(self.min_object_score)
+        _check_scores(min_object_score=self.min_object_score, min_confidence=self.min_confidence)
         scale, tables = self.metres_per_px, ("videos", "events", "tracks", "objects")
         require(scale is None or 0 < scale < float("inf"), f"metres_per_px must be positive, not {scale}")
         require(scale is None or self.format == "objects", "metres_per_px is for format=objects")
@@ -675,6 +696,10 @@ class ServeConfig:
     refine: RefineConfig = RefineConfig()
     input_scales: tuple[float, ...] = (1.0,)
     """Input scales whose logits are averaged, as in gwm segment."""
+    min_confidence: float = MIN_CONFIDENCE
+    """Objects with a lower confidence, 0 to 1, are left out."""
+    tiles: int = 1
+    """Also look at N x N overlapping tiles of each image, as in gwm segment."""
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     decode: DecodeLimits = DecodeLimits()
@@ -687,6 +712,8 @@ class ServeConfig:
 
     def __post_init__(self) -> None:
         at_least(1, max_bytes=self.max_bytes, max_requests=self.max_requests)
+        _check_scores(min_confidence=self.min_confidence)
+        _check_tiles(self.tiles)
         require(0 < self.port < 2**16, f"port must be 1 to 65535, not {self.port}")
 
 
@@ -696,8 +723,13 @@ def _check_part(part: str | None) -> None:
     require(is_valid, f"part must be a part's number and the number of parts, such as 3/8, not {part}")
 
 
-def _check_score(score: float | None) -> None:
-    require(score is None or 0 <= score <= 1, f"min_object_score must be 0 to 1, not {score}")
+def _check_scores(**scores: float | None) -> None:
+    for name, score in scores.items():
+        require(score is None or 0 <= score <= 1, f"{name} must be 0 to 1, not {score}")
+
+
+def _check_tiles(tiles: int | str) -> None:
+    require(isinstance(tiles, str) or 1 <= tiles <= MAX_TILES, f"tiles must be 1 to {MAX_TILES}, not {tiles}")
 
 
 def _check_scales(scales: tuple[float, ...]) -> None:

@@ -21,6 +21,7 @@ from safetensors.torch import load, save
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE
+from gwm.formats.comparison import NEW_SCENE_MARGIN
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
@@ -100,8 +101,11 @@ def test_a_stopped_training_ends_as_that_commit_ended_it(
     losses = [each["loss"] for each in json.loads(storage.read_bytes(f"{BUCKET}/half/metrics.json"))]
     assert losses == pytest.approx([each["loss"] for each in stored("model/metrics.json")], rel=0.02)
     held_out = stored("model/summary.json")["held_out"]
-    for name in ("trained", "min_object_score"):  # the checkpoint's probes give these
-        assert summary["held_out"][name] == pytest.approx(held_out[name], abs=0.05)
+    for name, less in (
+        ("trained", 0),
+        ("min_object_score", NEW_SCENE_MARGIN),
+    ):  # the checkpoint's probes give these
+        assert summary["held_out"][name] == pytest.approx(held_out[name] - less, abs=0.05)
 
 
 def test_a_finished_training_is_not_repeated(run: Run, model: str) -> None:

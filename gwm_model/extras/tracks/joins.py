@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from gwm_model.extras.tracks.boxes import area, centre, intersections, size
 from gwm_model.extras.tracks.detection import DETECTION
+from gwm_model.postprocessing.boxes import area, centre, intersections, size
 
 JITTER, DRIFT, TURN = 0.25, 0.15, 0.35
 """How far an object strays from its course: in its sizes, in sizes a second, and as a share of its way."""

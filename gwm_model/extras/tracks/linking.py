@@ -13,8 +13,8 @@ from scipy.optimize import linear_sum_assignment
 from scipy.sparse import csr_matrix
 from scipy.sparse.csgraph import min_weight_full_bipartite_matching
 
-from gwm_model.extras.tracks.boxes import area, centre, gaps, intersections, ious, padded, size
 from gwm_model.extras.tracks.joins import END, MAX_COST, end_of, join_costs
+from gwm_model.postprocessing.boxes import area, centre, gaps, intersections, ious, padded, size
 
 WINDOW_S, WINDOW_FRAMES = 40.0, (256, 4096)
 """A window's length, and its bounds. Its last quarter only looks ahead."""

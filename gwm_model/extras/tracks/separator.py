@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.extras.tracks.composites import OBJECT_PX
+from gwm_model.learning.box_votes import vote_losses
 from gwm_model.networks.small_unet import SmallUNet
 
 WEIGHTS_FILE = Path(__file__).with_name("separator.safetensors")
@@ -75,10 +76,4 @@ class Separator(nn.Module):
 
 
 def _loss(votes: Float[Tensor, "N 5"], targets: Float[Tensor, "N 5"]) -> Tensor:
-    def area(distances: Tensor) -> Tensor:
-        return (distances[:, 0] + distances[:, 2]) * (distances[:, 1] + distances[:, 3])
-
-    both = area(torch.minimum(votes, targets))
-    iou = both / (area(votes) + area(targets) - both)
-    doubt = F.binary_cross_entropy_with_logits(votes[:, 4], iou.detach(), reduction="none")
-    return ((doubt - ((iou + 0.2) / 1.2).log()) * targets[:, 4]).sum() / (targets[:, 4].sum() + 1e-6)
+    return (vote_losses(votes, targets[:, :4]) * targets[:, 4]).sum() / (targets[:, 4].sum() + 1e-6)

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gwm_model.extras.tracks.boxes import Boxes, gaps, size
 from gwm_model.extras.tracks.detection import Components, Mask
+from gwm_model.postprocessing.boxes import Boxes, gaps, size
 
 MIN_LENGTH_S = 0.11
 """A briefer component is no evidence."""

@@ -7,11 +7,11 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 
-from gwm_model.extras.tracks.boxes import ious, size
 from gwm_model.extras.tracks.composites import OBJECT_PX, Cutout, composite
 from gwm_model.extras.tracks.detection import Components, Mask, Pixels, detect, working_size
 from gwm_model.extras.tracks.separator import Separator
 from gwm_model.extras.tracks.singles import Sighting, Survey
+from gwm_model.postprocessing.boxes import ious, size
 
 STEPS, LEARNING_RATE = 150, 1e-3
 RARE_CROWDS = 0.05

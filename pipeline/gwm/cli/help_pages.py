@@ -66,7 +66,10 @@ Common options:
   examples=FOLDER         masks of a few images, if gwm picks the wrong thing
   device=cpu              use CPUs even if there is a GPU
   cutouts=true            also write the objects without their background
-  write_objects=true      also separate the objects, and track them
+  write_objects=true      also separate the objects, and track them;
+                          min_confidence=0.5 leaves out less confident ones
+  tiles=2                 also look at 2 x 2 tiles, to find small objects in
+                          large images; tiles=auto chooses the number
   decode.fps=5            segment only this many frames a second;
                           decode.roi=MASK.png segments only a region
   precision=float32       turn off int8 and bfloat16, the faster defaults
@@ -123,8 +126,9 @@ Rerun the command to resume, or with a larger num_steps to train for longer.
 Common options:
   num_steps=5000          training steps; default: one for each frame, but at
                           least 300 and at most 20,000
-  validation=FOLDER       images/ with true masks/, on which the trained and
-                          the built-in model are scored
+  validation=FOLDER       images/ with true masks/, or with boxes in COCO's or
+                          YOLO's format, on which the trained and the built-in
+                          model are scored
   device=cpu              use CPUs even if there is a GPU
   initial_model=MODEL     start from this model, or from builtin
 """
@@ -134,16 +138,19 @@ Scores masks or a model against ground truth.
 
   gwm evaluate masks/ DAVIS2016/
   gwm evaluate model/ ECSSD/
+  gwm evaluate model/ boxes.json
 
 MASKS  the output of gwm segment, a folder or zip of PNGs, or a model,
        such as builtin
 TRUTH  images in TRUTH/images and their masks in TRUTH/masks, or videos as
-       DAVIS 2016, SegTrack v2 or FBMS-59 have them, or MOTChallenge tracks
+       DAVIS 2016, SegTrack v2 or FBMS-59 have them, or MOTChallenge tracks;
+       or, for AP, boxes or instances in COCO's JSON or YOLO's folders
 
 Common options:
   output=SCORES           a folder for the scores; default: MASKS-scores
   protocol=paper          for a model: the ground truth picks the object, as in
                           the paper's code
+  tiles=2                 for a model: also look at 2 x 2 tiles of each image
   device=cpu              use CPUs even if there is a GPU
 """
 
@@ -162,15 +169,17 @@ OUT  a file or a folder; default: beside IN
 
 Common options:
   format=FORMAT           of masks cutouts, web_cutouts, coco (.json), cvat
-                          (.xml), label_studio, yolo, youtube_vis, png, prompts
-                          (.jsonl, for SAM 2), webdataset, davis, youtube_vos,
-                          videos, events, tracks, objects, mot or cvat_mot; of
-                          flow flo or kitti; of a model onnx or torch_export
+                          (.xml), label_studio, yolo, yolo_boxes, youtube_vis,
+                          png, prompts (.jsonl, for SAM 2), webdataset, davis,
+                          youtube_vos, videos, events, tracks, objects, mot or
+                          cvat_mot; of flow flo or kitti; of a model onnx or
+                          torch_export
   background=white        a colour or an image behind cut-outs
   images=PHOTOS           where the segmented images are, if they have moved
   polygons=true           write polygons in COCO and YouTube-VIS files
   min_quality=0.5         leave out masks that are less sharp
   min_object_score=0.6    leave out images without the trained objects
+  min_confidence=0.5      leave out objects that are less confident
 """
 
 SERVE = """
@@ -180,13 +189,15 @@ Serves a model over HTTP, with a page on which you can try it.
   gwm serve masks/model port=8080
 
 http://127.0.0.1:8000 is a page on which you drop images. Programs POST an
-image to /cutout or /mask there for a PNG, or to /object for JSON:
+image to /cutout or /mask there for a PNG, or to /object for JSON with boxes:
 
   curl --data-binary @photo.jpg http://127.0.0.1:8000/cutout > object.png
 
 Common options:
   host=0.0.0.0            accept other machines too; there is no password
   device=cpu              use CPUs even if there is a GPU
+  min_confidence=0.5      leave out objects that are less confident
+  tiles=2                 also look at 2 x 2 tiles, to find small objects
   max_bytes=100000000     the largest upload
   max_requests=64         the most concurrent uploads
 """

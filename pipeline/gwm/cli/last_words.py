@@ -106,12 +106,25 @@ def _what_was_done(summary: Summary, source: str) -> str:
         return (
             f"The tracks have HOTA {100 * summary['hota']:.1f} and IDF1 {100 * summary['idf1']:.1f}: {videos}"
         )
+    if "ap50" in summary:
+        masks = (
+            f" (mask AP50 {100 * summary['mask_ap50']:.1f}, AP {100 * summary['mask_ap']:.1f})"
+            if "mask_ap" in summary
+            else ""
+        )
+        return (
+            f"The objects have box {_object_figures(summary)}{masks}: {counted(summary['images'], 'image')}"
+        )
     if "j_mean" not in summary:
         return f"Masks of {source}"
     is_photographs = IMAGES in summary["sequences"]
     number = len(summary["sequences"])
     things = _things(summary["frames"], summary["frames"] * is_photographs, number - is_photographs)
     return f"J, the overlap with the ground truth, is {100 * summary['j_mean']:.1f} per cent: {things}"
+
+
+def _object_figures(scores: Summary) -> str:
+    return f"AP50 {100 * scores['ap50']:.1f}, AP {100 * scores['ap']:.1f} and F1 {100 * scores['f1']:.1f}"
 
 
 def _things(num_rows: int, num_photographs: int, num_videos: int, without: int = 0, **_: int) -> str:
@@ -187,6 +200,13 @@ def _how_it_went(summary: Summary, output: str) -> str:
         from gwm.formats.model import expectation  # it loads the codecs
 
         return expectation(summary["examples"])
+    if objects := summary.get("validation", {}).get("objects"):
+        return (
+            f"The validation images have box {_object_figures(objects['trained'])}, and AP50 "
+            f"{100 * objects['builtin']['ap50']:.1f} with the built-in model; see {storage.join(output, NAME)}."
+        )
+    if left_out := summary.get("low_confidence"):
+        return f"Left out: {counted(left_out, 'object')} below min_confidence; the others are in {output}."
     if compared := summary.get("validation") or summary.get("held_out"):
         measure = (
             "J on the validation images"

@@ -18,12 +18,13 @@ from gwm.extras.recordings.tracks.job import with_tracking
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.io import storage
+from gwm.masks.auto_tiles import with_chosen_tiles
 from gwm.masks.job import masks_job, own_model
 from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder
-from gwm_model.config import CONFIG_FILE
+from gwm_model.config import CONFIG_FILE, MIN_CONFIDENCE
 
 if TYPE_CHECKING:
     from gwm.extras.adapt.plan import LearningPlan
@@ -69,16 +70,9 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     begun = Dataset.found(config.output)
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
-    if (
-        config.min_object_score is not None
-        and begun is None
-        and model
-        and model.segmenter().object_probe is None
-    ):
-        raise GwmError(
-            f"min_object_score needs a model with an object_score, and model={config.model} has none: use a model "
-            "that this version of gwm train has trained with the default architecture."
-        )
+    if begun is None:
+        _check_model_has_scores(config, model)
+    config = inputs.config = with_chosen_tiles(config, model, begun.record if begun else None)
     job = masks_job(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
@@ -95,9 +89,22 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     )
 
 
+def _check_model_has_scores(config: SegmentConfig, model: Model | None) -> None:
+    """Raises GwmError if a threshold is set for a score that the model does not give."""
+    advice = "use a model that this version of gwm train has trained with the default architecture"
+    if config.min_object_score is not None and model and model.segmenter().object_probe is None:
+        raise GwmError(
+            f"min_object_score needs a model with an object_score, and model={config.model} has none: {advice}."
+        )
+    if config.min_confidence != MIN_CONFIDENCE and not (model and model.finds_instances):
+        raise GwmError(
+            f"min_confidence needs a model with an instance head: {advice}, or leave the option out."
+        )
+
+
 def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
     """Raises the default chunk size for a large set of images, because the driver's overhead is per chunk."""
-    if config.chunk_images != SegmentConfig(images="", output="").chunk_images:
+    if config.chunk_images != SegmentConfig(images="", output="").chunk_images or config.tiles != 1:
         return config
     if begun := inputs.output:
         is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES

@@ -1,7 +1,7 @@
 """gwm train: flow shards -> segmenter, with DistributedDataParallel on Ray Train."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gwm.config import TrainConfig
@@ -14,8 +14,10 @@ from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
 from gwm.formats.model import Model, describe_backbone
 from gwm.formats.validation import read_validation
+from gwm.report.page import Sample
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_logger import store_again
+from gwm.training.instances import NO_OBJECTS
 from gwm.training.job import Training, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
@@ -27,38 +29,51 @@ def train(config: TrainConfig) -> dict[str, Any]:
     training = begin_training(config)
     job = training.job
     if training.is_finished:
-        stored, scores = store_again(job, job.config.num_steps), {}
+        stored, scores, samples = store_again(job, job.config.num_steps), dict[str, Any](), list[Sample]()
+        model = Model.open(job.output.url)
         if images:
             with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
-                scores = validation_scores(run, images, Model.open(job.output.url))
-        return summarise(training, published_state(job.output.url), 0.0, {**stored, **scores})
+                scores, samples = validation_scores(run, images, model)
+        others = {"instance_head": model.finds_instances, **stored, **scores}
+        return summarise(training, published_state(job.output.url), 0.0, others, samples)
 
     with open_run(job, SharedOptions.of(config), training.workload) as run:
         began = time.monotonic()
         state = train_segmenter(run, training)
         model = Model.open(job.output.url)
         stored = run.store_model(model, job.config.num_steps)
-        scores = validation_scores(run, images, model) if images else {}
+        scores, samples = validation_scores(run, images, model) if images else ({}, [])
         busy = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
         run.logger.log_bottleneck(busy)
-        return summarise(training, state, time.monotonic() - began, {**stored, **scores, **busy})
+        others = {"instance_head": model.finds_instances, **stored, **scores, **busy}
+        return summarise(training, state, time.monotonic() - began, others, samples)
 
 
-def validation_scores(run: Run, images: ValidationImages, model: Model) -> dict[str, Any]:
-    """Scores the trained and the built-in model on the validation images, for the summary and for MLflow."""
-    scores = images.score(model.segmenter())
-    metrics = {f"validation_j_{name}": scores[name] for name in ("trained", "builtin")}
-    run.logger.log_metrics(metrics, step=run.job.config.num_steps)
-    return {"validation": scores}
+def validation_scores(
+    run: Run, images: ValidationImages, model: Model
+) -> tuple[dict[str, Any], list[Sample]]:
+    """Scores both models on the validation images, and logs that; returns the summary's part and the report's."""
+    validated = images.score(model.segmenter())
+    run.logger.log_metrics(validated.metrics, step=run.job.config.num_steps)
+    return {"validation": validated.scores}, validated.samples
 
 
 def summarise(
-    training: Training, state: TrainingState, seconds: float, others: Mapping[str, Any]
+    training: Training,
+    state: TrainingState,
+    seconds: float,
+    others: Mapping[str, Any],
+    samples: Sequence[Sample] = (),
 ) -> dict[str, Any]:
     """Writes the summary and the report; returns the summary."""
     job = training.job
     checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
-    warnings = divergence_warning(state.history), no_gain_warning(comparison, others.get("validation"))
+    warnings: tuple[str, ...] = (
+        divergence_warning(state.history),
+        no_gain_warning(comparison, others.get("validation")),
+    )
+    if training.trains_instances and not training.is_finished and not others["instance_head"]:
+        warnings += (NO_OBJECTS,)
     if any(warnings):
         checked["warning"] = " ".join(filter(None, (*warnings, checked.get("warning"))))
     summary = write_summary(
@@ -77,5 +92,5 @@ def summarise(
         **checked,
         **others,
     )
-    write_training_report(job.config, summary, comparison, state.history)
+    write_training_report(job.config, summary, comparison, state.history, samples, training.flow)
     return summary

@@ -1,4 +1,4 @@
-"""Reads masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
+"""Reads masks and separate objects from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
 
 import base64
 import io
@@ -64,6 +64,27 @@ class ExampleMask(NamedTuple):
     """False for an image that is listed, but that nobody has labelled."""
 
 
+class TrueObject(NamedTuple):
+    """One annotated object, of any category."""
+
+    box: tuple[float, ...]
+    """Left, top, width and height."""
+    shape: Any = None
+    """Its polygons or run lengths, as COCO has them; None if it has only a box."""
+    is_crowd: bool = False
+
+
+class ImageObjects(NamedTuple):
+    """The annotated objects of one image."""
+
+    path: str
+    objects: Sequence[TrueObject]
+    size_px: Size | None = None
+    """The height and width that the annotation file states."""
+    is_relative: bool = False
+    """Whether coordinates are fractions of the image's sides, as in YOLO's files, and not pixels."""
+
+
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
     """Returns the masks in an annotation file. Raises UnitError if it cannot be read.
 
@@ -101,6 +122,67 @@ def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
                 parsed | {"annotations": [s for name, s in shapes if name == label]}, path
             )
         return masks
+
+
+def read_coco_objects(url: str) -> list[ImageObjects]:
+    """Returns the images of a COCO file with their objects. Raises UnitError if it cannot be read."""
+    content, images = storage.read_bytes(url), []
+    with _errors_of(url):
+        parsed, by_image = json.loads(content), defaultdict[object, list[TrueObject]](list)
+        for annotation in parsed["annotations"]:
+            by_image[annotation["image_id"]].append(_coco_object(annotation))
+        for image in parsed["images"]:
+            name = str(image["file_name"]).replace("\\", "/")
+            size = int(image.get("height") or 0), int(image.get("width") or 0)
+            path = unquote(name.partition("?d=")[2]) or name  # Label Studio's address of a local file
+            images.append(ImageObjects(path, by_image[image["id"]], size if all(size) else None))
+    return images
+
+
+def read_yolo_objects(url: str) -> list[TrueObject]:
+    """Returns the boxes or polygons of a YOLO label file, if it exists. Raises UnitError if it cannot be read."""
+    text = (storage.read_if_present(url) or b"").decode("utf-8-sig", "replace")
+    objects = []
+    with _errors_of(url):
+        for line in filter(None, map(str.strip, text.splitlines())):
+            if not YOLO_LINE.fullmatch(line):
+                raise ValueError("a line is not a class with a box or a polygon")
+            values = np.array(line.split()[1:], np.float64)
+            points = values[: len(values) // 2 * 2].reshape(-1, 2)  # an odd last number is a confidence
+            if np.abs(points).max() > 2:
+                raise ValueError("its corners are not fractions of the image's sides")
+            if len(points) == 2:
+                objects.append(TrueObject((*(points[0] - points[1] / 2).tolist(), *points[1].tolist())))
+            else:
+                objects.append(TrueObject(_box_around(points), [points.ravel().tolist()]))
+    return objects
+
+
+def object_rle(found: TrueObject, size: Size, scale: Sequence[float]) -> bytes:
+    """Returns an object's mask, or else its box, as RLE; `scale` multiplies x and y. UnitError if it is damaged."""
+    with _errors_of("the ground truth"):
+        if isinstance(found.shape, Mapping):
+            return encode_mask(_from_runs(found.shape, size, "an object"))
+        left, top, width, height = found.box
+        box = [left, top, left + width, top, left + width, top + height, left, top + height]
+        polygons = [(np.reshape(part, (-1, 2)) * scale).ravel().tolist() for part in found.shape or [box]]
+        return bytes(coco.merge(coco.frPyObjects(polygons, *size))["counts"])
+
+
+def _coco_object(annotation: Mapping[str, Any]) -> TrueObject:
+    shape, box = annotation.get("segmentation") or None, annotation.get("bbox")
+    if isinstance(shape, list):
+        shape = [part for part in shape if len(part) >= 6] or None
+        points = np.concatenate([[], *(shape or ())]).reshape(-1, 2)
+        _check_finite(points)
+        box = box or _box_around(points)
+    left, top, width, height = map(float, box or annotation["bbox"])
+    _check_finite([left, top, width, height])
+    return TrueObject((left, top, width, height), shape, bool(int(annotation.get("iscrowd") or 0)))
+
+
+def _box_around(points: np.ndarray) -> tuple[float, ...]:
+    return (*points.min(0).tolist(), *np.ptp(points, axis=0).tolist())
 
 
 def _label(value: object) -> str:
@@ -154,11 +236,15 @@ def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: F
         return ExampleMask(name, size, _nothing(size), is_annotation=True, fit=fit, is_used=not shapes)
     mask = _filled(polygons, size)
     for shape in runs:
-        if tuple(shape["size"]) != size:
-            raise UnitError(f"{name} has a mask of another size than its own")
-        counts = (coco.frPyObjects(shape, *size) if isinstance(shape["counts"], list) else shape)["counts"]
-        mask |= decode_mask(counts, *size)
+        mask |= _from_runs(shape, size, name)
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
+
+
+def _from_runs(shape: Mapping[str, Any], size: Size, name: str) -> Mask:
+    if tuple(shape["size"]) != size:
+        raise UnitError(f"{name} has a mask of another size than its own")
+    counts = (coco.frPyObjects(shape, *size) if isinstance(shape["counts"], list) else shape)["counts"]
+    return decode_mask(counts, *size)
 
 
 def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:

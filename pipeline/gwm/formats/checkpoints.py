@@ -16,6 +16,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
+from torch.nn import Module
 
 from gwm.common.errors import GwmError
 from gwm.common.load_config import as_overrides, load_config
@@ -82,7 +83,7 @@ class Checkpoints:
         content = storage.read_bytes(storage.join(self.url, name))
         return Checkpoint(name, content) if _is_whole(name, content) else None
 
-    def write(self, segmenter: Segmenter, optimizer: torch.optim.Optimizer, state: TrainingState) -> None:
+    def write(self, segmenter: Module, optimizer: torch.optim.Optimizer, state: TrainingState) -> None:
         """Adds a checkpoint, and removes all but the newest two."""
         content = to_bytes(segmenter, optimizer, state)
         name = f"step_{state.step:09d}-{hashlib.sha256(content).hexdigest()}.safetensors"
@@ -126,7 +127,7 @@ def step_of(name: str) -> int:
     return int(name.removeprefix("step_").partition("-")[0])
 
 
-def to_bytes(segmenter: Segmenter, optimizer: torch.optim.Optimizer, state: TrainingState) -> bytes:
+def to_bytes(segmenter: Module, optimizer: torch.optim.Optimizer, state: TrainingState) -> bytes:
     """Serialises a checkpoint: tensors `weights.NAME` and `optimizer.PARAMETER.KEY`, and the state in the header."""
     tensors = {f"weights.{name}": tensor for name, tensor in trained_weights(segmenter).items()}
     for parameter, values in optimizer.state_dict()["state"].items():
@@ -136,7 +137,7 @@ def to_bytes(segmenter: Segmenter, optimizer: torch.optim.Optimizer, state: Trai
     return content
 
 
-def from_bytes(content: bytes, segmenter: Segmenter, optimizer: torch.optim.Optimizer) -> TrainingState:
+def from_bytes(content: bytes, segmenter: Module, optimizer: torch.optim.Optimizer) -> TrainingState:
     """Restores weights and optimiser in place from a checkpoint's content; returns the state."""
     weights: dict[str, Tensor] = {}
     moments: dict[int, dict[str, Tensor]] = {}
@@ -156,9 +157,10 @@ def from_bytes(content: bytes, segmenter: Segmenter, optimizer: torch.optim.Opti
     return TrainingState(**json.loads(_header(content)["__metadata__"]["state"]))
 
 
-def trained_weights(segmenter: Segmenter) -> dict[str, Tensor]:
+def trained_weights(segmenter: Module) -> dict[str, Tensor]:
     """The weights that training changes."""
-    frozen = segmenter.backbone is not None and segmenter.backbone.config.frozen
+    backbone = segmenter.backbone if isinstance(segmenter, Segmenter) else None
+    frozen = backbone is not None and backbone.config.frozen
     weights = segmenter.state_dict().items()
     return {name: tensor for name, tensor in weights if not (frozen and name.startswith("backbone."))}
 

@@ -14,7 +14,11 @@ from gwm.io import storage
 FILE = "held_out.json"
 MASKS = ("pseudo-label", "built-in mask", "trained mask")
 KEPT_SHARE = 0.95
-"""The suggested `min_object_score` keeps this share of the images that show an object."""
+"""The suggested `min_object_score` keeps at least this share of the measured images that show an object."""
+NEW_SCENE_MARGIN = 0.15
+"""Images of other cameras score up to this much lower than held-out frames, which resemble the training videos."""
+MAX_SUGGESTED = 0.6
+"""Above this, a threshold loses many new scenes with the object, and few unrelated images are left to reject."""
 
 
 class HeldOutFrame(NamedTuple):
@@ -46,10 +50,15 @@ class Comparison:
         return asdict(self) | {"videos": len(self.videos), "by_num_videos": by_num_videos}
 
 
-def suggested_threshold(scores: Sequence[float | None]) -> float | None:
-    """Suggests a `min_object_score` from the scores of images that show an object; None if there are no scores."""
+def suggested_threshold(scores: Sequence[float | None], margin: float = 0.0) -> float | None:
+    """Suggests a `min_object_score` from the scores of images that show an object; None if there are no scores.
+
+    `margin` is how much lower the images to be segmented may score.
+    """
     known = [score for score in scores if score is not None]
-    return math.floor(100 * np.quantile(known, 1 - KEPT_SHARE)) / 100 if known else None
+    if not known:
+        return None
+    return min(MAX_SUGGESTED, math.floor(100 * max(0, np.quantile(known, 1 - KEPT_SHARE) - margin)) / 100)
 
 
 def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutFrame]) -> None:

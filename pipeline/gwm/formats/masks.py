@@ -39,6 +39,8 @@ NUM_ERRORS = b"num_errors"
 """The schema metadata key for the number of a shard's rows that have no mask."""
 BOX = pa.list_(pa.int32())
 LONGEST_RUN_CHARACTERS = 7
+LATER_COLUMNS = ("object_score", "object_confidences")
+"""In outputs without these columns, a user's column may have their names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +68,8 @@ class MaskRow:
     """Optional IDs of the separate objects, from 1. An object keeps its ID in all frames of a video."""
     objects_rle: list[bytes] | None = None
     """The disjoint RLE masks of `object_ids`. Small specks of the mask belong to no object."""
+    object_confidences: list[float] | None = None
+    """The confidence of each of a still image's objects, 0 to 1; only from a model with an instance head."""
     alpha_png: bytes | None = None
     """An optional alpha matte with soft edges, as a greyscale PNG of at most 854 px per side."""
     error: str | None = None
@@ -79,7 +83,13 @@ class MaskRow:
 
 
 def mask_schema(
-    *, source: str, segments: bool, objects: bool = False, alpha: bool = False, scores: bool = False
+    *,
+    source: str,
+    segments: bool,
+    objects: bool = False,
+    alpha: bool = False,
+    scores: bool = False,
+    confidences: bool = False,
 ) -> pa.Schema:
     """The columns of a mask shard; `source` names the work unit's input in the schema metadata."""
     fields = [
@@ -98,6 +108,8 @@ def mask_schema(
     if objects:
         fields.append(pa.field("object_ids", pa.list_(pa.int32())))
         fields.append(pa.field("objects_rle", pa.list_(pa.binary())))
+    if confidences:
+        fields.append(pa.field("object_confidences", pa.list_(pa.float64())))
     if alpha:
         fields.append(pa.field("alpha_png", pa.binary()))
     fields.append(pa.field("error", pa.string()))
@@ -130,9 +142,7 @@ def with_input_columns(
     rows = [dict(source.columns) for source in inputs]
     for name, type_name in output.record.kept_types:
         if name != KEY:
-            is_taken = name in MaskRow.__slots__ and (
-                name != "object_score" or output.record.has_object_scores
-            )
+            is_taken = name in MaskRow.__slots__ and (name not in LATER_COLUMNS or name in table.schema.names)
             own_name = f"input_{name}" if is_taken else name
             columns[own_name] = column_of((row.get(name) for row in rows), type_name)
     for name, column in columns.items():
@@ -205,6 +215,25 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
         "quality": prediction.quality,
         "object_score": prediction.object_score,
     }
+
+
+def instance_columns(prediction: "Prediction") -> dict[str, Any]:
+    """Returns the object columns of a still image: the instance head's objects, or else the mask's components."""
+    if prediction.instances is None:
+        rles, confidences = [*map(encode_mask, prediction.objects)], None
+    else:
+        rles = [
+            encode_box(each.mask, each.left, each.top, prediction.mask.shape) for each in prediction.instances
+        ]
+        confidences = [each.confidence for each in prediction.instances]
+    return {"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles, "object_confidences": confidences}
+
+
+def encode_box(mask: npt.NDArray[np.bool_], left: int, top: int, size_px: Sequence[int]) -> bytes:
+    """Like `encode_mask`, for an image of this size that is empty outside the box that `mask` fills."""
+    columns, rows = np.nonzero(np.diff(mask.T, prepend=False, append=False))
+    edges, counts = np.unique((left + columns) * size_px[0] + top + rows, return_counts=True)
+    return encode_edges(edges[counts == 1], *size_px)  # a run may continue in the next column
 
 
 def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
@@ -373,3 +402,10 @@ def _listed(
 def frame_path(row: MaskRow) -> str:
     """Returns an image's own path, or `VIDEO/00042.jpg` for a video frame."""
     return row.source if row.frame_index is None else f"{row.source}/{row.frame_index:05d}.jpg"
+
+
+def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
+    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
+    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height_px * width_px), "b")
+    runs = {"size": [height_px, width_px], "counts": counts.tolist()}
+    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])

@@ -52,6 +52,7 @@ class Model:
     """The largest input scale."""
     _inputs: InputSize | None = field(default=None, compare=False, repr=False)
     _needs_anchors: bool | None = field(default=None, compare=False, repr=False)
+    _finds_instances: bool | None = field(default=None, compare=False, repr=False)
     _opened: "Segmenter | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
@@ -85,6 +86,13 @@ class Model:
             self._needs_anchors = not self._loaded().finds_objects(still=False)
         return self._needs_anchors
 
+    @property
+    def finds_instances(self) -> bool:
+        """Whether the model has an instance head, which gives each object of a still image a confidence."""
+        if self._finds_instances is None:
+            self._finds_instances = self._loaded().finds_instances
+        return self._finds_instances
+
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
         return self._loaded().to(device)
@@ -101,12 +109,28 @@ class Model:
             self._opened = segmenter
         return self._opened
 
-    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool]]:
-        return _unopened, (self.url, self.sha256, self.scale, self.inputs, self.needs_anchors)
+    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool, bool]]:
+        return _unopened, (
+            self.url,
+            self.sha256,
+            self.scale,
+            self.inputs,
+            self.needs_anchors,
+            self.finds_instances,
+        )
 
 
-def _unopened(url: str, sha256: str, scale: float, inputs: InputSize, needs_anchors: bool) -> Model:
-    return Model(url=url, sha256=sha256, scale=scale, _inputs=inputs, _needs_anchors=needs_anchors)
+def _unopened(
+    url: str, sha256: str, scale: float, inputs: InputSize, anchors: bool, instances: bool
+) -> Model:
+    return Model(
+        url=url,
+        sha256=sha256,
+        scale=scale,
+        _inputs=inputs,
+        _needs_anchors=anchors,
+        _finds_instances=instances,
+    )
 
 
 def _load(url: str) -> "tuple[Segmenter, str]":
@@ -277,6 +301,8 @@ def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, dev
         input_scales=config.input_scales,
         batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
+        tiles=int(config.tiles),
+        min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
 
 

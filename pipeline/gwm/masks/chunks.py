@@ -152,6 +152,8 @@ class Regions:
     """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()
     """Each image's `object_score`; empty if the model computes none."""
+    views: Sequence[Sequence[tuple[npt.NDArray[np.float32], tuple[float, float, float, float], bool]]] = ()
+    """For each image, the fields of the instance head's `View`s; empty where that head did not run."""
 
 
 @dataclass(slots=True)

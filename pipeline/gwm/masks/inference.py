@@ -13,7 +13,7 @@ from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.formats.masks import MaskRow, decode_mask, encode_mask, mask_columns
+from gwm.formats.masks import encode_mask, instance_columns, mask_columns
 from gwm.formats.model import open_object_finder, read_cached_logits
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -35,9 +35,9 @@ from gwm_model.images import Downscaled, as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
-from gwm_model.postprocessing.components import separate_objects
 from gwm_model.postprocessing.matting import soft_edges
 from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
+from gwm_model.postprocessing.votes import View
 
 PASSES = 2.3
 """Estimated cost of one image in forward passes, for progress: the image, its crop, and postprocessing."""
@@ -53,7 +53,7 @@ def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectF
     set_up_torch(num_threads, device)
     if config.precision == "auto" and not output.record.auto_int8:
         config = replace(config, precision=precision_on(device, "auto"))
-    finder = open_object_finder(config, model, device)
+    finder = replace(open_object_finder(config, model, device), with_instances=config.write_objects)
     if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
         finder = replace(finder, cached_logits=read_cached_logits(model.url))
     return finder
@@ -67,7 +67,7 @@ class ModelNetwork:
     ) -> None:
         self._config, self._notes, self._roi = job.config, notes, RegionsOfInterest.of(job.output)
         self._finder = replace(finder_of(job, device, num_threads), progress=self._count)
-        self._num_images = self._num_passes = 0
+        self._num_images = self._num_passes = self._num_tiles = 0
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
 
@@ -76,16 +76,23 @@ class ModelNetwork:
         chunk, loaded, config = unit.chunk, unit.loaded, self._config
         chunk.notes = [*chunk.notes, *self._notes]
         self._num_images, self._num_passes = len(loaded.errors), 0
+        self._num_tiles = 0 if chunk.is_video else self._finder.tiles**2 - 1
         outputs = self._predict(chunk, loaded)
         is_refined = config.refine.uses_decoder(still=not chunk.is_video)
-        pictures = loaded.pictures if not is_refined or config.write_segments or config.write_alpha else []
+        is_read = (
+            not is_refined
+            or config.write_segments
+            or config.write_alpha
+            or any(each.views for each in outputs)
+        )
+        pictures = loaded.pictures if is_read else []
         kept = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures)
         return PredictedChunk(chunk, kept, as_regions(outputs, with_masks=config.write_segments))
 
     def _count(self, num_passes: int) -> None:
         """Reports progress: on CPUs, a chunk takes most of a minute."""
         self._num_passes += num_passes
-        Progress.within_unit(self._num_passes / (PASSES * self._num_images))
+        Progress.within_unit(self._num_passes / ((PASSES + self._num_tiles) * self._num_images))
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
@@ -126,6 +133,7 @@ def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) ->
         masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
         object_probability=[each.probability.numpy() for each in outputs],
         object_scores=[float(each.object_score) for each in outputs if each.object_score is not None],
+        views=[[(view.cells.numpy(), view.window, view.is_tile) for view in each.views] for each in outputs],
     )
 
 
@@ -140,14 +148,22 @@ def postprocess_chunk(
         )
         for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
     ]
+    for place, views in enumerate(regions.views if not chunk.is_video else ()):
+        own = tuple(View(torch.from_numpy(cells), window, is_tile) for cells, window, is_tile in views)
+        outputs[place] = replace(outputs[place], views=own, tiles=int(config.tiles))
     for place, score in enumerate(regions.object_scores):
-        probability = outputs[place].probability * (score >= (config.min_object_score or 0.0))
-        outputs[place] = replace(outputs[place], probability=probability, object_score=torch.tensor(score))
+        outputs[place] = replace(outputs[place], object_score=torch.tensor(score))
+        if score < (config.min_object_score or 0.0):
+            outputs[place] = _emptied(outputs[place])
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
-    rows = rows_of(chunk, loaded, object_masks(outputs, sizes_px, loaded.pictures, config, watched))
-    if config.write_objects and not chunk.is_video:  # videos are tracked once all masks exist
-        rows = [row if row.error else replace(row, **object_columns(_pixels(row))) for row in rows]
-    return MaskedChunk(chunk, rows)
+    with_objects = config.write_objects and not chunk.is_video  # videos are tracked once all masks exist
+    columns = object_masks(outputs, sizes_px, loaded.pictures, config, watched, with_objects=with_objects)
+    return MaskedChunk(chunk, rows_of(chunk, loaded, columns))
+
+
+def _emptied(output: NetworkOutput) -> NetworkOutput:
+    views = tuple(view._replace(cells=view.cells * 0) for view in output.views)
+    return replace(output, probability=output.probability * 0, views=views)
 
 
 def object_masks(
@@ -156,6 +172,8 @@ def object_masks(
     images: Sequence[Downscaled],
     config: SegmentConfig,
     watched: Sequence[Mask | None] = (),
+    *,
+    with_objects: bool = False,
 ) -> Iterator[dict[str, Any]]:
     """Postprocesses network outputs on all cores, and yields the shard columns of each image.
 
@@ -173,8 +191,9 @@ def object_masks(
             with_regions=config.write_segments,
             device=device,
             within=watched[index] if watched else None,
+            min_confidence=config.min_confidence,
         )
-        columns = mask_columns(prediction)
+        columns = mask_columns(prediction) | (instance_columns(prediction) if with_objects else {})
         if config.write_alpha and image is not None:
             small = cv2.resize(prediction.probability, image.shape[1::-1], interpolation=cv2.INTER_AREA) > 0.5
             steps = np.rint(soft_edges(image, small) * (OPACITIES - 1))
@@ -187,13 +206,3 @@ def object_masks(
         return columns
 
     return iter([*on_all_cores(columns_of, range(len(outputs)))])
-
-
-def _pixels(row: MaskRow) -> Mask:
-    return decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
-
-
-def object_columns(mask: Mask) -> dict[str, Any]:
-    """Returns the columns `object_ids` and `objects_rle` of a still image: its mask's components, the largest first."""
-    rles = [*map(encode_mask, separate_objects(mask))]
-    return {"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles}

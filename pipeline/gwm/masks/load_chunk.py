@@ -24,7 +24,7 @@ from gwm.media.frames import FrameList
 from gwm.media.images import downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
-from gwm_model.images import Image, InputSize, decode_image, downscaled_size, encode_image
+from gwm_model.images import DOWNSCALED_SIDE_PX, Image, InputSize, decode_image, downscaled_size, encode_image
 
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
@@ -47,7 +47,7 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
         """Decodes the chunk's images."""
         loaded = self._loader.load(unit)
-        if self._config.placement.segment_images.num_gpus:
+        if self._config.placement.segment_images.num_gpus and (unit.is_video or self._config.tiles == 1):
             loaded = self._loader.for_gpu(loaded)
         yield LoadedChunk(unit, loaded)
 
@@ -102,7 +102,10 @@ class ChunkLoader:
             self._ahead.close()
             self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        loaded = load_stills(chunk.files, self._config.decode, self.num_threads, self._ahead, checksums)
+        side_px = self._model.inputs.downscaled_side_px(int(self._config.tiles))
+        loaded = load_stills(
+            chunk.files, self._config.decode, self.num_threads, self._ahead, checksums, side_px
+        )
         if checksums:
             chunk.versions = input_versions(
                 (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
@@ -153,6 +156,7 @@ def load_stills(
     num_threads: int = 1,
     ahead: Downloads | None = None,
     checksums: dict[str, int] | None = None,
+    side_px: int = DOWNSCALED_SIDE_PX,
 ) -> LoadedImages:
     """Reads and downscales still images; an unreadable image gets an entry in `errors`.
 
@@ -174,6 +178,7 @@ def load_stills(
         downscale_fetched,
         files.urls,
         limits.skip_noai is not False,  # for addresses in the rows of Parquet files
+        side_px,
         num_threads=num_threads,
         fetch=fetch,
         release=downloads.release,

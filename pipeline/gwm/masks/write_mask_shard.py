@@ -26,6 +26,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter] = ()) -> None:
         super().__init__(job.output)
         self._config, self._writers, self._num_threads = job.config, writers, 1
+        self._model = job.model
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
         """Stores the number of threads for writing image files; there is no model to load."""
@@ -39,6 +40,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self._num_threads)
         columns = {
             "objects": config.write_objects,
+            "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
             "alpha": config.write_alpha,
             "scores": self.output.record.has_object_scores,
         }

@@ -64,12 +64,12 @@ def read_original(url: str) -> Original:
     return _original(url, image_bytes(url))
 
 
-def open_single(image: str | bytes) -> tuple[Original, Image, bytes]:
+def open_single(image: str | bytes, side_px: int = DOWNSCALED_SIDE_PX) -> tuple[Original, Image, bytes]:
     """Decodes one standalone URL or bytes. Returns the image as stored, as displayed, and as a downscaled JPEG."""
     name, encoded = ("the image", image) if isinstance(image, bytes) else (image, image_bytes(image))
-    original, small = _original(name, encoded, is_single=True), _downscaled_large_jpeg(name, encoded)
+    original, small = _original(name, encoded, is_single=True), _downscaled_large_jpeg(name, encoded, side_px)
     pixels = original.shown()
-    return original, pixels, encode_downscaled(pixels) if small is None else small[0]
+    return original, pixels, encode_downscaled(pixels, side_px) if small is None else small[0]
 
 
 def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple[int, int]]:
@@ -83,7 +83,7 @@ def read_downscaled(url: str) -> tuple[bytes, tuple[int, int]]:
 
 
 def downscale_fetched(
-    image: tuple[str, bytes | UnitError | None], skip_noai: bool = False
+    image: tuple[str, bytes | UnitError | None], skip_noai: bool = False, side_px: int = DOWNSCALED_SIDE_PX
 ) -> tuple[bytes, tuple[int, int]]:
     """Like `read_downscaled`, for a (URL, prefetched bytes or error) pair. With None, the URL is read here."""
     url, content = image
@@ -94,30 +94,32 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    return decode_downscaled(url, encoded)
+    return decode_downscaled(url, encoded, side_px=side_px)
 
 
-def decode_downscaled(name: str, encoded: bytes, *, is_single: bool = False) -> tuple[bytes, tuple[int, int]]:
+def decode_downscaled(
+    name: str, encoded: bytes, *, is_single: bool = False, side_px: int = DOWNSCALED_SIDE_PX
+) -> tuple[bytes, tuple[int, int]]:
     """Decodes a file's bytes to the downscaled image as a JPEG, and the original height and width."""
-    small = _downscaled_large_jpeg(name, encoded)
+    small = _downscaled_large_jpeg(name, encoded, side_px)
     if small is not None:
         return small
     image = decode_photograph(name, encoded, is_single=is_single)
-    return encode_downscaled(image), (image.shape[0], image.shape[1])
+    return encode_downscaled(image, side_px), (image.shape[0], image.shape[1])
 
 
-def _downscaled_large_jpeg(name: str, encoded: bytes) -> tuple[bytes, tuple[int, int]] | None:
+def _downscaled_large_jpeg(
+    name: str, encoded: bytes, side_px: int = DOWNSCALED_SIDE_PX
+) -> tuple[bytes, tuple[int, int]] | None:
     """Decodes a large JPEG at a half, a quarter or an eighth of its size, in a third of the time; None for others."""
     if encoded.startswith(JPEG_MARK):
         with suppress(Exception):  # of a header that cannot be read; the image itself may well be
             (height_px, width_px), _ = stated_size(encoded[:HEADER_BYTES])
-            factors = [
-                factor for factor in REDUCED if max(height_px, width_px) >= factor * DOWNSCALED_SIDE_PX
-            ]
+            factors = [factor for factor in REDUCED if max(height_px, width_px) >= factor * side_px]
             if factors and height_px * width_px <= max_pixels_here():
                 small = swapped(decode_within_limits(name, encoded, REDUCED[factors[-1]]))
                 if small.shape[:2] == (-(-height_px // factors[-1]), -(-width_px // factors[-1])):
-                    downscaled = resize_image(small, *downscaled_size(height_px, width_px))
+                    downscaled = resize_image(small, *downscaled_size(height_px, width_px, side_px))
                     return encode_image(downscaled), (height_px, width_px)
     return None
 

@@ -31,6 +31,9 @@ TINT = 0.38
 """The opacity of the colour that tints an object in an overlay."""
 DARKER_AND_GREYER = np.float32(0.6) * (np.float32(0.5) * np.eye(3, dtype=np.float32) + np.float32(0.5 / 3))
 """Matrix for the background's colours: halfway to grey, then 0.6 of the brightness."""
+BOX_COLOUR = (255, 214, 64)
+LABEL_SCALE = 0.32
+"""The font scale of a confidence above its box, at which digits are 8 px high."""
 PNG_HEADER_BYTES = 33
 
 
@@ -85,6 +88,30 @@ def overlay_objects(
     picture = overlay(image, numbers > 0, colour=colours, outline_px=outline_px)
     for number in np.unique(numbers[numbers > 0]):
         _outlined(picture, numbers == number, outline_px)
+    return picture
+
+
+def draw_boxes(
+    image: UInt8[np.ndarray, "H W 3"],
+    boxes: Float[np.ndarray, "N 4"],
+    size_px: Sequence[int],
+    confidences: Sequence[float] = (),
+) -> UInt8[np.ndarray, "H W 3"]:
+    """Returns the image with boxes, each labelled with its confidence if there are any; the first box is on top.
+
+    `boxes` are x1, y1, x2, y2 in an image whose height and width are `size_px`.
+    """
+    picture, font, (height, width) = image.copy(), cv2.FONT_HERSHEY_SIMPLEX, image.shape[:2]
+    scaled = boxes.reshape(-1, 4) * np.tile([width / size_px[1], height / size_px[0]], 2)
+    corners = np.rint(scaled).clip(0, [width, height] * 2).astype(int).tolist()
+    for left, top, right, bottom in corners:
+        cv2.rectangle(picture, (left, top), (max(left, right - 1), max(top, bottom - 1)), BOX_COLOUR)
+    for (left, top, _, _), confidence in reversed([*zip(corners, confidences, strict=False)]):
+        text = f"{confidence:.2f}".removeprefix("0")
+        (text_width, text_height), _ = cv2.getTextSize(text, font, LABEL_SCALE, 1)
+        x, y = min(left, width - text_width - 1), max(top, text_height + 1)
+        cv2.rectangle(picture, (x, y - text_height - 1), (x + text_width, y), BOX_COLOUR, cv2.FILLED)
+        cv2.putText(picture, text, (x, y - 1), font, LABEL_SCALE, (0, 0, 0), 1, cv2.LINE_AA)
     return picture
 
 

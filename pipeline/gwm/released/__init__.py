@@ -59,6 +59,7 @@ from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Settled, Unit
 from gwm_model.config import ObjectiveConfig
 from gwm_model.images import Image, encode_downscaled
+from gwm_model.postprocessing.components import separate_objects
 from gwm_model.released.chunks import FORMER_DEFAULTS
 from gwm_model.released.labels import spread_labels
 
@@ -259,7 +260,8 @@ class ImageObjects:
 
     def add(self, frame: object, features: object, mask: Any) -> None:  # noqa: ARG002
         """Takes the next image; only its mask counts."""
-        self._columns.append(import_module("gwm.masks.inference").object_columns(mask))
+        rles = [*map(encode_mask, separate_objects(mask))]
+        self._columns.append({"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles})
 
     def columns(self) -> Iterator[dict[str, Any]]:
         """The object columns of each image, in order."""

@@ -14,13 +14,14 @@ from gwm.engine.failures import unwrap
 from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.mask_files import read_truth
-from gwm.formats.masks import decode_mask
+from gwm.formats.masks import box_of, decode_mask, run_lengths
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList
 from gwm.media.pictures import (
     colour_flow,
     colour_regions,
     covered_shares,
+    draw_boxes,
     encode_jpeg,
     overlay,
     overlay_objects,
@@ -92,15 +93,32 @@ class DrawSample(Stage[Sample, Sample]):
             yield "flow", _flow_picture(self._flow, sample, size)
         if sample.regions:
             yield "regions", colour_regions(np.stack([_mask(rle, sample, size) for rle in sample.regions]))
-        if sample.objects:
-            masks = np.stack([_mask(rle, sample, size) > 0.5 for rle in sample.objects])
-            numbers = (masks * np.arange(1, len(masks) + 1)[:, None, None]).max(0)
-            yield "objects", overlay_objects(image, numbers.astype(np.uint8))
+        if sample.objects or sample.confidences is not None or sample.true_boxes is not None:
+            yield "objects", objects_picture(image, sample)
         for title, rle in sample.masks.items():
             yield title, None if rle is None else overlay(image, _mask(rle, sample, size))
         if sample.truth_url is not None:
             truth, _ = read_truth(sample.truth_url, self._limits)
             yield "ground truth", overlay(image, covered_shares(truth, *size))
+        elif sample.true_boxes is not None:
+            yield "ground truth", draw_boxes(image, np.array(sample.true_boxes), sample.size)
+
+
+def objects_picture(image: Image, sample: Sample) -> Image:
+    """Draws each object with its box and confidence. Their runs are sampled, since there may be hundreds to decode."""
+    numbers, boxes = np.zeros(image.shape[:2], np.uint8), np.zeros((len(sample.objects), 4))
+    rows, columns = (
+        ((np.arange(image.shape[axis]) + 0.5) * sample.size[axis] / image.shape[axis]).astype(int)
+        for axis in (0, 1)
+    )
+    for place, rle in enumerate(sample.objects):
+        ends = run_lengths(rle).cumsum()
+        left, top, right, bottom = box_of(rle, *sample.size) or (0, 0, -1, -1)
+        boxes[place] = left, top, right + 1, bottom + 1
+        near = slice(*np.searchsorted(columns, [left, right + 1]))
+        runs = np.searchsorted(ends, columns[near] * sample.size[0] + rows[:, None], side="right")
+        numbers[:, near][(runs % 2 == 1) & (runs < len(ends))] = place % 255 + 1
+    return draw_boxes(overlay_objects(image, numbers), boxes, sample.size, sample.confidences or ())
 
 
 def _flow_picture(flow: str, sample: Sample, size: tuple[int, int]) -> Image | None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import jinja2
@@ -17,8 +17,10 @@ from markupsafe import Markup
 
 from gwm.common.console import printable, without_secrets
 from gwm.io import storage
-from gwm.media.frames import FrameList
 from gwm.report.curves import HEIGHT, WIDTH, Curve
+
+if TYPE_CHECKING:  # it loads the codecs, which the command line does not need
+    from gwm.media.frames import FrameList
 
 NAME = "report.html"
 HEAD_BYTES = 4096
@@ -45,6 +47,10 @@ class Sample:
     """RLE masks to overlay on the image, by the title of the overlay; None for a missing mask."""
     regions: Sequence[bytes] = ()
     objects: Sequence[bytes] = ()
+    confidences: Sequence[float] | None = None
+    """The confidence of each object; None if they have none."""
+    true_boxes: Sequence[Sequence[float]] | None = None
+    """The ground truth's boxes, as x1, y1, x2, y2; None if the ground truth has none."""
     truth_url: str | None = None
     """The URL of the ground-truth mask file."""
     pictures: Mapping[str, bytes | None] = field(default_factory=dict)
@@ -155,7 +161,9 @@ def render(report: Report, state: str = "") -> str:
     if report.recordings:
         samples.sort(key=lambda sample: sample.frame_index is not None and sample.score == 0)
     titles = list(dict.fromkeys(title for sample in samples for title in sample.pictures))
-    shown = next((title for title in SHOWN_FIRST if title in titles), titles[0] if titles else "")
+    has_objects = any(each.confidences is not None or each.true_boxes is not None for each in samples)
+    preferred = ("objects", *SHOWN_FIRST) if has_objects else SHOWN_FIRST
+    shown = next((title for title in preferred if title in titles), titles[0] if titles else "")
     style = Markup((FILES / "page.css").read_text(encoding="utf-8"))  # noqa: S704  our own file
     size = {"width": WIDTH, "height": HEIGHT}
     return _template().render(

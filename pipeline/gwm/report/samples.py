@@ -8,6 +8,7 @@ from itertools import chain, islice
 
 import numpy as np
 
+from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
@@ -92,6 +93,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
         masks={"mask": row.mask_rle},
         regions=row.segments_rle or (),
         objects=row.objects_rle or (),
+        confidences=with_own_confidences(row).object_confidences,
     )
 
 

@@ -1,28 +1,52 @@
 """The report of gwm train: whether training helped, whether more videos would, and where the model fits worst."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
-from gwm.config import TrainConfig
-from gwm.formats.comparison import KEPT_SHARE, MASKS, Comparison, read_held_out_frames
+from gwm.config import DecodeLimits, TrainConfig
+from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, Comparison, read_held_out_frames
+from gwm.formats.flow_reader import FlowDataset, FrameReader
+from gwm.formats.masks import instance_columns
+from gwm.formats.model import Model
 from gwm.io import storage
+from gwm.media.pictures import encode_jpeg, picture_size
 from gwm.report.curves import History, history_curve
+from gwm.report.draw import SIDE_PX, draw_samples, objects_picture
 from gwm.report.page import NAME, Block, Report, Sample, update_report
+from gwm_model.images import anchor_positions, encode_downscaled, resize_image
 
 LEAST_GAIN = 0.01
 """A gain in overlap below this counts as no gain."""
 VIDEOS_LISTED = 10
 FEW_VIDEOS = 10
 """With fewer videos than this, which videos a probe is trained on matters more than how many."""
+MAX_VALIDATION_SAMPLES, MAX_FRAME_SAMPLES = 12, 4
+OBJECT_FIGURES = {
+    "ap50": "box AP50",
+    "ap": "box AP",
+    "mask_ap50": "mask AP50",
+    "mask_ap": "mask AP",
+    "f1": "F1 at IoU 0.5",
+    "precision": "precision",
+    "recall": "recall",
+}
+"""The scores of separate objects, and what people read."""
+
+
+def validation_measure(validation: Mapping[str, Any]) -> str:
+    """Returns the name of the score that a validation's `builtin` and `trained` are."""
+    return "AP50" if "objects" in validation else "J"
 
 
 def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> str:
     """Returns a warning if training did not measurably help, else "". Ground truth decides if there is any."""
     if validation is not None:
-        trained, builtin, where = validation["trained"], validation["builtin"], "J on the validation images"
+        trained, builtin = validation["trained"], validation["builtin"]
+        where = f"{validation_measure(validation)} on the validation images"
     elif comparison is not None:
         trained, builtin = comparison.trained, comparison.builtin
         where = "the overlap with pseudo-labels on held-out videos"
@@ -37,9 +61,18 @@ def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any]
 
 
 def write_training_report(
-    config: TrainConfig, summary: Mapping[str, Any], comparison: Comparison | None, history: History
+    config: TrainConfig,
+    summary: Mapping[str, Any],
+    comparison: Comparison | None,
+    history: History,
+    samples: Sequence[Sample] = (),
+    flow: FlowDataset | None = None,
 ) -> None:
-    """Writes report.html beside the model, unless the existing report is up to date."""
+    """Writes report.html beside the model, unless the existing report is up to date.
+
+    `samples` are the validation images with their objects, from the worst to the best. Without any, the report shows
+    the objects of an instance head in some frames of `flow`.
+    """
     if config.report.num_samples == 0:
         return
     validation = summary.get("validation")
@@ -55,7 +88,7 @@ def write_training_report(
             if gain
             else None,
             warning=summary.get("warning", ""),
-            blocks=[*_blocks(config, summary, comparison, history)],
+            blocks=[*_blocks(config, summary, comparison, history, samples, flow)],
             facts={"flow": config.flow, "frames": f"{summary['frames']:,}", "steps": f"{summary['steps']:,}"},
         )
 
@@ -63,19 +96,30 @@ def write_training_report(
 
 
 def _blocks(
-    config: TrainConfig, summary: Mapping[str, Any], comparison: Comparison | None, history: History
+    config: TrainConfig,
+    summary: Mapping[str, Any],
+    comparison: Comparison | None,
+    history: History,
+    validated: Sequence[Sample],
+    flow: FlowDataset | None,
 ) -> Iterator[Block]:
     validation = summary.get("validation")
     yield _comparison_block(comparison, validation)
+    if validated:
+        yield _objects_block(validated, min(config.report.num_samples, MAX_VALIDATION_SAMPLES))
+    elif flow is not None and summary.get("instance_head"):
+        yield _frames_block(config.output, flow, min(config.report.num_samples, MAX_FRAME_SAMPLES))
     if comparison is not None and comparison.by_num_videos:
         yield _more_videos_block(comparison)
     if threshold := (validation or summary.get("held_out") or {}).get("min_object_score"):
+        threshold = min(threshold, MAX_SUGGESTED)  # earlier versions stored higher ones
         yield Block(
             title="Finding these objects in a corpus",
-            text=f"Each mask has an object_score. min_object_score={threshold:g} would have kept "
+            text=f"Each mask has an object_score. min_object_score={threshold:g} keeps at least "
             f"{100 * KEPT_SHARE:.0f} % of the {'validation images' if validation else 'held-out frames'} that show an "
-            "object. With it, gwm segment gives images with a lower score an empty mask, and gwm export leaves them "
-            "out. Images that look unlike these score lower, so try the value with gwm export first.",
+            "object, and allows for images of other cameras, which score lower. With it, gwm segment gives images with "
+            "a lower score an empty mask, and gwm export leaves them out. Some images of other things still pass, so "
+            "try the value with gwm export first.",
         )
     curves = {
         "Overlap with the pseudo-labels of held-out videos, in per cent": history_curve(
@@ -95,6 +139,42 @@ def _blocks(
     yield from _worst_videos_block(comparison, summary.get("video_agreements", {}))
 
 
+def _objects_block(samples: Sequence[Sample], count: int) -> Block:
+    chosen = [samples[place] for place in anchor_positions(len(samples), count)]
+    return Block(
+        title="Objects in the validation images",
+        text="These are the objects that gwm segment writes with write_objects=true, each with its box and, if the "
+        "model has an instance head, its confidence. The images are sorted from the worst to the best.",
+        samples=sorted(draw_samples(chosen, DecodeLimits(), None), key=lambda each: each.score or 0.0),
+    )
+
+
+def _frames_block(model: str, flow: FlowDataset, count: int) -> Block:
+    from gwm_model import ObjectFinder  # it imports torch
+
+    finder, reader, samples = ObjectFinder(segmenter=Model.open(model).segmenter()), FrameReader(flow), []
+    for frame_id in anchor_positions(flow.num_frames, count):
+        image, frame_index = reader.read_image(frame_id)
+        size = picture_size(len(image), image.shape[1], SIDE_PX)
+        objects = instance_columns(finder.segment([encode_downscaled(image)], [size])[0])
+        sample = Sample(
+            name=flow.sources([frame_id])[0],
+            frame_index=frame_index,
+            size=size,
+            objects=objects["objects_rle"],
+            confidences=objects["object_confidences"],
+        )
+        shown = resize_image(image, *size)
+        pictures = {"image": encode_jpeg(shown), "objects": encode_jpeg(objects_picture(shown, sample))}
+        samples.append(replace(sample, pictures=pictures))
+    return Block(
+        title="Objects",
+        text="With write_objects=true, gwm segment gives each object of a still image a mask, a box and a confidence. "
+        "These frames are from the training videos, so new scenes will look worse: validation= shows and scores those.",
+        samples=samples,
+    )
+
+
 def held_out_samples(model: str) -> list[Sample]:
     """The held-out frames that a training has stored, each with its pseudo-label and both masks."""
     return [
@@ -105,7 +185,18 @@ def held_out_samples(model: str) -> list[Sample]:
 
 def _comparison_block(comparison: Comparison | None, validation: Mapping[str, Any] | None) -> Block:
     rows, notes = [], []
-    if validation is not None:
+    if validation is not None and "objects" in validation:
+        builtin, trained = (validation["objects"][name] for name in ("builtin", "trained"))
+        rows += [
+            (label, *_figures(builtin[name], trained[name]))
+            for name, label in OBJECT_FIGURES.items()
+            if name in trained
+        ]
+        notes.append(
+            f"AP and F1 compare the objects with the true ones of {counted(validation['images'], 'validation image')}. "
+            "A model without an instance head, such as the built-in one, is scored by its masks' connected components."
+        )
+    elif validation is not None:
         measure = f"J against the true masks of {counted(validation['images'], 'validation image')}"
         rows.append((measure, *_figures(validation["builtin"], validation["trained"])))
     if comparison is not None:
@@ -128,7 +219,8 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
         )
     if validation is None:
         notes.append(
-            "For real J, run the same command with validation=FOLDER, which has images/ and their masks/."
+            "For real J, run the same command with validation=FOLDER, which has images/ and their masks/. For AP, give "
+            "it boxes in COCO's or YOLO's format."
         )
     header = ("per cent", "built-in model", "trained model", "gain")
     return Block(title="Did training help?", text=" ".join(notes), header=header, rows=rows)

@@ -25,7 +25,7 @@ from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
 """The name of a served model's only input column, which holds encoded images as bytes."""
-SERVED = ("merge", "refine", "input_scales", "precision", "decode")
+SERVED = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precision", "decode")
 """The options of `gwm segment` that apply to single images, and so to a served model."""
 REQUIREMENTS = (
     "av",
@@ -185,8 +185,14 @@ def _signature() -> Any:
     """Returns the model signature: encoded images in (base64 in JSON), the columns of `served_model.answer` out."""
     from mlflow.models import ModelSignature
     from mlflow.types import ColSpec, DataType, Schema
+    from mlflow.types.schema import Array, Object, Property
 
-    answers = {
+    found = [
+        Property("box", Array(DataType.long)),
+        Property("confidence", DataType.double, required=False),
+        Property("mask_rle", DataType.string),
+    ]
+    answers: dict[str, Any] = {
         "height_px": DataType.long,
         "width_px": DataType.long,
         "mask_png": DataType.string,
@@ -195,6 +201,7 @@ def _signature() -> Any:
         "quality": DataType.double,
         "object_score": DataType.double,
         "error": DataType.string,
+        "objects": Array(Object(found)),
     }
     outputs = [ColSpec(kind, name, required=False) for name, kind in answers.items()]
     return ModelSignature(Schema([ColSpec(DataType.binary, IMAGE)]), Schema(outputs))

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm.formats.comparison import Comparison, HeldOutFrame, suggested_threshold
+from gwm.formats.comparison import NEW_SCENE_MARGIN, Comparison, HeldOutFrame, suggested_threshold
 from gwm.formats.flow_reader import FlowDataset
 from gwm.media.pictures import covered_shares, encode_jpeg, overlay
 from gwm.training.batches import BatchLoader, Share
@@ -98,7 +98,7 @@ class HeldOutVideos:
             by_num_videos=[
                 (round(mean(counts)), value) for counts, value in zip(num_videos, by_share, strict=False)
             ],
-            min_object_score=suggested_threshold([each.object_score for each in frames]),
+            min_object_score=suggested_threshold([each.object_score for each in frames], NEW_SCENE_MARGIN),
         )
 
     def pictures(self, count: int) -> Iterator[HeldOutFrame]:

@@ -23,7 +23,8 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
         with torch.random.fork_rng([]):
             torch.manual_seed(config.seed)
             return fresh_segmenter(config.segmenter)
-    segmenter = model.segmenter()
+    segmenter = copy.deepcopy(model.segmenter())
+    segmenter.instance_head = None  # each training makes its own, after the segmenter
     found, wanted, usual = map(flatten, (segmenter.config, config.segmenter, SegmenterConfig()))
     given: dict[str, Any] = {
         key: wanted[key] for key in wanted if wanted[key] not in (found[key], usual[key])
@@ -36,7 +37,7 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             "leave these options out."
         )
     if not given:
-        return copy.deepcopy(segmenter)
+        return segmenter
     of_backbone = {key.partition(".")[2]: given.pop(key) for key in [*given] if "." in key}
     with as_gwm_error(ValueError, f"initial_model={model.url} does not fit the options under segmenter"):
         own = segmenter.config

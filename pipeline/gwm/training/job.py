@@ -22,11 +22,12 @@ from gwm.formats.model import Model, with_original_architecture, write_segmenter
 from gwm.formats.record import DatasetRecord, read_record, update_record
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
-from gwm.training import label_store
+from gwm.training import instances, label_store
 from gwm.training.initial import initial_segmenter
 from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
-from gwm.training.loop import Ranks, TrainJob, published_state, set_up_training, train_worker
+from gwm.training.loop import TrainJob, published_state, set_up_training, train_worker
+from gwm.training.ranks import Ranks
 from gwm.training.split import VideoSplit, split_videos
 from gwm_model.config import CONFIG_FILE, BackboneConfig
 from gwm_model.networks.segmenter import Segmenter
@@ -44,6 +45,12 @@ class Training:
     workload: Workload
     is_finished: bool
     """Whether an earlier run has already completed this training."""
+
+    @property
+    def trains_instances(self) -> bool:
+        """Whether an instance head is trained: for the default model with its probe, which knows the objects' look."""
+        is_default = self.segmenter.object_probe is not None and self.segmenter.config.backbone.frozen
+        return is_default and self.job.config.instance_steps != 0
 
     @property
     def fraction_read(self) -> float:
@@ -194,7 +201,12 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
         log = TrainingLog(job.output.url, run.logger, running.progress)
         split = video_split(training) if running.is_main else None
         work = TrainJob(
-            config=job.config, segmenter=training.segmenter, flow=flow, events=Listener(log.take), split=split
+            config=job.config,
+            segmenter=training.segmenter,
+            flow=flow,
+            events=Listener(log.take),
+            split=split,
+            trains_instances=running.is_main and training.trains_instances,
         )
         with log.nested:
             if running.executor.on_ray:
@@ -206,6 +218,6 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             else:
                 train_worker(work, Ranks())
         log.check_finished()
-    for folder in (label_store.FOLDER, INITIAL_MODEL):
+    for folder in (label_store.FOLDER, instances.FOLDER, INITIAL_MODEL):
         storage.delete_folder(storage.join(job.output.url, folder))
     return log.state

@@ -59,7 +59,7 @@ class TrainingLog:
         self.logged_step = 0
         self.said: set[str] = set()
         self.nested = ExitStack()
-        self._frames: Progress | None = None
+        self._phase: Progress | None = None
         self._history, self._has_warned = list[dict[str, float]](), False
 
     def take(self, event: Event) -> None:
@@ -69,7 +69,10 @@ class TrainingLog:
             if event.get("begins") and self.state.step:
                 inform(f"gwm: training resumes from step {self.state.step}.")
         elif "prepared" in event:
-            self._prepare(event["prepared"], event["total"])
+            self._show_phase("pseudo-labels", "frames", event["prepared"], event["total"])
+        elif "instances" in event:
+            self._show_phase("instance head", "per cent", event["instances"], 100)
+            self.progress.advance(0)  # `gwm status` sees that the training is alive
         elif "reached" in event:
             if event["reached"] > self.logged_step:
                 self.progress.reach(event["reached"])
@@ -87,15 +90,13 @@ class TrainingLog:
         if self.state.stopped:
             raise GwmError(self.state.stopped)
 
-    def _prepare(self, done: int, total: int) -> None:
-        """Shows the progress of computing features and pseudo-labels before the first step."""
-        self._frames = self._frames or self.nested.enter_context(
-            Progress("pseudo-labels", unit="frames", total=total)
-        )
-        self._frames.reach(done)
+    def _show_phase(self, name: str, unit: str, done: int, total: int) -> None:
+        """Shows the progress of the work before the segmenter's first step, or after its last."""
+        self._phase = self._phase or self.nested.enter_context(Progress(name, unit=unit, total=total))
+        self._phase.reach(done)
         if done == total:
             self.nested.close()
-            self._frames = None
+            self._phase = None
 
     def _follow(self, state: TrainingState) -> None:
         """Takes the state that workers send at their start and end; logs any history that a killed driver missed."""

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from io import FileIO
 from itertools import chain, islice
 from threading import current_thread, main_thread
 
@@ -15,7 +14,6 @@ import numpy as np
 import torch
 import torch.distributed
 
-from gwm.common.errors import GwmError
 from gwm.common.placement import WorkerPlacement
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
@@ -32,7 +30,9 @@ from gwm.training.batches import BatchLoader, Share
 from gwm.training.gates import fit_gates
 from gwm.training.held_out import HeldOutVideos
 from gwm.training.initial import initial_segmenter
+from gwm.training.instances import InstanceTraining
 from gwm.training.log import Outbox
+from gwm.training.ranks import Ranks, mean_over_ranks
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
 from gwm.training.validation import Validation
@@ -95,32 +95,8 @@ class TrainJob:
     """The initial segmenter, if the driver has built it: then no worker downloads weights."""
     split: VideoSplit | None = None
     """The split into training and validation videos; None skips validation on other videos."""
-
-
-class Ranks:
-    """A rank's interface to the other ranks. This base class is for training in a single process."""
-
-    share = Share(rank=0, world_size=1)
-
-    def wrap(self, module: torch.nn.Module) -> torch.nn.Module:
-        """Wraps the module for distributed training; a single process returns it unchanged."""
-        return module
-
-    def broadcast(self, name: str | None) -> str | None:
-        """Returns rank 0's value of `name`."""
-        return name
-
-    def cache_file(self, own: FileIO) -> FileIO:
-        """Returns the file to use for the sample cache; a single process uses its `own`."""
-        return own
-
-    def preemption(self) -> object:
-        """Returns the latest preemption notice for a machine of this run; always None for a single process."""
-        return None
-
-    def is_asked_to_stop(self) -> bool:
-        """Whether the driver was interrupted; a rank in the driver's own process gets the signal itself."""
-        return False
+    trains_instances: bool = False
+    """Whether an instance head is trained after the segmenter."""
 
 
 @contextmanager
@@ -174,6 +150,8 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
         raise
     if state.bad_batches > config.max_bad_batches:
         state.stopped = rank.why_stopped()
+    elif job.trains_instances and not rank.train_instance_head():
+        return
     elif rank.share.rank == 0:
         rank.finish()
     rank.tell({"state": state})
@@ -220,15 +198,8 @@ class Rank:
         """When this rank began to wait for its next batch."""
 
     def restored_state(self) -> TrainingState:
-        """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one.
-
-        Rank 0 chooses: a run that was killed a moment ago may still be writing.
-        """
-        checkpoint, damaged = self.checkpoints.newest() if self.share.rank == 0 else (None, [])
-        name = self.ranks.broadcast(checkpoint.name if checkpoint else None)
-        checkpoint = checkpoint or (self.checkpoints.read(name) if name else None)
-        if name and checkpoint is None:
-            raise GwmError(f"The checkpoint {name} reads differently on two machines.")
+        """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one."""
+        checkpoint, damaged = self.ranks.newest_checkpoint(self.checkpoints)
         state = TrainingState()
         if checkpoint is not None:
             state = from_bytes(checkpoint.content, self.segmenter, self.optimizer)
@@ -259,6 +230,38 @@ class Rank:
         if comparison := self.held_out and self.held_out.compare():
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
         return values
+
+    def train_instance_head(self) -> bool:
+        """Gives the trained segmenter its instance head, if there are usable objects; False if it was asked to stop."""
+
+        def report(share: float) -> None:
+            if share == 1 or time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
+                self.tell({"instances": int(100 * share)})
+
+        training = InstanceTraining(self.loader, self.ranks, report)
+        try:
+            for batch in training.batches():
+                with uninterrupted():
+                    training.step(batch)
+                step = training.state.step
+                if step % LOOK_EVERY_STEPS == 0 and step < training.num_steps:
+                    asked = {"stop": float(self.ranks.is_asked_to_stop())}
+                    self.must_stop = mean_over_ranks(asked, self.share)["stop"] > 0
+                if (
+                    self.is_preempted(step)
+                    or self.must_stop
+                    or step % self.config.checkpoint_every_steps == 0
+                ):
+                    training.write_checkpoint()
+                if self.must_stop:
+                    self.tell({"saved": self.state.step})
+                    return False
+        except KeyboardInterrupt:
+            training.write_checkpoint()
+            raise
+        if training.state.step:
+            self.segmenter.instance_head = training.head.eval()
+        return True
 
     def finish(self) -> None:
         """Writes the validation results, and then the model."""
@@ -330,9 +333,9 @@ class Rank:
             self.write_checkpoint()
         self.idle_since_s = time.monotonic()
 
-    def is_preempted(self) -> bool:
+    def is_preempted(self, step: int | None = None) -> bool:
         """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
-        if self.state.step % LOOK_EVERY_STEPS:
+        if (step or self.state.step) % LOOK_EVERY_STEPS:
             return False
         before, self.notice = self.notice, self.ranks.preemption()
         return self.notice is not None and self.notice != before
@@ -368,16 +371,6 @@ def set_up_training(place: WorkerPlacement) -> None:
     set_up_torch(torch_threads(place), torch_device(place))
     # Saturated masks have denormal gradients, which a CPU computes very slowly.
     torch.set_flush_denormal(True)
-
-
-def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
-    """Returns the mean of each value over all ranks."""
-    if share.world_size == 1:
-        return values
-    means = torch.tensor(list(values.values()), dtype=torch.float64)
-    means = means.to("cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
-    torch.distributed.all_reduce(means)
-    return dict(zip(values, (means.cpu() / share.world_size).tolist(), strict=True))
 
 
 def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:

@@ -26,7 +26,8 @@ from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
 from gwm.training.batches import Share
 from gwm.training.log import Event
-from gwm.training.loop import Ranks, TrainJob, train_worker
+from gwm.training.loop import TrainJob, train_worker
+from gwm.training.ranks import Ranks
 from gwm.training.sample_cache import shared_by_machine
 
 SECONDS_BETWEEN_LOOKS = 0.5
@@ -120,7 +121,7 @@ def train_on_ray(job: TrainJob) -> None:
         with saying_what_is_missing(lambda: [] if _placement_groups() - others else [need]) as has_begun:
             for event in news(events, fit):
                 has_begun.set()
-                is_stepping |= "reached" in event or "values" in event
+                is_stepping |= not event.keys().isdisjoint(("reached", "values", "instances"))
                 job.events.put(event)
     except KeyboardInterrupt:
         with suppress(Exception):  # the same signal may have ended Ray

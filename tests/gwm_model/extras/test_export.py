@@ -11,7 +11,7 @@ from gwm_model import ObjectFinder
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.extras.export import export_onnx, export_program
 from gwm_model.images import encode_downscaled
-from gwm_model.inference.object_finder import drop_full_masks
+from gwm_model.inference.merge import drop_full_masks
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter
 from gwm_model.postprocessing.decoder import load_decoder
 

@@ -91,7 +91,7 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
     elif training.segmenter.architecture == "residual":  # the labeller and the built-in model need DINOv2 too
         inform("5. gwm segment write_objects=true: a fixed camera's recording -> events and tracks")
         recording = demo_recording(below(RECORDING))
-        inform("6. gwm segment: images of new scenes -> masks by the built-in and by the trained model")
+        inform("6. gwm segment: images of new scenes -> masks and objects, by both models")
         new_scenes, block = compare_on_new_scenes(below(NEW_SCENES), below("model"))
         blocks = [block]
     facts = {"videos": videos or f"{NUM_SCENES} rendered scenes", **networks, **in_words(recording)}
@@ -114,18 +114,26 @@ def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Bl
     j, samples = {}, dict[str, Sample]()
     for name, used, title in (("builtin", "builtin", "built-in model"), ("trained", model, "trained model")):
         output = f"{folder}/{name}"
-        words = [f"images={images}", f"model={used}", f"output={output}", "frames=false"]
+        words = [
+            f"images={images}",
+            f"model={used}",
+            f"output={output}",
+            "frames=false",
+            "write_objects=true",
+        ]
         segment(load_config(SegmentConfig, None, [*words, "report.num_samples=0"]))
         words = [f"data={folder}", f"masks={output}", f"output={output}-scores", "report.num_samples=0"]
         j[name] = evaluate(load_config(EvaluateConfig, None, words))["j_mean"]
         for row in chosen_masks(Dataset.read(output, kind="masks"), NUM_NEW_SCENES):
             drawn = mask_to_draw(row, Inputs(images, DecodeLimits()))
             earlier = samples[drawn.name].masks if drawn.name in samples else {}
-            samples[drawn.name] = replace(drawn, masks={**earlier, title: drawn.masks["mask"]}, objects=())
+            # The trained model comes last, so its objects are the ones that are drawn.
+            samples[drawn.name] = replace(drawn, masks={**earlier, title: drawn.masks["mask"]})
     return j, Block(
         title="Scenes that training did not see",
         text="The built-in model marks whatever stands out in an image. The trained model has seen videos in which "
-        "fish move and rocks do not. J is the intersection over union with the true masks of the fish, in per cent.",
+        "fish move and rocks do not. It also gives each fish its own mask, box and confidence. "
+        "J is the intersection over union with the true masks of the fish, in per cent.",
         header=("", "built-in model", "trained model"),
         rows=[("J", f"{100 * j['builtin']:.1f}", f"{100 * j['trained']:.1f}")],
         samples=draw_samples([*samples.values()], DecodeLimits(), None),

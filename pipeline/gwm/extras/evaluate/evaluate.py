@@ -1,7 +1,6 @@
-"""gwm evaluate: masks, tracks or a segmenter against ground truth -> scores, with Ray Data."""
+"""gwm evaluate: masks, objects, tracks or a segmenter against ground truth -> scores, with Ray Data."""
 
 from collections import Counter
-from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -10,11 +9,13 @@ import pyarrow as pa
 from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ExportConfig
-from gwm.engine.resolve import check_job_precision, for_workers, resolve
+from gwm.engine.resolve import for_workers, resolve
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_layout
-from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, image_files, plan_scores
+from gwm.extras.evaluate.objects.evaluate import evaluate_objects
+from gwm.extras.evaluate.objects.truth import find_object_truth
+from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, evaluation_job, image_files, plan_scores
 from gwm.extras.evaluate.predictions import find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
@@ -28,10 +29,8 @@ from gwm.extras.evaluate.table import (
     score_table,
 )
 from gwm.formats.dataset import kind_of
-from gwm.formats.model import Model, check_finder, refinement_for
 from gwm.io import storage
 from gwm.tracking.mlflow_logger import link_scored
-from gwm.tracking.registered_model import model_folder
 
 
 def evaluate(config: EvaluateConfig) -> dict[str, Any]:
@@ -39,25 +38,12 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     check_inputs(config)
     if has_tracks(config.dataset, config.data):
         return evaluate_tracks(config)
+    if objects := find_object_truth(config.dataset, config.data, config.images):
+        return evaluate_objects(config, objects)
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     planned = plan_scores(config, truth, predictions)  # a mask or frame that is missing is named here
-    model = None
-    if config.model is not None:
-        folder = model_folder(config.model, config.tracking, config.output)
-        model = Model.open(folder, config.input_scales)
-        check_finder(config, merges=lambda: model is not None and model.needs_anchors)
-        refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
-        config = replace(config, model=folder, refine=refine)
-    job = resolve(
-        "evaluate",
-        config,
-        None,
-        model=model,
-        has_network=model is not None,
-        sources=image_files(planned) if model else (),
-    )
-    check_job_precision(job)
+    job = evaluation_job(config, image_files(planned))
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 

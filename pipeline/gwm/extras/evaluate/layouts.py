@@ -21,7 +21,7 @@ from gwm.common.errors import GwmError
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
 from gwm.io import storage
 
-AUTO, MOT = "auto", "mot"
+AUTO, MOT, COCO, YOLO = "auto", "mot", "coco", "yolo"
 IMAGES = "images"
 """The name under which single images are scored, as one group."""
 
@@ -105,7 +105,9 @@ def read_layout(dataset: str, data: str) -> GroundTruth:
     if dataset == AUTO:
         dataset = _found_layout(data)
     if dataset not in LAYOUTS:
-        raise GwmError(f"dataset={dataset} is not known: it is one of {', '.join((AUTO, *LAYOUTS, MOT))}.")
+        raise GwmError(
+            f"dataset={dataset} is not known: it is one of {', '.join((AUTO, *LAYOUTS, COCO, YOLO, MOT))}."
+        )
     layout = LAYOUTS[dataset]
     frames = storage.join(data, layout.frames)
     truth, images = _by_folder(storage.join(data, layout.annotations)), _by_folder(frames)
@@ -128,11 +130,12 @@ def has_tracks(dataset: str, data: str) -> bool:
         return dataset == MOT
     if not storage.is_folder(data):
         return data.endswith(".txt")
-    texts = () if _fitting(data) else (url for url in storage.list_files(data) if url.endswith(".txt"))
+    texts = () if fitting_layouts(data) else (url for url in storage.list_files(data) if url.endswith(".txt"))
     return any(re.match(rb"\W*(?:[-+.\de]+, ?){5}", storage.read_bytes(url)) for url in islice(texts, 16))
 
 
-def _fitting(data: str) -> list[str]:
+def fitting_layouts(data: str) -> list[str]:
+    """The names of the layouts of masks whose folders are in `data`."""
     return [
         name
         for name, layout in LAYOUTS.items()
@@ -144,11 +147,12 @@ def _found_layout(data: str) -> str:
     """Recognises the data set by its folders, and where two have the same ones, by the videos' names."""
     if not storage.exists(data):
         raise GwmError(f"There is no folder {data}.")
-    fitting = _fitting(data)
+    fitting = fitting_layouts(data)
     if not fitting:
         raise GwmError(
             f"There is no ground truth in {data} in a layout that gwm knows: images in {data}/images and their masks "
-            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or tracks in VIDEO.txt."
+            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or boxes in a COCO "
+            "JSON file or in YOLO's labels/, or tracks in VIDEO.txt."
         )
     if len(fitting) == 1 or fitting[0] == "davis2016":
         return fitting[0]

@@ -1,20 +1,24 @@
 """What evaluate scores: the frames of each sequence, with their ground truth and where their masks or images lie."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.engine.job import Job
+from gwm.engine.resolve import check_job_precision, resolve
 from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official_positions, paper_positions
 from gwm.extras.evaluate.metrics import Scores
 from gwm.extras.evaluate.predictions import Place, Predictions
 from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model, check_finder, refinement_for
 from gwm.formats.names import sequence_name
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.inputs.tables import read_columns
 from gwm.media.frames import FrameList, probed_frames
 from gwm.report.page import Sample
+from gwm.tracking.registered_model import model_folder
 
 MODEL_PROTOCOLS = ("label_free", "paper", "oracle")
 PROTOCOLS = ("official", *MODEL_PROTOCOLS)
@@ -36,12 +40,30 @@ def check_inputs(config: EvaluateConfig) -> None:
         raise GwmError("protocol=official scores given masks: give masks=, or use protocol=label_free.")
     if config.model is None and (config.images or config.flow):
         raise GwmError("images= and flow= name the frames that model= segments: give model= too.")
+    if config.model is None and config.tiles > 1:
+        raise GwmError("tiles= changes how model= segments the images: give model= instead of masks=.")
     if config.refine.use_flow and not (config.model and config.flow):
         raise GwmError(
             "refine.use_flow=true refines a model's masks with optical flow: give both model= and flow=."
         )
     if config.images and config.flow and not config.refine.use_flow:
         raise GwmError("Give either images= or flow= as the frames to segment, not both.")
+
+
+def evaluation_job(config: EvaluateConfig, images: Iterable[Source]) -> Job[EvaluateConfig]:
+    """Resolves the job, with its model if it scores one. `images` are the files that this model will read."""
+    model = None
+    if config.model is not None:
+        folder = model_folder(config.model, config.tracking, config.output)
+        model = Model.open(folder, config.input_scales)
+        check_finder(config, merges=lambda: model is not None and model.needs_anchors)
+        refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
+        config = replace(config, model=folder, refine=refine)
+    job = resolve(
+        "evaluate", config, None, model=model, has_network=model is not None, sources=images if model else ()
+    )
+    check_job_precision(job)
+    return job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

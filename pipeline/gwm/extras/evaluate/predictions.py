@@ -7,7 +7,7 @@ without a video's suffix. Members of a zip are read in memory; their names never
 
 import math
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
@@ -62,6 +62,15 @@ class Predictions:
         frame = f"{sequence.name}/{name}"
         if not sequence.is_video:
             keys, frame = [("", name)], name
+        return self._only(keys, frame)
+
+    def find_image(self, url: str) -> Place:
+        """The place of a single image's mask, by its folder and name, or else by its name; GwmError as in `find`."""
+        path = PurePosixPath(url)
+        names = path.stem, frame_name(path.stem)  # an export for YOLO calls a.png a.png.jpg
+        return self._only([(folder, name) for name in names for folder in (path.parent.name, "")], path.name)
+
+    def _only(self, keys: Iterable[tuple[str, int | str]], frame: str) -> Place:
         found = next((self.places[key] for key in keys if key in self.places), [])
         if not found:
             raise GwmError(f"masks={self.url} holds no mask of {frame}.")
@@ -170,16 +179,32 @@ def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str],
     return places
 
 
-def _read_rows(places: Iterable[Place], limits: DecodeLimits) -> Iterator[Mask]:
-    """Masks of shard rows; the last shard is kept, because a sequence's frames are usually in one."""
+def shard_rows(
+    places: Iterable[Place], limits: DecodeLimits, more: Sequence[str] = ()
+) -> Iterator[dict[str, Any]]:
+    """Shard rows, with `more` columns that may be missing; GwmError for a row without a mask.
+
+    The last shard is kept, because a sequence's frames are usually in one.
+    """
     opened, columns = "", dict[str, list[Any]]()
     for place in places:
         if place.file != opened:
-            opened, columns = place.file, read_columns(place.file, ROW_COLUMNS, limits)
+            opened, columns = (
+                place.file,
+                read_columns(place.file, (*ROW_COLUMNS, *more), limits, optional=more),
+            )
         row = {name: column[place.row] for name, column in columns.items()}
-        where = f"{row['source']}, frame {row['frame_index']},"
         if row["mask_rle"] is None:
-            raise GwmError(f"{where} has no mask: {row['error']}.")
-        with readable_mask(where):
+            raise GwmError(f"{_where(row)} has no mask: {row['error']}.")
+        yield row
+
+
+def _where(row: dict[str, Any]) -> str:
+    return f"{row['source']}, frame {row['frame_index']},"
+
+
+def _read_rows(places: Iterable[Place], limits: DecodeLimits) -> Iterator[Mask]:
+    for row in shard_rows(places, limits):
+        with readable_mask(_where(row)):
             mask = sandboxed(limits, decode_mask, row["mask_rle"], row["height_px"], row["width_px"])
         yield mask

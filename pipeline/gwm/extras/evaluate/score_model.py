@@ -1,6 +1,7 @@
 """Scores of a segmenter: of every frame of a sequence, or of single images, against their ground truth."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -48,7 +49,7 @@ class ScoreModel(ScoreSequence):
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._finder = open_object_finder(self._config, self._model, device)
+        self._finder = replace(open_object_finder(self._config, self._model, device), with_instances=False)
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
         """The scores of the masks that the segmenter makes of the frames."""
@@ -118,7 +119,7 @@ class ScoreModel(ScoreSequence):
         if unit.is_video or files.kind != "files":
             loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
         else:
-            loaded = load_stills(files, limits)
+            loaded = load_stills(files, limits, side_px=self._finder.side_px)
         if error := next(filter(None, loaded.errors), None):
             raise UnitError(error)
         return loaded

@@ -6,7 +6,7 @@ import numpy as np
 from jaxtyping import Float
 from scipy.optimize import linear_sum_assignment
 
-from gwm_model.extras.tracks.boxes import ious
+from gwm_model.postprocessing.boxes import ious
 
 Rows = Float[np.ndarray, "_ 6"]
 """Frame, number, and the left, top, right and bottom edge of each box."""

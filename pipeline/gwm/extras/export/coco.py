@@ -106,7 +106,7 @@ def _annotation(row: MaskRow, found: FoundObject, config: ExportConfig) -> dict[
         "area": found.area_px,
         "bbox": found.box,
         "iscrowd": 0,
-        "score": row.quality,
+        "score": row.quality if found.confidence is None else found.confidence,
     }
     is_tracked = row.frame_index is not None and found.number is not None
     return annotation | {"attributes": {"track_id": found.number}} if is_tracked else annotation

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.coco import write_coco, write_youtube_vis
@@ -21,6 +22,7 @@ from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.prompts import write_prompts
 from gwm.extras.export.shards import mask_dataset
 from gwm.extras.export.times import TABLES, write_table
+from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.tracking.registered_model import with_model_at_hand
@@ -60,6 +62,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
     "prompts": write_prompts,
     "youtube_vis": write_youtube_vis,
     "yolo": write_yolo,
+    "yolo_boxes": write_yolo,
     "label_studio": write_label_studio,
     "cvat": write_cvat,
     **dict.fromkeys(TABLES, write_table),
@@ -69,14 +72,29 @@ MASK_FORMATS: Mapping[str, Writer] = {
 FLOW_FORMATS: Mapping[str, Writer] = {"flo": write_flo, "kitti": write_kitti}
 MODEL_FORMATS: Mapping[str, Writer] = {"torch_export": write_network, "onnx": write_network}
 FORMATS = {"masks": MASK_FORMATS, "flow": FLOW_FORMATS, "model": MODEL_FORMATS}
-WITH_IMAGES = ("cutouts", "web_cutouts", "webdataset", "davis", "youtube_vos", "yolo", "label_studio")
+WITH_IMAGES = (
+    "cutouts",
+    "web_cutouts",
+    "webdataset",
+    "davis",
+    "youtube_vos",
+    "yolo",
+    "yolo_boxes",
+    "label_studio",
+)
 """Formats that hold the images, or need their size: unless others are named, those of which the masks were made."""
+WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts")
+"""Formats that hold the separate objects of still images."""
 
 
 def export(config: ExportConfig) -> dict[str, Any]:
     """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
     began = time.monotonic()
     write = _writer(config)
+    if config.min_confidence is not None and config.format not in WITH_OBJECTS:
+        raise GwmError(
+            f"format={config.format} has no objects with confidences: min_confidence is for {', '.join(WITH_OBJECTS)}."
+        )
     if config.masks is not None and (record := read_record(config.masks)):
         config = replace(config, decode=record.list_options(config.decode))
     if config.format in WITH_IMAGES:
@@ -85,6 +103,8 @@ def export(config: ExportConfig) -> dict[str, Any]:
         config = replace(config, images=config.images or made.inputs, decode=decode)
     with with_model_at_hand(config) as at_hand:
         counts = write(at_hand)
+    if config.min_confidence is not None:
+        _say_if_lower(config.min_confidence, config)
     return {
         "command": "export",
         "format": config.format,
@@ -92,6 +112,15 @@ def export(config: ExportConfig) -> dict[str, Any]:
         **counts,
         "seconds": {"total": round(time.monotonic() - began, 3)},
     }
+
+
+def _say_if_lower(min_confidence: float, config: ExportConfig) -> None:
+    """Tells the user if the masks lack objects that `min_confidence` would keep."""
+    if min_confidence < (written := written_min_confidence(mask_dataset(config).record)):
+        say(
+            f"gwm: {config.masks} was written with min_confidence={written:g}, so it has no objects below that: to get "
+            f"them, segment into a new output with min_confidence={min_confidence:g}."
+        )
 
 
 def _writer(config: ExportConfig) -> Writer:

@@ -3,10 +3,11 @@
 | format       | files                                     | an object                         |
 |--------------|-------------------------------------------|-----------------------------------|
 | yolo         | images/KEY.jpg, labels/KEY.txt, data.yaml | a line: its class and its outline |
+| yolo_boxes   | the same                                  | a line: its class and its box     |
 | label_studio | JSON with a task for each image           | a polygon                         |
 | cvat         | XML of "CVAT for images 1.1"              | a mask                            |
 
-The only class is "object".
+The only class is "object". Label Studio and CVAT also get each object's confidence, if it has one.
 """
 
 import json
@@ -15,6 +16,8 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from shutil import copyfileobj
+from tempfile import TemporaryFile
 from typing import Any
 from urllib.parse import quote
 from xml.sax.saxutils import quoteattr
@@ -57,13 +60,18 @@ CVAT_BEGIN = """\
 <?xml version="1.0" encoding="utf-8"?>
 <annotations>
 <version>1.1</version>
-<meta><task><labels><label><name>object</name><attributes></attributes></label></labels></task></meta>
+<meta><task><labels><label><name>object</name><attributes>{}</attributes></label></labels></task></meta>
 """
+CVAT_CONFIDENCE = (
+    "<attribute><name>confidence</name><mutable>False</mutable><input_type>number</input_type>"
+    "<default_value>1</default_value><values>0\n1\n0.0001</values></attribute>"
+)
+"""Declares the label's attribute; `values` are its minimum, maximum and step."""
 NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
 def write_yolo(config: ExportConfig) -> Counter[str]:
-    """Folders for training Ultralytics' networks for segmentation; an image without an object has an empty label."""
+    """Folders for training Ultralytics' segmenters or detectors; an image without an object has an empty label."""
     dataset, inputs = mask_dataset(config), Inputs(str(config.images), config.decode)
     write = partial(_write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset))
     counts = each_shard_with_images(config, inputs, write)
@@ -77,7 +85,7 @@ def _write_yolo_files(
     rows, counts = rows_to_export(shard, config, columns)
     for run in by_source(rows):
         for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
-            found = objects_of(row, config.decode, with_outlines=True)
+            found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
             lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
             key = _yolo_key(row, stem)
             storage.write_bytes(storage.join(config.output, "images", f"{key}.jpg"), jpeg)
@@ -98,13 +106,13 @@ def _yolo_key(row: MaskRow, stem: str) -> str:
 
 
 def _shares(row: MaskRow, found: FoundObject) -> str:
-    """An object's outline, x and y as shares of the image's width and height."""
-    size = row.width_px or 1, row.height_px or 1
-    return " ".join(
-        f"{value / side:.6g}"
-        for corner in joined(found.outlines)
-        for value, side in zip(corner, size, strict=True)
+    """An object's outline, or else its box's centre and size, as shares of the image's width and height."""
+    left, top, width, height = found.box
+    pairs = (
+        joined(found.outlines) if found.outlines else [(left + width / 2, top + height / 2), (width, height)]
     )
+    size = row.width_px or 1, row.height_px or 1
+    return " ".join(f"{value / side:.6g}" for pair in pairs for value, side in zip(pair, size, strict=True))
 
 
 def write_label_studio(config: ExportConfig) -> Counter[str]:
@@ -162,18 +170,23 @@ def _polygon(row: MaskRow, found: FoundObject, name: str) -> dict[str, Any]:
         "original_height": height,
         "image_rotation": 0,
         "value": {"points": points, "closed": True, "polygonlabels": ["object"]},
+        **({} if found.confidence is None else {"score": found.confidence}),
     }
 
 
 def write_cvat(config: ExportConfig) -> Counter[str]:
     """An XML file of "CVAT for images 1.1", whose images are named as in COCO's."""
     counts: Counter[str] = Counter()
-    with storage.open_write(config.output) as file:
-        file.write(CVAT_BEGIN.encode())
+    has_confidences = False
+    with storage.open_write(config.output) as file, TemporaryFile() as images:  # the header depends on them
         for number, (row, name, objects) in enumerate(labelled_images(config, file_names(config), counts)):
             image = _attributes(id=number, name=name, width=row.width_px, height=row.height_px)
-            masks = "".join(f"<mask {_cvat_mask(row, each, config.decode)}></mask>\n" for each in objects)
-            file.write(f"<image {image}>\n{masks}</image>\n".encode())
+            masks = "".join(_cvat_mask(row, each, config.decode) for each in objects)
+            images.write(f"<image {image}>\n{masks}</image>\n".encode())
+            has_confidences |= row.object_confidences is not None
+        file.write(CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "").encode())
+        images.seek(0)
+        copyfileobj(images, file)
         file.write(b"</annotations>\n")
     return counts
 
@@ -184,7 +197,11 @@ def _cvat_mask(row: MaskRow, found: FoundObject, limits: DecodeLimits) -> str:
     with readable_mask(row.source):
         runs = sandboxed(limits, _runs, found.rle, (row.height_px or 0, row.width_px or 0), **box)
     rle = ", ".join(map(str, runs))
-    return _attributes(label="object", source="auto", occluded=0, rle=rle, **box, z_order=0)
+    mask = _attributes(label="object", source="auto", occluded=0, rle=rle, **box, z_order=0)
+    inner = (
+        "" if found.confidence is None else f'<attribute name="confidence">{found.confidence:.4f}</attribute>'
+    )
+    return f"<mask {mask}>{inner}</mask>\n"
 
 
 def _runs(rle: bytes, size: tuple[int, int], *, left: int, top: int, width: int, height: int) -> list[int]:

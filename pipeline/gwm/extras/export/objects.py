@@ -37,6 +37,8 @@ class FoundObject:
     """Left, top, width and height in pixels."""
     outlines: list[Outline]
     """Of its parts, the largest first; empty unless asked for."""
+    confidence: float | None = None
+    """From 0 to 1; only the objects of an instance head have one."""
 
 
 NameImages = Callable[[Sequence[MaskRow]], Sequence[str]]
@@ -70,18 +72,23 @@ def object_columns(dataset: Dataset) -> Sequence[str]:
 
 
 def objects_of(row: MaskRow, limits: DecodeLimits, *, with_outlines: bool = False) -> list[FoundObject]:
-    """The objects that `gwm segment write_objects=true` told apart, or else the mask as one; none if it is empty."""
-    if not row.area_fraction:
+    """The objects that `gwm segment write_objects=true` told apart, or else the mask as one, unless it is empty."""
+    if not (
+        row.area_fraction or row.object_confidences
+    ):  # an instance head finds objects outside the mask too
         return []
     numbers: Sequence[int | None] = [None] if row.object_ids is None else row.object_ids
     masks = [row.mask_rle or b""] if row.object_ids is None else row.objects_rle or []
     size = row.height_px or 0, row.width_px or 0
     with readable_mask(row.source):
         measured = sandboxed(limits, _measured, masks, size, with_outlines)
-        found = zip(numbers, masks, measured, strict=True)
+        confidences: Sequence[float | None] = row.object_confidences or [None] * len(masks)
+        found = zip(numbers, masks, confidences, measured, strict=True)
         return [
-            FoundObject(number=number, rle=rle, area_px=area_px, box=box, outlines=outlines)
-            for number, rle, (area_px, box, outlines) in found
+            FoundObject(
+                number=number, rle=rle, area_px=area_px, box=box, outlines=outlines, confidence=confidence
+            )
+            for number, rle, confidence, (area_px, box, outlines) in found
             if area_px
         ]
 

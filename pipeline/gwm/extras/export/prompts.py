@@ -6,7 +6,7 @@ A line of JSON for each object of each image or frame, with the arguments of `SA
      "box": [12, 40, 90, 171], "points": [[50, 101], [31, 160], [77, 52]], "labels": [1, 1, 1]}
 
 Points are x and y, a box is left, top, right and bottom. The right column and the bottom row belong to the box, as in
-the boxes with which SAM 2 was trained.
+the boxes with which SAM 2 was trained. The objects of an instance head also have their `confidence`.
 """
 
 import json
@@ -61,8 +61,10 @@ def write_prompts(config: ExportConfig) -> Counter[str]:
 def _prompts(row: MaskRow, limits: DecodeLimits) -> list[dict[str, Any]]:
     """The lines of an image or frame, one for each of its objects."""
     image = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
+    confidences = zip(row.object_ids or (), row.object_confidences or (), strict=False)
+    others = {number: {"confidence": confidence} for number, confidence in confidences}
     return [
-        {**image, "object_id": number, **_prompt(mask)}
+        {**image, "object_id": number, **_prompt(mask), **others.get(number, {})}
         for number, mask in _objects(row, limits)
         if mask.any()
     ]
@@ -71,7 +73,7 @@ def _prompts(row: MaskRow, limits: DecodeLimits) -> list[dict[str, Any]]:
 def _objects(row: MaskRow, limits: DecodeLimits) -> Iterator[tuple[int, Mask]]:
     """Number and mask of each object that `gwm segment write_objects=true` has found.
 
-    Without that option, each component of a photograph's mask is an object, which gives the same. The mask of a video's
+    Without that option, each component of a photograph's mask is an object. The mask of a video's
     frame is then one object, because components of two frames cannot be matched. Specks belong to none.
     """
     if row.object_ids is not None:

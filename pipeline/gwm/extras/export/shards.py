@@ -6,12 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, lru_cache
-from itertools import groupby, islice
+from itertools import compress, groupby, islice
 from pathlib import PurePosixPath
 
 from gwm.common.console import Progress, printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
+from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import checked_url, checked_urls
 from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
@@ -27,7 +28,8 @@ from gwm.resume.moves import with_inputs_nearby
 WRITERS = 4
 """Number of shards that are processed at the same time: one is decoded while another waits for storage."""
 OBJECT_COLUMNS = ("object_ids", "objects_rle")
-LEFT_OUT = ("segments_rle", "alpha_png", *OBJECT_COLUMNS)
+CONFIDENCES = "object_confidences"
+LEFT_OUT = ("segments_rle", "alpha_png", CONFIDENCES, *OBJECT_COLUMNS)
 COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
 
 
@@ -126,25 +128,50 @@ def rows_to_export(
 ) -> tuple[list[MaskRow], Counter[str]]:
     """The rows of a shard that pass `min_quality` and `min_object_score`, and the numbers kept and left out.
 
-    Columns with regions and separate objects are read only if `more` names them.
+    Columns with regions and separate objects are read only if `more` names them. Objects below `min_confidence` are
+    removed from their rows.
     """
+    more = [*more, CONFIDENCES] if "object_ids" in more else more
     columns = read_columns(
         shard,
         (*COLUMNS, *more),
         config.decode,
-        optional=["quality", "object_score", "key", "archive", "position"],
+        optional=["quality", "object_score", "key", "archive", "position", CONFIDENCES],
     )
     rows = [
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
     ]
-    found = [row for row in rows if row.mask_rle is not None]
+    found = [with_own_confidences(row) for row in rows if row.mask_rle is not None]
     if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
         raise without_tracks(untracked[0].source, config)
     sharp = [row for row in found if is_sharp_enough(row.quality, config)]
     kept = [row for row in sharp if shows_object(row.object_score, config)]
     counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(sharp)}
     counts |= {"low_object_score": len(sharp) - len(kept)} if config.min_object_score else {}
+    if config.min_confidence is not None:
+        num_objects = sum(len(row.object_ids or ()) for row in kept)
+        kept = [_with_confident_objects(row, config.min_confidence, config) for row in kept]
+        counts["low_confidence"] = num_objects - sum(len(row.object_ids or ()) for row in kept)
     return kept, Counter(images=len(kept), **counts)
+
+
+def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -> MaskRow:
+    """The row without its objects of a lower confidence; GwmError for a still image that has no confidences."""
+    if row.frame_index is not None:
+        say_once("gwm: min_confidence applies to still images only, so all objects of videos are kept.")
+        return row
+    if row.object_confidences is None:
+        raise GwmError(
+            f"min_confidence needs objects with confidences, and {config.masks} has none: segment into a new output "
+            "with write_objects=true and a default model that gwm train has trained, or leave the option out."
+        )
+    is_kept = [confidence >= lowest for confidence in row.object_confidences]
+    return replace(
+        row,
+        object_ids=[*compress(row.object_ids or (), is_kept)],
+        objects_rle=[*compress(row.objects_rle or (), is_kept)],
+        object_confidences=[*compress(row.object_confidences, is_kept)],
+    )
 
 
 def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:

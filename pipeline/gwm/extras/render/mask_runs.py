@@ -2,11 +2,9 @@
 
 import cv2
 import numpy as np
-import numpy.typing as npt
-from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
-from gwm.formats.masks import run_lengths
+from gwm.formats.masks import encode_edges, run_lengths
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import Labels
 
@@ -60,10 +58,3 @@ class MaskRuns:
 def _centres(count: int, other: int) -> np.ndarray:
     """For each of so many cells, the one of `other` cells that has its centre."""
     return (2 * np.arange(count) + 1) * other // (2 * count)
-
-
-def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
-    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
-    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height_px * width_px), "b")
-    runs = {"size": [height_px, width_px], "counts": counts.tolist()}
-    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])

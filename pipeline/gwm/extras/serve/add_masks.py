@@ -10,8 +10,9 @@ import pyarrow as pa
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, load, with_downscaled
-from gwm.formats.masks import mask_columns, mask_schema
+from gwm.formats.masks import BOX, box_of, instance_columns, mask_columns, mask_schema
 from gwm_model.images import Image
+from gwm_model.postprocessing.postprocess import Prediction
 
 Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
@@ -21,6 +22,14 @@ COLUMNS = [
     for field in mask_schema(source="", segments=False, scores=True)
     if field.name not in ("source", "frame_index")
 ]
+OBJECT_COLUMNS = [
+    *(
+        field
+        for field in mask_schema(source="", segments=False, objects=True, confidences=True)
+        if pa.types.is_list(field.type)
+    ),
+    pa.field("object_boxes", pa.list_(BOX)),
+]
 
 
 class AddMasks:
@@ -28,6 +37,7 @@ class AddMasks:
 
     The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality`,
     `object_score` and `error`. An image that cannot be read has only `error`, and costs no other image its mask.
+    Objects are in `object_ids`, `objects_rle`, `object_confidences` and `object_boxes`.
     """
 
     def __init__(
@@ -36,6 +46,8 @@ class AddMasks:
         column: str = "image",
         device: Literal["auto", "cpu", "cuda"] = "auto",
         prefix: str = "",
+        *,
+        write_objects: bool | None = None,
         **options: Any,
     ) -> None:
         """Loads the model, as `gwm.load` does.
@@ -45,10 +57,14 @@ class AddMasks:
             column: holds a file's bytes, a path or URL, RGB pixels, or the `bytes` and `path` of Hugging Face datasets.
             device: as in `gwm.load`: `auto` takes a GPU where `map_batches` has `num_gpus`.
             prefix: goes before the names of the new columns, for rows that have such columns already.
+            write_objects: whether to add the columns of objects; by default, if the model has an instance head.
             options: as in `gwm.load`.
         """
         self._find, self._column = load(model, device, **options), column
-        self._fields = {field.name: field.with_name(prefix + field.name) for field in COLUMNS}
+        finder = self._find.object_finder
+        with_objects = finder.segmenter.finds_instances if write_objects is None else write_objects
+        fields = [*COLUMNS, *OBJECT_COLUMNS] if with_objects else COLUMNS
+        self._fields = {field.name: field.with_name(prefix + field.name) for field in fields}
 
     def __call__(self, batch: Batch) -> Batch:
         """The batch with the new columns; GwmError if it lacks the images' column, or has one of the new ones."""
@@ -63,7 +79,7 @@ class AddMasks:
             if is_arrow:
                 result = result.append_column(field, pa.array(values, field.type))
             else:
-                result[field.name] = np.array(values, object)
+                result[field.name] = np.fromiter(values, object, len(values))  # lists stay lists
         added: Batch = result
         return added
 
@@ -84,14 +100,21 @@ class AddMasks:
             readable = [each for each in opened if not isinstance(each, str)]
             predictions = iter(finder.segment([each[0] for each in readable], [each[1] for each in readable]))
             for each in opened:
-                yield {"error": each} if isinstance(each, str) else mask_columns(next(predictions))
+                yield {"error": each} if isinstance(each, str) else self._columns(next(predictions))
+
+    def _columns(self, found: Prediction) -> dict[str, Any]:
+        if "objects_rle" not in self._fields:
+            return mask_columns(found)
+        objects = instance_columns(found)
+        boxes = [box_of(rle, *found.mask.shape) for rle in objects["objects_rle"]]
+        return mask_columns(found) | objects | {"object_boxes": boxes}
 
     def _opened(self, image: Any) -> tuple[Image, tuple[int, int]] | str:
         """The downscaled image with its original size, or the reason why there is none."""
         if isinstance(image, Mapping):
             image = image.get("bytes") or image.get("path")
         try:
-            pixels, downscaled = with_downscaled(image, self._find.limits)
+            pixels, downscaled = with_downscaled(image, self._find.limits, self._find.object_finder.side_px)
         except (UnreadableImageError, TypeError) as error:
             return printable(without_secrets(str(error)))
         return downscaled, (pixels.shape[0], pixels.shape[1])

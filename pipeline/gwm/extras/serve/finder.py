@@ -3,6 +3,7 @@
 find = gwm.load("masks/model")
 found = find("photo.jpg")
 found.cutout().save("object.png")
+found.boxes, found.confidences, found.masks
 """
 
 import os
@@ -16,6 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, Literal, cast, overload
 
+import cv2
 import numpy as np
 import numpy.typing as npt
 import PIL.Image
@@ -23,20 +25,28 @@ import torch
 from PIL.ImageOps import exif_transpose
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import usable_gpus
-from gwm.config import DecodeLimits, SegmentConfig, TrackingConfig
+from gwm.config import DecodeLimits, TrackingConfig
 from gwm.extras.render.cutouts import cutout_file, cutout_picture, read_background
+from gwm.extras.serve.single_images import check_min_confidence, single_image_config
 from gwm.formats.model import Model, builtin_segmenter, open_object_finder
 from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.images import Mask, open_single
-from gwm.media.pictures import covered_shares, encode_jpeg, encode_png, overlay, picture_size
+from gwm.media.pictures import (
+    covered_shares,
+    draw_boxes,
+    encode_jpeg,
+    encode_png,
+    overlay,
+    overlay_objects,
+    picture_size,
+)
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
-from gwm_model.images import Image, decode_image, encode_downscaled, resize_image
+from gwm_model.images import DOWNSCALED_SIDE_PX, Image, decode_image, encode_downscaled, resize_image
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
 from gwm_model.postprocessing.postprocess import Prediction
@@ -57,7 +67,7 @@ ONE_IMAGE = (str, os.PathLike, bytes, bytearray, memoryview, PIL.Image.Image)
 PIXELS = (np.ndarray, torch.Tensor)
 WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 3] or a tensor [3, H, W], RGB in uint8"
 LIMITS = DecodeLimits()
-OPTIONS = ("merge", "refine", "input_scales", "precision", "batch_size", "decode")
+OPTIONS = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precision", "batch_size", "decode")
 """The options of `gwm segment` that apply to single images."""
 AT_ONCE = 8
 """Images that are read ahead, or a batch if that is larger."""
@@ -100,10 +110,17 @@ class Found(Prediction):
         return cutout_file(self.original, self.mask)
 
     def _repr_jpeg_(self) -> bytes:
-        """The image with its object marked, for notebooks."""
+        """The image with its mask, or with the instance head's objects, for notebooks."""
         size = picture_size(*self.mask.shape)
         shown = np.ascontiguousarray(resize_image(self.image, *size))
-        return encode_jpeg(overlay(shown, covered_shares(self.mask, *size)))
+        if self.instances is None:
+            return encode_jpeg(overlay(shown, covered_shares(self.mask, *size)))
+        numbers = np.zeros(self.mask.shape, np.uint8)
+        for place, each in enumerate(self.instances):
+            numbers[each.place][each.mask] = place % 255 + 1
+        small = np.asarray(cv2.resize(numbers, size[::-1], interpolation=cv2.INTER_NEAREST_EXACT), np.uint8)
+        picture = overlay_objects(shown, small)
+        return encode_jpeg(draw_boxes(picture, self.boxes, self.mask.shape, self.confidences.tolist()))
 
 
 class Finder:
@@ -137,8 +154,8 @@ class Finder:
         with as_gwm_error(RuntimeError):
             survive_fork(self.object_finder.device.type)
         remaining = iter(images)
-        size = max(AT_ONCE, self.object_finder.batch_size)
-        while some := [_opened(each, self.limits) for each in islice(remaining, size)]:
+        size, side_px = max(AT_ONCE, self.object_finder.batch_size), self.object_finder.side_px
+        while some := [_opened(each, self.limits, side_px) for each in islice(remaining, size)]:
             downscaled = [decode_image(encoded) for _, _, encoded in some]
             predictions = self.object_finder.segment(downscaled, [image.shape[:2] for _, image, _ in some])
             for (original, image, _), found in zip(some, predictions, strict=True):
@@ -162,16 +179,18 @@ def load(
             on the Hugging Face hub. None or `builtin` is the built-in general model.
         device: `auto` uses a GPU if there is one; in a worker of Ray, only one that Ray has assigned to it.
         revision: the branch, tag or commit of a repository on the hub.
-        options: `merge`, `refine`, `input_scales`, `precision`, `batch_size` and `decode` of `gwm segment`, as
-            `refine={"colour_cut": False}`.
+        options: `merge`, `refine`, `input_scales`, `min_confidence`, `tiles`, `precision`, `batch_size` and `decode`
+            of `gwm segment`, as `refine={"colour_cut": False}`.
     """
     if unknown := sorted(options.keys() - {*OPTIONS}):
         raise GwmError(f"gwm.load has no option {unknown[0]}: it takes {', '.join(OPTIONS)}.")
-    config = load_config(SegmentConfig, None, ["images=-", "output=-", *as_overrides(options)])
+    config = single_image_config(options)
     where = ("cuda" if _may_use_gpus() and usable_gpus() else "cpu") if device == "auto" else device
     with as_gwm_error(RuntimeError):
         survive_fork(where)
-    finder = open_object_finder(config, _open_model(model, revision), where)
+    opened = _open_model(model, revision)
+    check_min_confidence(config, opened)
+    finder = open_object_finder(config, opened, where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
 
 
@@ -197,9 +216,11 @@ def _open_model(model: str | Path | None, revision: str | None) -> Model:
         return Model.open(str(fetch_segmenter(str(model), revision)))
 
 
-def with_downscaled(image: Picture, limits: DecodeLimits = LIMITS) -> tuple[Image, Image]:
+def with_downscaled(
+    image: Picture, limits: DecodeLimits = LIMITS, side_px: int = DOWNSCALED_SIDE_PX
+) -> tuple[Image, Image]:
     """An image's pixels at full size and downscaled; a file is downscaled exactly as by `gwm segment`."""
-    _, pixels, downscaled = _opened(image, limits)
+    _, pixels, downscaled = _opened(image, limits, side_px)
     return pixels, decode_image(downscaled)
 
 
@@ -208,33 +229,35 @@ def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
     return _opened(image, limits)[1]
 
 
-def _opened(image: object, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+def _opened(
+    image: object, limits: DecodeLimits, side_px: int = DOWNSCALED_SIDE_PX
+) -> tuple[Original, Image, bytes]:
     """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
     match image:
         case str() | os.PathLike():
-            return _decoded(os.fspath(image), limits)
+            return _decoded(os.fspath(image), limits, side_px)
         case bytes() | bytearray() | memoryview():
-            return _decoded(bytes(image), limits)
+            return _decoded(bytes(image), limits, side_px)
         case PIL.Image.Image() if image.mode[0] in "IF":  # more than 8 bits, which Pillow would cut off
             encoded, deep = BytesIO(), exif_transpose(image)
             notes: dict[str, Any] = {
                 name: image.info[name] for name in ("dpi", "icc_profile") if name in image.info
             }
             deep.save(encoded, "TIFF", **notes)
-            return _decoded(encoded.getvalue(), limits)
+            return _decoded(encoded.getvalue(), limits, side_px)
         case PIL.Image.Image():
             original = described(np.array(exif_transpose(image).convert("RGB")), image)
         case torch.Tensor() | np.ndarray():
             if (pixels := _checked(image)).dtype == np.uint16:
-                return _decoded(encode_png(pixels), limits)
+                return _decoded(encode_png(pixels), limits, side_px)
             original = Original.of(pixels)
         case _ if isinstance(content := getattr(image, "read", lambda: None)(), bytes):
-            return _decoded(content, limits)
+            return _decoded(content, limits, side_px)
         case _:
             hint = ': open the file with "rb"' if hasattr(image, "read") else ""
             raise TypeError(f"{WANTED}, not {type(image).__name__}{hint}.")
     shown = original.shown()
-    return original, shown, encode_downscaled(shown)
+    return original, shown, encode_downscaled(shown, side_px)
 
 
 def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
@@ -251,14 +274,14 @@ def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
     return np.array(np.broadcast_to(pixels, (*pixels.shape[:2], max(3, pixels.shape[2]))), order="C")
 
 
-def _decoded(image: str | bytes, limits: DecodeLimits) -> tuple[Original, Image, bytes]:
+def _decoded(image: str | bytes, limits: DecodeLimits, side_px: int) -> tuple[Original, Image, bytes]:
     if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
         raise UnreadableImageError(
             f"{image} is a folder: use gwm.segment for whole folders, or pass its files."
         )
     try:
         is_path = isinstance(image, str) and not is_web(image)
-        return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image)
+        return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image, side_px)
     except UnitError as error:
         reason = str(error)
         raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error

@@ -22,7 +22,8 @@ from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.extras.serve.finder import OPTIONS, Finder, Found, load
 from gwm.extras.serve.listening import listen
-from gwm.formats.masks import encode_mask
+from gwm.extras.serve.single_images import described_objects
+from gwm.formats.masks import MaskRow, encode_mask, instance_columns
 from gwm.inputs.kinds import FIRST_BYTES, kind_by_content
 from gwm.media.pictures import encode_mask_png
 from gwm_model.errors import first_line
@@ -150,8 +151,9 @@ def _cutout(found: Found) -> web.Response:
 
 
 def _object(found: Found) -> web.Response:
-    """As in the shards, with the box around the object: left, top, width and height."""
+    """As in the shards, with the box around the mask (left, top, width and height) and the separate objects."""
     height_px, width_px = found.mask.shape
+    row = MaskRow(source="", height_px=height_px, width_px=width_px, **instance_columns(found))
     described = {
         "height_px": height_px,
         "width_px": width_px,
@@ -160,6 +162,7 @@ def _object(found: Found) -> web.Response:
         "area_fraction": float(found.mask.mean()),
         "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],
         "mask_rle": encode_mask(found.mask).decode(),
+        "objects": described_objects(row),
     }
     return web.json_response(described)
 

@@ -13,10 +13,10 @@ import torch
 from gwm.common.console import printable
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.common.fingerprint import Scalar
-from gwm.common.load_config import as_overrides, load_config
 from gwm.common.torch_setup import set_up_torch, usable_gpus
 from gwm.config import SegmentConfig
-from gwm.formats.masks import MaskRow, decode_mask, mask_columns
+from gwm.extras.serve.single_images import check_min_confidence, described_objects, single_image_config
+from gwm.formats.masks import MaskRow, decode_mask, instance_columns, mask_columns
 from gwm.formats.model import Model, open_object_finder
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import decode_downscaled
@@ -33,6 +33,7 @@ class ServedModel:
 
     def __init__(self, config: SegmentConfig) -> None:
         model = Model.open(str(config.model), config.input_scales)
+        check_min_confidence(config, model)
         device = "cuda" if usable_gpus() else "cpu"
         set_up_torch(torch.get_num_threads(), device)
         self._finder, self._limits = open_object_finder(config, model, device), config.decode
@@ -52,13 +53,20 @@ class ServedModel:
         for name, encoded in zip(names, files, strict=True):
             try:
                 images[name], sizes_px[name] = sandboxed(
-                    self._limits, decode_downscaled, name, bytes(encoded), is_single=True
+                    self._limits,
+                    decode_downscaled,
+                    name,
+                    bytes(encoded),
+                    is_single=True,
+                    side_px=self._finder.side_px,
                 )
             except UnitError as error:
                 columns[name] = {"error": printable(str(error))}
         with as_gwm_error(FloatingPointError):
             predictions = self._finder.segment([*images.values()], [*sizes_px.values()])
-        columns |= zip(images, map(mask_columns, predictions), strict=True)
+        columns |= zip(
+            images, (mask_columns(each) | instance_columns(each) for each in predictions), strict=True
+        )
         return [MaskRow(source=name, frame_index=None, **columns[name]) for name in names]
 
 
@@ -73,6 +81,7 @@ def answer(mask: MaskRow, folder: str = "") -> Answer:
         "area_fraction": mask.area_fraction,
         "quality": mask.quality,
         "object_score": mask.object_score,
+        "objects": described_objects(mask) if has_mask else None,
         "error": mask.error.replace(f"{folder}/", "") if mask.error and folder else mask.error,
     }
 
@@ -85,5 +94,4 @@ def _png(mask: MaskRow) -> str:
 def _load_pyfunc(data_path: str, model_config: Mapping[str, Scalar] | None = None) -> ServedModel:
     """The model whose files are in `data_path`; MLflow gives the values that were logged, or given at its start."""
     values = served_values() | dict(model_config or {})
-    paths = [f"model={data_path}", "images=-", "output=-"]  # images arrive and masks leave by `predict`
-    return ServedModel(load_config(SegmentConfig, None, [*as_overrides(values), *paths]))
+    return ServedModel(single_image_config(values | {"model": data_path}))

@@ -145,6 +145,8 @@ def test_the_values_are_those_of_the_command() -> None:
         "merge",
         "refine",
         "input_scales",
+        "min_confidence",
+        "tiles",
         "precision",
         "decode",
     }

@@ -20,9 +20,9 @@ from gwm.extras.recordings.students.records import (
     segments_of,
     student_inputs,
 )
-from gwm.extras.render.mask_runs import encode_edges
 from gwm.extras.render.video_writer import small_size
 from gwm.extras.render.write_overlay import encode_part, part_url
+from gwm.formats.masks import encode_edges
 from gwm.formats.model import Model, is_quick
 from gwm.formats.side_files import STUDENTS, StudentRecord
 from gwm.io import storage

@@ -1,4 +1,4 @@
-"""Boxes as left, top, right and bottom edge."""
+"""Geometry of boxes, each given by its left, top, right and bottom edge."""
 
 import numpy as np
 from jaxtyping import Float
@@ -7,7 +7,7 @@ Boxes = Float[np.ndarray, "... 4"]
 
 
 def area(boxes: Boxes) -> np.ndarray:
-    """Of each box."""
+    """The area of each box."""
     return np.asarray((boxes[..., 2] - boxes[..., 0]) * (boxes[..., 3] - boxes[..., 1]))
 
 
@@ -17,7 +17,7 @@ def size(boxes: Boxes) -> np.ndarray:
 
 
 def centre(boxes: Boxes) -> np.ndarray:
-    """Of each box, as x and y."""
+    """The centre of each box, as x and y."""
     return np.asarray((boxes[..., :2] + boxes[..., 2:]) / 2)
 
 

@@ -1,0 +1,162 @@
+"""gwm evaluate against true boxes or instances: the job, its summary and its report."""
+
+import posixpath
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from gwm.common.console import say
+from gwm.common.errors import GwmError
+from gwm.config import EvaluateConfig
+from gwm.engine.executor import Executor
+from gwm.engine.job import Job
+from gwm.engine.resolve import for_workers
+from gwm.engine.run import SharedOptions, open_run
+from gwm.engine.workload import Workload
+from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
+from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
+from gwm.extras.evaluate.objects.truth import ObjectTruth
+from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
+from gwm.extras.evaluate.predictions import Predictions, find_predictions
+from gwm.extras.evaluate.report import extreme_frames
+from gwm.extras.evaluate.table import parquet_bytes
+from gwm.formats.confidences import written_min_confidence
+from gwm.formats.record import read_record
+from gwm.inputs.kinds import Source
+from gwm.io import storage
+from gwm.report.draw import draw_samples
+from gwm.report.page import NAME, Block, Report, write_report
+from gwm.report.training import OBJECT_FIGURES
+from gwm.tracking.mlflow_logger import link_scored
+from gwm_model.config import MIN_CONFIDENCE
+
+HARMLESS_CONFIDENCE = 0.05
+"""Leaving out the objects below this confidence hardly lowers AP."""
+COUNTS = ("true_objects", "found_objects", "matched_objects")
+
+
+def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, Any]:
+    """Writes scores.parquet with a row for each image, and the report; returns the summary."""
+    if config.protocol in ("paper", "oracle") or config.flow:
+        option = "flow=" if config.flow else f"protocol={config.protocol}"
+        raise GwmError(f"{option} is for true masks, and {config.data} has separate objects: leave it out.")
+    predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
+    left = {unit.first: unit for unit in _planned(truth, predictions)}
+    urls = [each.path for each in truth.images]
+    if predictions is None and not storage.exists(urls[0]):
+        raise GwmError(f"There is no image {urls[0]}: name the folder of a COCO file's images with images=.")
+    job = evaluation_job(config, (Source(url=url, name=url, kind="image") for url in urls))
+    stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
+    workload, done = Workload.of_images(len(urls)), dict[int, Sequence[ComparedImage]]()
+    with open_run(job, SharedOptions.of(config), workload) as run:
+        with run.start(job, workload, unit="images", total=len(urls)) as running:
+            link_scored(run.logger, job)
+            for some in running.executor.run([stage], lambda: [*left.values()]):
+                done[left.pop(some.first).first] = some.images
+                running.progress.advance(len(some.images))
+            compared = [image for first in sorted(done) for image in done[first]]
+            scores = object_scores(compared, with_masks=truth.has_masks)
+            rows = [
+                {"image": name, **row} for name, row in zip(short_names(urls), scores.images, strict=True)
+            ]
+            storage.write_bytes(
+                storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
+            )
+            run.logger.log_metrics(scores.means, are_scores=True)
+            values: dict[str, Any] = {"dataset": truth.dataset, **scores.means, "images": len(rows)}
+            values |= {name: sum(row[name] for row in rows) for name in COUNTS}
+            summary = running.write_summary(
+                {"done": len(done)}, **values, **_about_confidences(config, compared)
+            )
+            if "warning" in summary:
+                say(f"gwm: {summary['warning']}")
+        if config.report.num_samples:
+            _write_report(job, compared, rows, summary, running.executor)
+    return summary
+
+
+def short_names(urls: Sequence[str]) -> list[str]:
+    """Returns the paths of images below the folder that they have in common."""
+    folder = posixpath.commonprefix([*urls]).rpartition("/")[0]
+    return [url.removeprefix(f"{folder}/") for url in urls]
+
+
+def _planned(truth: ObjectTruth, predictions: Predictions | None) -> list[ImagesToCompare]:
+    """The units of work; GwmError names an image whose mask is missing."""
+    places = [predictions.find_image(each.path) for each in truth.images] if predictions else []
+    parts = (slice(first, first + IMAGES_AT_ONCE) for first in range(0, len(truth.images), IMAGES_AT_ONCE))
+    with_masks = truth.has_masks
+    return [
+        ImagesToCompare(
+            first=part.start, images=truth.images[part], masks=places[part], with_masks=with_masks
+        )
+        for part in parts
+    ]
+
+
+def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]) -> dict[str, Any]:
+    """The summary's `f1_confidence`, which is None without confidences, and its `warning` if AP is too low."""
+    record = (
+        None if config.masks is None or config.masks.lower().endswith(".zip") else read_record(config.masks)
+    )
+    if not any(image.has_confidences for image in compared):
+        if record is None or record.number("write_objects"):
+            return {"f1_confidence": None}
+        return {
+            "f1_confidence": None,
+            "warning": f"{config.masks} was written without write_objects=true, so the connected components of its "
+            "masks were scored, and not the objects of an instance head.",
+        }
+    written = 0.0 if record is None else written_min_confidence(record)
+    warning = (
+        f"{config.masks} has no objects below min_confidence={written:g}, which cuts AP short: for the full AP, score "
+        "the model instead, or segment with min_confidence=0."
+    )
+    return {"f1_confidence": max(written, MIN_CONFIDENCE)} | (
+        {"warning": warning} if written > HARMLESS_CONFIDENCE else {}
+    )
+
+
+def _write_report(
+    job: Job[EvaluateConfig],
+    compared: Sequence[ComparedImage],
+    rows: Sequence[Mapping[str, Any]],
+    summary: Mapping[str, Any],
+    executor: Executor,
+) -> None:
+    config, lowest = job.config, summary["f1_confidence"]
+    chosen = extreme_frames(
+        {("", place): row["f1"] for place, row in enumerate(rows)}, config.report.num_samples
+    )
+    samples = [compared[place].sample(rows[place]["image"], rows[place]["f1"]) for _, place in chosen]
+    figures = [
+        (label, f"{100 * summary[name]:.1f}") for name, label in OBJECT_FIGURES.items() if name in summary
+    ]
+    report = Report(
+        title="Scores of objects",
+        lead="AP is COCO's average precision, the mean over IoUs from 0.5 to 0.95, and AP50 is that at 0.5. All "
+        "categories count as one. The samples are the images with the lowest and the highest F1.",
+        warning=summary.get("warning", ""),
+        headline=(f"{100 * summary['ap50']:.1f}", "box AP50, per cent"),
+        blocks=[
+            Block(
+                title="Scores",
+                text="The objects have no confidences: they are the connected components of each mask."
+                if lowest is None
+                else f"F1, precision, recall and the samples count objects with a confidence of {lowest:g} or more.",
+                header=("score", "per cent"),
+                rows=figures,
+            )
+        ],
+        facts={
+            "scored": f"objects of {config.model}" if config.masks is None else config.masks,
+            "ground truth": config.data,
+            **{name.replace("_", " "): f"{summary[name]:,}" for name in ("images", *COUNTS)},
+            "gwm": summary["version"],
+        },
+        samples=draw_samples(samples, config.decode, None, executor=executor),
+        ranked_by="F1",
+        commands=[summary],
+    )
+    write_report(storage.join(job.output.url, NAME), report)

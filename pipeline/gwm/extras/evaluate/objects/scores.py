@@ -1,0 +1,178 @@
+"""Scores found objects against true ones: average precision by pycocotools, and F1. All categories count as one."""
+
+import io
+from collections.abc import Mapping, Sequence
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+from pycocotools import mask as coco
+from pycocotools.coco import COCO
+from pycocotools.cocoeval import COCOeval
+
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.config import DecodeLimits
+from gwm.formats.annotations import ImageObjects, Size, object_rle
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask, run_lengths
+from gwm.inputs.sandbox import sandboxed
+from gwm.media.frames import FrameList
+from gwm.report.page import Sample
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.postprocessing.components import separate_objects
+
+MAX_DETECTIONS = 100
+"""AP counts this many objects of an image, as COCO does, unless some image has more true ones."""
+
+Annotation = dict[str, Any]
+"""An object as pycocotools takes it, but without its IDs."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComparedImage:
+    """The true and the found objects of one image, in its pixels."""
+
+    url: str
+    size_px: Size
+    true: Sequence[Annotation]
+    found: Sequence[Annotation]
+    has_confidences: bool
+    """If not, the objects are the mask's components, each with the mask's quality as its score."""
+
+    def counts(self, score: float) -> bool:
+        """Whether a found object with this score counts for F1, as `gwm segment` writes it by default."""
+        return not self.has_confidences or score >= MIN_CONFIDENCE
+
+    def sample(self, name: str, f1: float) -> Sample:
+        """The image as a report's sample, with the objects that count for F1."""
+        shown = [each for each in self.found if self.counts(each["score"])]
+        return Sample(
+            name=name,
+            score=f1,
+            image=FrameList(kind="files", urls=(self.url,)),
+            size=self.size_px,
+            objects=[each["segmentation"]["counts"] for each in shown],
+            confidences=[each["score"] for each in shown] if self.has_confidences else None,
+            true_boxes=[(x, y, x + w, y + h) for x, y, w, h in (each["bbox"] for each in self.true)],
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectScores:
+    """The scores of some images, from 0 to 1."""
+
+    means: dict[str, float]
+    """`ap`, `ap50`, `f1`, `precision` and `recall` of boxes; `mask_ap` and `mask_ap50` if the truth has masks."""
+    images: list[dict[str, Any]]
+    """For each image, `true_objects`, `found_objects`, `matched_objects` and `f1`."""
+
+
+def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
+    """Puts a row's objects, or else its mask's components, beside the true ones. GwmError if they do not fit."""
+    size = row.height_px or 0, row.width_px or 0
+    if truth.size_px is not None and truth.size_px != size:
+        stated = f"{truth.size_px[1]} x {truth.size_px[0]}"
+        raise GwmError(f"{truth.path} has {size[1]} x {size[0]} pixels, but {stated} in the ground truth.")
+    with as_gwm_error((UnitError, ValueError), f"{truth.path} cannot be scored"):
+        true, found = sandboxed(limits, _annotations, truth, row, size, with_masks)
+    has_confidences = row.object_confidences is not None
+    return ComparedImage(
+        url=truth.path, size_px=size, true=true, found=found, has_confidences=has_confidences
+    )
+
+
+def _annotations(
+    truth: ImageObjects, row: MaskRow, size: Size, with_masks: bool
+) -> tuple[list[Annotation], list[Annotation]]:
+    rles = row.objects_rle
+    if rles is None:
+        rles = [*map(encode_mask, separate_objects(decode_mask(row.mask_rle or b"", *size)))]
+    scores = row.object_confidences or [1.0 if row.quality is None else row.quality] * len(rles)
+    scale, true, found = size[::-1] if truth.is_relative else (1, 1), [], []
+    for each in truth.objects:
+        mask = {"segmentation": _checked(object_rle(each, size, scale), size)} if with_masks else {}
+        true.append(
+            {"bbox": np.multiply(each.box, scale * 2).tolist(), "iscrowd": int(each.is_crowd), **mask}
+        )
+    for rle, score in zip(rles, scores, strict=True):
+        runs = _checked(rle, size)
+        found.append({"bbox": coco.toBbox(runs).tolist(), "score": score, "segmentation": runs})
+    return true, found
+
+
+def _checked(rle: bytes, size: Size) -> dict[str, Any]:
+    """The RLE as pycocotools takes it, which may never return for runs that do not fill the image."""
+    runs = run_lengths(rle)
+    if runs.sum() != size[0] * size[1] or runs.min() < 0:
+        raise ValueError(f"a mask does not fit {size[1]} x {size[0]} pixels")
+    return {"size": [*size], "counts": rle}
+
+
+def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> ObjectScores:
+    """Scores all images together. Objects that are found in a crowd count neither as right nor as wrong."""
+    boxes = _evaluated(images, "bbox")
+    rows = [_counts(image, matches) for image, matches in zip(images, boxes.evalImgs, strict=True)]
+    true, found, matched = np.sum(rows, axis=0).tolist()
+    means = _average_precisions(boxes)
+    means |= {
+        "f1": _f1(true, found, matched),
+        "precision": matched / max(found, 1),
+        "recall": matched / max(true, 1),
+    }
+    if with_masks:
+        means |= {f"mask_{name}": ap for name, ap in _average_precisions(_evaluated(images, "segm")).items()}
+    names = "true_objects", "found_objects", "matched_objects"
+    return ObjectScores(means, [{**dict(zip(names, row, strict=True)), "f1": _f1(*row)} for row in rows])
+
+
+def _evaluated(images: Sequence[ComparedImage], kind: Literal["bbox", "segm"]) -> COCOeval:
+    with redirect_stdout(io.StringIO()):  # pycocotools prints its progress
+        true, found = (_indexed(images, side) for side in ("true", "found"))
+        evaluation = COCOeval(true, found, kind)
+        evaluation.params.areaRng = evaluation.params.areaRng[:1]  # objects of all sizes
+        evaluation.params.maxDets = [max(MAX_DETECTIONS, *(len(image.true) for image in images))]
+        evaluation.evaluate()
+        evaluation.accumulate()
+    return evaluation
+
+
+def _indexed(images: Sequence[ComparedImage], side: str) -> COCO:
+    objects = ((number, each) for number, image in enumerate(images) for each in getattr(image, side))
+    index = COCO()
+    index.dataset = {
+        "categories": [{"id": 1}],
+        "images": [
+            {"id": number, "height": image.size_px[0], "width": image.size_px[1]}
+            for number, image in enumerate(images)
+        ],
+        "annotations": [
+            {
+                "id": own,
+                "image_id": number,
+                "category_id": 1,
+                "area": 1,
+                **each,
+            }  # no score depends on the area
+            for own, (number, each) in enumerate(objects, 1)
+        ],
+    }
+    index.createIndex()
+    return index
+
+
+def _average_precisions(evaluation: COCOeval) -> dict[str, float]:
+    by_iou = evaluation.eval["precision"][:, :, 0, 0, 0].clip(0)  # -1 if there is no true object
+    return {"ap": float(by_iou.mean()), "ap50": float(by_iou[0].mean())}
+
+
+def _counts(image: ComparedImage, matches: Mapping[str, Any] | None) -> tuple[int, int, int]:
+    """The numbers of true, found and matched objects at an IoU of 0.5; `matches` is None if there are none at all."""
+    if matches is None:
+        return 0, 0, 0
+    is_counted = np.array([*map(image.counts, matches["dtScores"])], np.bool_) & ~matches["dtIgnore"][0]
+    num_true = sum(not each["iscrowd"] for each in image.true)
+    return num_true, int(is_counted.sum()), int(np.count_nonzero(matches["dtMatches"][0][is_counted]))
+
+
+def _f1(true: int, found: int, matched: int) -> float:
+    return 2 * matched / (true + found) if true + found else 1.0

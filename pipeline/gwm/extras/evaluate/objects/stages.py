@@ -1,0 +1,115 @@
+"""The stages that put the objects of given masks, or those of a model, beside the true ones."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from gwm.common.errors import UnitError, as_gwm_error
+from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.engine.job import Job
+from gwm.engine.stage import Stage
+from gwm.extras.evaluate.objects.scores import ComparedImage, compare
+from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
+from gwm.extras.evaluate.score_sequence import ScoreSequence
+from gwm.formats.annotations import ImageObjects
+from gwm.formats.confidences import with_own_confidences
+from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
+from gwm.formats.model import open_object_finder
+from gwm.masks.load_chunk import load_stills
+from gwm.media.frames import FrameList
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model import ObjectFinder
+
+AT_ONCE = 8
+"""Images whose masks are in memory together, or a batch if that is larger."""
+OBJECT_COLUMNS = ("quality", "objects_rle", "object_confidences")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImagesToCompare:
+    """Consecutive images of the ground truth."""
+
+    first: int
+    """The position of the first one among all."""
+    images: Sequence[ImageObjects]
+    with_masks: bool
+    """Whether the true masks are needed too."""
+    masks: Sequence[Place] = ()
+    """Where the masks to score lie; none where a model makes them."""
+
+
+@dataclass(frozen=True, slots=True)
+class ComparedImages:
+    """The result for one `ImagesToCompare`."""
+
+    first: int
+    images: Sequence[ComparedImage]
+
+
+class CompareObjects(Stage[ImagesToCompare, ComparedImages]):
+    """The stage of `gwm evaluate` for true objects."""
+
+    def __init__(self, job: Job[EvaluateConfig]) -> None:
+        self._config, self._model = job.config, job.model
+
+    @classmethod
+    def name(cls) -> str:
+        """It has the placement of the stage that scores masks."""
+        return ScoreSequence.name()
+
+    def work(self, unit: ImagesToCompare) -> Iterator[ComparedImages]:
+        """Yields the true and the found objects of the images."""
+        pairs = zip(unit.images, self._rows(unit), strict=True)
+        compared = [compare(*pair, self._config.decode, with_masks=unit.with_masks) for pair in pairs]
+        yield ComparedImages(unit.first, compared)
+
+    def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
+        raise NotImplementedError
+
+
+class CompareGivenObjects(CompareObjects):
+    """Reads the objects from mask shards, or masks from PNGs."""
+
+    def __init__(self, job: Job[EvaluateConfig], predictions: Predictions) -> None:
+        super().__init__(job)
+        self._url, self._kind = predictions.url, predictions.kind
+
+    def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
+        if self._kind == "shards":
+            for row in shard_rows(unit.masks, self._config.decode, OBJECT_COLUMNS):
+                yield with_own_confidences(MaskRow(**row))
+            return
+        for mask in read_predictions(self._url, self._kind, unit.masks, self._config.decode):
+            height_px, width_px = mask.shape
+            yield MaskRow(source="", height_px=height_px, width_px=width_px, mask_rle=encode_mask(mask > 0))
+
+
+class CompareModelObjects(CompareObjects):
+    """Finds the objects with a model, at any confidence."""
+
+    has_network = True
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Loads the segmenter."""
+        from gwm.common.torch_setup import set_up_torch
+
+        if self._model is None:
+            raise ValueError("there is no model to score")
+        set_up_torch(num_threads, device)
+        self._finder = open_object_finder(self._config, self._model, device)
+
+    def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
+        with as_gwm_error((UnitError, FloatingPointError), "An image of the ground truth cannot be scored"):
+            yield from segmented(self._finder, [each.path for each in unit.images], self._config.decode)
+
+
+def segmented(finder: "ObjectFinder", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
+    """Yields the row that `gwm segment write_objects=true` writes for each image. UnitError if one cannot be read."""
+    size = max(AT_ONCE, finder.batch_size)
+    for some in (tuple(urls[first : first + size]) for first in range(0, len(urls), size)):
+        loaded = load_stills(FrameList(kind="files", urls=some), limits, side_px=finder.side_px)
+        if error := next(filter(None, loaded.errors), None):
+            raise UnitError(error)
+        for url, found in zip(some, finder.segment(loaded.pictures, loaded.sizes_px), strict=True):
+            yield MaskRow(source=url, **mask_columns(found), **instance_columns(found))

@@ -1,0 +1,44 @@
+"""What `gwm.load`, `gwm serve` and the MLflow model share: their options, and an image's objects as JSON."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from gwm.common.console import say_once
+from gwm.common.errors import GwmError
+from gwm.common.load_config import as_overrides, load_config
+from gwm.config import SegmentConfig
+from gwm.formats.masks import MaskRow, box_of
+from gwm.formats.model import Model
+from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
+
+
+def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
+    """Returns the config of `gwm segment` with these options, but without paths. Raises GwmError for a wrong one."""
+    if options.get("tiles") == "auto":
+        raise GwmError(
+            f"tiles=auto needs a sample of many images: give a number from 1 to {MAX_TILES}, such as the one that gwm "
+            "segment chooses for these images with tiles=auto."
+        )
+    fixed = ["images=-", "output=-", "write_objects=true"]
+    return load_config(SegmentConfig, None, [*as_overrides(options), *fixed])
+
+
+def check_min_confidence(config: SegmentConfig, model: Model) -> None:
+    """Tells the user if `min_confidence` cannot apply to the model."""
+    if config.min_confidence != MIN_CONFIDENCE and not model.finds_instances:
+        say_once("gwm: min_confidence has no effect, because this model has no instance head.")
+
+
+def described_objects(row: MaskRow) -> list[dict[str, Any]]:
+    """Returns each object's `box` (left, top, width, height), `confidence` (None if it has none) and `mask_rle`."""
+    objects = []
+    for place, rle in enumerate(row.objects_rle or ()):
+        left, top, right, bottom = box_of(rle, row.height_px or 0, row.width_px or 0) or (0, 0, -1, -1)
+        objects.append(
+            {
+                "box": [left, top, right - left + 1, bottom - top + 1],
+                "confidence": row.object_confidences[place] if row.object_confidences else None,
+                "mask_rle": rle.decode(),
+            }
+        )
+    return objects

@@ -1,0 +1,58 @@
+"""What the ranks of a training do together. `on_ray.py` implements it for several workers."""
+
+from io import FileIO
+
+import torch
+import torch.distributed
+
+from gwm.common.errors import GwmError
+from gwm.formats.checkpoints import Checkpoint, Checkpoints
+from gwm.training.batches import Share
+
+
+class Ranks:
+    """A rank's interface to the other ranks. This base class is for training in a single process."""
+
+    share = Share(rank=0, world_size=1)
+
+    def wrap(self, module: torch.nn.Module) -> torch.nn.Module:
+        """Wraps the module for distributed training; a single process returns it unchanged."""
+        return module
+
+    def broadcast(self, name: str | None) -> str | None:
+        """Returns rank 0's value of `name`."""
+        return name
+
+    def newest_checkpoint(self, checkpoints: Checkpoints) -> tuple[Checkpoint | None, list[str]]:
+        """Returns the same intact checkpoint on all ranks, and on rank 0 the names of newer ones that are damaged.
+
+        Rank 0 chooses: a run that was killed a moment ago may still be writing.
+        """
+        checkpoint, damaged = checkpoints.newest() if self.share.rank == 0 else (None, [])
+        name = self.broadcast(checkpoint.name if checkpoint else None)
+        checkpoint = checkpoint or (checkpoints.read(name) if name else None)
+        if name and checkpoint is None:
+            raise GwmError(f"The checkpoint {name} reads differently on two machines.")
+        return checkpoint, damaged
+
+    def cache_file(self, own: FileIO) -> FileIO:
+        """Returns the file to use for the sample cache; a single process uses its `own`."""
+        return own
+
+    def preemption(self) -> object:
+        """Returns the latest preemption notice for a machine of this run; always None for a single process."""
+        return None
+
+    def is_asked_to_stop(self) -> bool:
+        """Whether the driver was interrupted; a rank in the driver's own process gets the signal itself."""
+        return False
+
+
+def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
+    """Returns the mean of each value over all ranks."""
+    if share.world_size == 1:
+        return values
+    means = torch.tensor(list(values.values()), dtype=torch.float64)
+    means = means.to("cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
+    torch.distributed.all_reduce(means)
+    return dict(zip(values, (means.cpu() / share.world_size).tolist(), strict=True))

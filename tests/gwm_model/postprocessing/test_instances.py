@@ -1,0 +1,164 @@
+"""From the cells of a perfect instance head, postprocessing recovers the true objects: in one view, and in tiles."""
+
+import tracemalloc
+from collections.abc import Sequence
+
+import cv2
+import numpy as np
+import pytest
+import torch
+
+from gwm.formats.masks import encode_box, encode_mask
+from gwm_model.config import RefineConfig
+from gwm_model.inference.tiles import tile_windows, with_tiles
+from gwm_model.learning.instance_composites import composite
+from gwm_model.learning.instance_labels import objects_of
+from gwm_model.learning.instance_loss import cell_targets
+from gwm_model.postprocessing.components import iou
+from gwm_model.postprocessing.instances import find_instances
+from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.postprocessing.votes import View, pixels_of
+
+SIZE, GRID = (720, 1280), (36, 64)
+COLOURS = np.array([(90, 120, 90), (250, 40, 40), (40, 40, 250), (250, 250, 40), (20, 20, 20)], np.uint8)
+
+
+def scene(*ellipses: tuple[int, int, int, int]) -> np.ndarray:
+    """Numbers ellipses from 1; each has a centre x, y and two radii, and hides those before it."""
+    objects = np.zeros(SIZE, np.int32)
+    for number, (x, y, *radii) in enumerate(ellipses, 1):
+        cv2.ellipse(objects, (x, y), radii, 0, 0, 360, number, -1)
+    return objects
+
+
+def perfect_cells(
+    objects: np.ndarray, quality: Sequence[float] = (0.9,) * 4, likeness: float = 1.0
+) -> torch.Tensor:
+    targets = cell_targets(objects, GRID)
+    shares = [cell_targets(objects * (objects == number), GRID)[5] for number in range(1, len(quality) + 1)]
+    estimate = np.take(quality, np.argmax(shares, 0)) * (targets[4] > 0)
+    return torch.tensor(
+        np.stack([*targets[:4], estimate, targets[5], np.full(GRID, likeness)]), dtype=torch.float32
+    )
+
+
+def predicted(objects: np.ndarray, whole: torch.Tensor, tiles: int = 1, **options: float) -> Prediction:
+    """The prediction of a model with an empty foreground, whose head sees each tile perfectly."""
+    windows = tile_windows(tiles) if tiles > 1 else []
+    closer = [View(perfect_cells(objects[pixels_of(each, SIZE)]), each, is_tile=True) for each in windows]
+    nothing = torch.zeros(GRID)
+    output = NetworkOutput(
+        nothing[None], nothing, nothing, is_refined=True, views=(View(whole), *closer), tiles=tiles
+    )
+    return postprocess(output, SIZE, COLOURS[objects], RefineConfig(), **options)
+
+
+def assert_same_objects(found: Prediction, objects: np.ndarray, least_iou: float) -> None:
+    assert len(found.objects) == objects.max()
+    assert found.masks.sum(0).max() == 1
+    for number in range(1, objects.max() + 1):
+        assert max(iou(mask, objects == number) for mask in found.objects) > least_iou
+    for mask, box in zip(found.objects, found.boxes, strict=True):
+        left, top, width, height = cv2.boundingRect(mask.view(np.uint8))
+        assert box.tolist() == [left, top, left + width, top + height]
+
+
+def test_touching_objects_are_told_apart_along_their_edges() -> None:
+    objects = scene((400, 300, 150, 110), (620, 330, 130, 160), (1000, 500, 70, 60))
+    assert cv2.connectedComponents((objects > 0).view(np.uint8))[0] == 3  # two components and the background
+    found = predicted(objects, perfect_cells(objects, (0.5, 0.9, 0.7)))
+    assert_same_objects(found, objects, 0.88)
+    assert found.confidences == pytest.approx([0.9, 0.7, 0.5], abs=0.01)
+
+
+def test_the_lowest_confidence_leaves_out_objects_and_changes_no_other_mask() -> None:
+    objects = scene((400, 300, 150, 110), (620, 330, 130, 160))
+    cells = perfect_cells(objects, (0.2, 0.9))
+    every, usual = predicted(objects, cells, min_confidence=0), predicted(objects, cells)
+    assert (len(every.objects), len(usual.objects)) == (2, 1)
+    assert np.array_equal(every.masks[0], usual.masks[0])
+
+
+def test_things_unlike_the_trained_objects_get_none() -> None:
+    objects = scene((400, 300, 150, 110))
+    found = predicted(objects, perfect_cells(objects, likeness=0.4), min_confidence=0)
+    assert (found.masks.shape, found.boxes.shape, found.confidences.shape) == ((0, *SIZE), (0, 4), (0,))
+
+
+@pytest.mark.parametrize(
+    "ellipse",
+    [(640, 200, 25, 25), (640, 360, 25, 25), (640, 150, 130, 40), (640, 360, 130, 80)],
+    ids=["in the overlap", "where four tiles meet", "cut by two tiles", "cut by four tiles"],
+)
+def test_an_object_on_a_seam_is_one_object_and_joins_the_mask(ellipse: tuple[int, int, int, int]) -> None:
+    objects = scene(ellipse, (150, 600, 22, 22))
+    found = predicted(objects, perfect_cells(objects, (0, 0)), tiles=2)
+    assert_same_objects(found, objects, 0.75)
+    assert np.array_equal(found.mask, found.masks.any(0))
+    assert np.array_equal(found.mask, found.probability > 0.5)
+
+
+def test_a_large_object_stays_whole_although_tiles_are_surer_of_its_parts() -> None:
+    objects = scene((640, 360, 420, 260), (90, 80, 15, 15))
+    found = predicted(objects, perfect_cells(objects, (0.5, 0)), tiles=4)
+    assert_same_objects(found, objects, 0.75)
+
+
+def test_objects_stay_within_the_region_of_interest() -> None:
+    objects, within = scene((300, 300, 100, 100), (900, 300, 100, 100)), np.zeros(SIZE, np.bool_)
+    within[:, :380] = True
+    (found,) = find_instances([View(perfect_cells(objects))], SIZE, COLOURS[objects], within=within)
+    assert found.box[2] == 380
+
+
+def test_many_objects_of_fifty_megapixels_take_little_more_memory_than_one_mask() -> None:
+    objects = scene(*((x, y, 45, 45) for x in range(100, 1280, 120) for y in range(80, 720, 120)))
+    cells = torch.from_numpy(cell_targets(objects, GRID))
+    view, size = (
+        View(torch.cat([cells[:4], 0.9 * (cells[4:5] > 0), cells[5:], torch.ones(1, *GRID)])),
+        (5300, 9430),
+    )
+    tracemalloc.start()
+    found = find_instances([view], size, None)
+    rles = [encode_box(each.mask, each.left, each.top, size) for each in found]
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(rles) == 60
+    assert peak < 2 * size[0] * size[1]
+
+
+@pytest.mark.parametrize("place", [np.s_[2:5, 1:4], np.s_[:, 2:5], np.s_[4:, 5:], np.s_[:3, :2], np.s_[:, :]])
+def test_the_run_lengths_of_a_box_are_those_of_the_whole_mask(place: tuple[slice, slice]) -> None:
+    for density in (0.7, 1.0):
+        mask = np.zeros((7, 8), np.bool_)
+        mask[place] = np.random.default_rng(0).random(mask[place].shape) < density
+        assert encode_box(mask[place], place[1].start or 0, place[0].start or 0, mask.shape) == encode_mask(
+            mask
+        )
+
+
+def test_without_a_head_the_mask_gains_only_what_lies_wholly_inside_a_tile() -> None:
+    objects = scene((200, 200, 12, 12), (640, 600, 300, 60))
+
+    def predict(tiles: Sequence[np.ndarray]) -> list[NetworkOutput]:
+        masks = (torch.from_numpy((each != COLOURS[0]).any(2)).float() for each in tiles)
+        return [NetworkOutput(each[None], each, each) for each in masks]
+
+    nothing = torch.zeros(360, 640)
+    whole = NetworkOutput(nothing[None], nothing, nothing, is_refined=True)
+    found = postprocess(with_tiles(whole, COLOURS[objects], 2, predict), SIZE, None, RefineConfig())
+    (small,) = found.objects
+    assert iou(small, objects == 1) > 0.85
+
+
+def test_composites_have_touching_objects_that_lie_where_their_labels_say() -> None:
+    objects = cv2.resize(scene((400, 300, 90, 70)), (224, 126), interpolation=cv2.INTER_NEAREST)
+    frame, cutouts = objects_of(COLOURS[objects], (100 * objects[::2, ::2]).astype(np.int8))
+    made = [composite([frame], [cutouts], np.random.default_rng(seed)) for seed in range(20)]
+    is_red = [image[..., 0] > 1.5 * image[..., 1] for image, _ in made]
+    assert np.mean([iou(red, numbers > 0) for red, (_, numbers) in zip(is_red, made, strict=True)]) > 0.85
+    touching = [
+        len(np.unique(each)) > cv2.connectedComponents((each > 0).view(np.uint8))[0] for _, each in made
+    ]
+    assert sum(touching) > 10
+    assert np.array_equal(frame.image, COLOURS[objects])
