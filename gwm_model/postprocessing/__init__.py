@@ -1,1 +1,1 @@
-"""Everything that runs on CPUs after the network: `postprocess` and its steps, matting and tracking."""
+"""Everything that runs on CPUs after the network: `postprocess` and its steps, separate objects and matting."""

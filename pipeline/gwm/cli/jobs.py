@@ -106,8 +106,7 @@ def job_client(address: str | None) -> JobSubmissionClient:
     if address is None or not address.startswith(("http://", "https://")):
         given = "is missing" if address is None else f"cannot be {address}"
         raise GwmError(
-            f"--address {given} is not valid: give the URL of the cluster's dashboard, for example "
-            "http://127.0.0.1:8265."
+            f"--address {given}: give the URL of the cluster's dashboard, such as http://127.0.0.1:8265."
         )
     # In Ray, this variable and RAY_ADDRESS override the argument.
     os.environ["RAY_API_SERVER_ADDRESS"] = address

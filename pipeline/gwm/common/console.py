@@ -121,7 +121,7 @@ class Rate:
         Units that are reported within the first second were done by an earlier run and do not count.
         """
         self._first_s = min(self._first_s, now_s)
-        if now_s < self._first_s + 1.0:
+        if now_s < self._first_s + 1.0 or (self._seen and done < self._seen[-1][1]):  # a new pass counts anew
             self._seen.clear()
         self._seen.append((now_s, done))
         while len(self._seen) > 2 and self._seen[0][0] < now_s - SECONDS_OF_RATE:
