@@ -78,7 +78,7 @@ def gwm(*arguments: object, raft: str = "raft-small.pth") -> None:
         redirect_stdout(io.StringIO()) as printed,
         mock.patch.dict(os.environ, {RAFT_VARIABLE: str(DATA / "weights" / raft)}),
     ):
-        assert run_gwm([*map(str, arguments), "tracking.uri=none"]) == 0
+        assert run_gwm([*map(str, arguments), *["tracking.uri=none"] * (arguments[0] != "export")]) == 0
     if warning := json.loads(printed.getvalue()).get("warning"):
         print(f"{arguments[2]}: {warning}")
 

@@ -127,6 +127,9 @@ def test_the_rate_is_that_of_the_last_minutes() -> None:
         rate.see(now_s, done)
     assert rate.per_s() == 0.5
     assert rate.left_s(900) == 0.0
+    for now_s, done in ((610.0, 1), (620.0, 21)):  # the next pass of a frame budget counts anew
+        rate.see(now_s, done)
+    assert rate.per_s() == 2.0
 
 
 @pytest.mark.parametrize("per_s", [0.5, 2, 50])
