@@ -159,7 +159,7 @@ def read_yolo_objects(url: str) -> list[TrueObject]:
 
 
 def object_rle(found: TrueObject, size: Size, scale: Sequence[float]) -> bytes:
-    """Returns an object's mask, or else its box, as RLE; `scale` multiplies x and y. UnitError if it is damaged."""
+    """Returns an annotated object's mask (or its box) as RLE, x and y times `scale`. Raises UnitError if damaged."""
     with _errors_of("the ground truth"):
         if isinstance(found.shape, Mapping):
             return encode_mask(_from_runs(found.shape, size, "an object"))

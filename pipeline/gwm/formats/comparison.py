@@ -22,7 +22,7 @@ MAX_SUGGESTED = 0.6
 
 
 class HeldOutFrame(NamedTuple):
-    """A held-out frame, with a JPEG for each of the MASKS."""
+    """A video frame kept out of training, with JPEGs of its pseudo-label and the built-in and trained models' masks."""
 
     video: str
     frame_index: int
@@ -45,7 +45,7 @@ class Comparison:
     min_object_score: float | None
 
     def summary(self) -> dict[str, Any]:
-        """Returns the comparison as an entry of the job's summary."""
+        """Returns both models' overlap scores and the number of held-out videos, as a dict for the job's summary."""
         by_num_videos = [[*each] for each in self.by_num_videos]
         return asdict(self) | {"videos": len(self.videos), "by_num_videos": by_num_videos}
 

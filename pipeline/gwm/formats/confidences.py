@@ -1,4 +1,4 @@
-"""What readers of a mask dataset need to know about the confidences of its objects."""
+"""Reads the confidence threshold of a mask dataset, and validates the per-object confidences in its rows."""
 
 from dataclasses import replace
 from typing import cast
@@ -15,7 +15,7 @@ def written_min_confidence(record: DatasetRecord) -> float:
 
 
 def with_own_confidences(row: MaskRow) -> MaskRow:
-    """Returns the row, without `object_confidences` unless it has a number for each object.
+    """Returns a mask row with `object_confidences` cleared, unless that is a list of one float per object.
 
     In an output without confidences, a column of `keep_columns` may have that name.
     """

@@ -122,7 +122,7 @@ class Dataset:
         return dataset
 
     def root_for(self, images: str) -> str | None:
-        """Returns the folder to which source names are relative; None if `images` is not the original input path."""
+        """Returns the folder that input names are relative to; None if `images` is not the original input path."""
         made_of = self.record.inputs
         return (self.root or None) if made_of in (images, without_secrets(storage.absolute(images))) else None
 
@@ -131,7 +131,7 @@ class Dataset:
         return storage.join(self.url, "shards", f"{unit}.parquet")
 
     def quarantine_url(self, unit: str) -> str:
-        """Returns the URL of the record that says why a unit failed."""
+        """Returns the URL of the JSON file that says why a unit of work failed."""
         return storage.join(self.url, "quarantine", f"{unit}.json")
 
     def skipped_url(self, unit: str) -> str:
@@ -158,11 +158,11 @@ class Dataset:
         return Ledger(rows=self._updated_rows())
 
     def rewrite_ledger(self) -> None:
-        """Compacts the manifest into one part, dropping the rows of units that no longer exist."""
+        """Compacts the manifest (the index of finished work) into one file, dropping the rows of deleted work units."""
         deque(self._updated_rows(merges=True), maxlen=0)
 
     def _updated_rows(self, *, merges: bool = False) -> Iterator[pa.RecordBatch]:
-        """Yields a row per ended unit, adds missing rows to the manifest, and compacts it if it has too many parts."""
+        """Yields a manifest row per done, skipped or failed work unit. Also completes and compacts the manifest."""
         parts = manifest.list_parts(self.url)
         failed = ((url, 0) for url in self._quarantine_urls() if url == self.quarantine_url(unit_of(url)))
         folders = [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
@@ -202,17 +202,17 @@ class Dataset:
         yield from manifest.batches_of(_read_shards(listed, url_of))
 
     def entries(self) -> list[ShardEntry]:
-        """Returns an entry per shard, sorted by unit. For millions of shards, `table` needs a tenth of the memory."""
+        """Returns each shard's manifest row, sorted by unit ID. For millions, `table` needs a tenth of the memory."""
         return sorted(
             chain.from_iterable(map(manifest.entries_of, self.rows())), key=lambda entry: entry.unit
         )
 
     def table(self) -> ShardTable:
-        """Returns an entry per shard, sorted by unit, in compact columnar form."""
+        """Returns each shard's manifest row, sorted by unit ID, in compact Arrow columns."""
         return ShardTable(self.rows(), by_unit=True)
 
     def skipped(self) -> Sequence[ShardEntry]:
-        """Returns an entry for each unit that had nothing to compute."""
+        """Returns the manifest row of each unit of work that had nothing to compute."""
         return ShardTable(self.rows(SKIPPED), by_unit=True)
 
     def index(self) -> ShardIndex:
@@ -241,7 +241,7 @@ class Dataset:
             manifest.write_part(self.url, [*(left if known is None else map(known.stamped, left))])
 
     def record_stamps(self, known: Ledger) -> None:
-        """Saves the new stamps of inputs that were only copied or touched, so that reruns need not read them again."""
+        """Saves the new storage versions of files that were only copied or touched, so reruns need not reread them."""
         sizes, writer = known.take_restamped(), manifest.PartWriter(self.url)
         for rows in manifest.newest_rows(self.url) if sizes else ():
             for entry in manifest.entries_of(
@@ -273,7 +273,7 @@ class Dataset:
         return [*map(str, self.read_shard(entry.unit, ["source"])["source"].to_pylist())]
 
     def _remove(self, unit: str, names: Collection[int] | None) -> ShardEntry | None:
-        """Removes inputs from a unit. Returns its new entry (empty if the unit is gone), or None if nothing changed."""
+        """Deletes inputs from a work unit. Returns its new manifest row (blank if deleted), or None if unchanged."""
         gone = ShardEntry(unit=unit, source="")
         if names is None:
             storage.delete_all([self.shard_url(unit), self.quarantine_url(unit), self.skipped_url(unit)])
@@ -291,15 +291,15 @@ class Dataset:
         return list(storage.list_files(storage.join(self.url, "quarantine")))
 
     def is_done(self, unit: str) -> bool:
-        """Whether the unit's shard exists."""
+        """Whether a unit of work is finished, which means that its Parquet shard exists."""
         return storage.exists(self.shard_url(unit))
 
     def is_quarantined(self, unit: str) -> bool:
-        """Whether the unit has a quarantine record."""
+        """Whether a unit of work is recorded as failed in the `quarantine/` folder."""
         return storage.exists(self.quarantine_url(unit))
 
     def write_shard(self, unit: str, table: pa.Table, **parquet_options: Any) -> ShardEntry:
-        """Writes a unit's table atomically and returns its entry. Equal tables give identical bytes.
+        """Atomically writes a work unit's Parquet shard; returns its manifest row. Equal tables give equal bytes.
 
         Every page has a checksum, so damage is detected even in a shard that the manifest does not list. The table's
         schema metadata must name its `source`, and its inputs as `manifest.shard_metadata` does.
@@ -322,7 +322,7 @@ class Dataset:
     def quarantine(
         self, entry: ShardEntry, *, stage: str, reason: str, traceback: str = "", attempts: int = 1
     ) -> None:
-        """Records that a unit failed, and why."""
+        """Writes a JSON file to `quarantine/` that says that a unit of work failed, and why."""
         record = {"unit": entry.unit, "source": entry.source, "stage": stage, "attempts": attempts}
         record |= {"reason": reason, "traceback": traceback}
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
@@ -343,7 +343,7 @@ class Dataset:
                 yield url, num_bytes
 
     def quarantined(self) -> list[dict[str, Any]]:
-        """All quarantine records, sorted by unit."""
+        """Returns the parsed JSON failure reports in the `quarantine/` folder, sorted by unit ID."""
         return [json.loads(storage.read_bytes(url)) for url in self._quarantine_urls()]
 
 
@@ -361,7 +361,7 @@ def check_writable(url: str) -> None:
 
 
 def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[ShardEntry]:
-    """Yields the entries of shards that the manifest lacks, from their footers. A killed run can leave many."""
+    """Yields manifest rows for shards that the manifest lacks, from their Parquet footers. A kill can leave many."""
     if total := listed.num_unclaimed:
         with Progress("list of shards", unit="shards", total=total) as progress:
             for entry in in_order(
@@ -373,7 +373,7 @@ def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[
 
 
 def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
-    """Returns the manifest entry for a record that `Dataset.quarantine` wrote."""
+    """Converts the JSON failure report of a work unit, as `Dataset.quarantine` wrote it, to a manifest row."""
     return ShardEntry(
         unit=str(record["unit"]),
         source=str(record["source"]),
@@ -384,7 +384,7 @@ def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
 
 
 def _read_record(url: str) -> ShardEntry | None:
-    """Returns a quarantined unit's entry. Deletes the record if it is damaged or the input was not at fault."""
+    """Reads a failure report as a manifest row. Deletes it and returns None if damaged or not the input's fault."""
     with suppress(ValueError, KeyError, TypeError, RecursionError):
         record = json.loads(storage.read_bytes(url))
         if OWN_FAULT in record["traceback"]:

@@ -61,7 +61,7 @@ def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:
 
 
 class Frame(NamedTuple):
-    """One frame of a flow dataset, decoded."""
+    """One decoded training frame: its RGB image, and its optical flow for each frame gap."""
 
     image: npt.NDArray[np.uint8]
     """RGB [H, W, 3] at the stored size."""
@@ -103,7 +103,7 @@ class FlowDataset:
 
     @property
     def datasets(self) -> list[Dataset]:
-        """The datasets that the shards come from."""
+        """Returns the flow output folders that the shards come from; training may join several."""
         return [*self.by_prefix.values()] or [self.dataset]
 
     def origin(self, shard: int) -> tuple[Dataset, str]:
@@ -131,7 +131,7 @@ class FlowDataset:
         return content_digest(self.shards)
 
     def sources(self, frame_ids: Sequence[int]) -> list[str]:
-        """The inputs that these frames were made from, each once, sorted."""
+        """Returns the sorted, distinct names of the videos that these frames come from."""
         shards = np.searchsorted(self.first_ids(), frame_ids, side="right") - 1
         return sorted({self.shards[shard].source for shard in shards})
 
@@ -290,7 +290,7 @@ class FrameReader:
         return int(np.searchsorted(self.first_ids, frame_id, side="right")) - 1
 
     def read(self, frame_id: int) -> Frame:
-        """The frame with this id."""
+        """Reads and decodes the RGB image and the optical flow of the frame with this ID."""
         row = self._row(frame_id, self.columns)
         flow = [stored_integers(row, gap)[0] for gap in self.flow.gaps]
         return Frame(
@@ -305,7 +305,7 @@ class FrameReader:
         return decode_image(row["image"][0].as_py()), row["frame_index"][0].as_py()
 
     def read_context(self, frame_id: int, column: str) -> list[ContextFrame]:
-        """Returns a frame's `NEARBY` frames, or its video's `BACKGROUND` frames, from a dataset of sampled frames."""
+        """Returns JPEGs for estimating a frame's background: `NEARBY` frames, or `BACKGROUND` ones across its video."""
         row = frame_id if column == NEARBY else int(self.first_ids[self.shard_of(frame_id)])
         return [ContextFrame(**each) for each in self._row(row, [column])[column][0].as_py()]
 
@@ -404,7 +404,7 @@ def read_video_flow(url: str, video: str, positions: Sequence[int]) -> VideoFlow
 def _index(
     url: str,
 ) -> tuple[Mapping[str, Sequence[str]], Mapping[str, Sequence[str]], tuple[int, ...], set[str]]:
-    """Returns shard URLs by source and by unique base name, the gaps, and the base names that have skipped clips."""
+    """Returns flow shard URLs by video path and by base name, the frame gaps, and the videos with skipped clips."""
     dataset = open_flow_dataset(url)
     by_source: dict[str, list[str]] = {}
     for entry in dataset.shards:

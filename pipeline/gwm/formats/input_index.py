@@ -1,4 +1,4 @@
-"""An in-memory index from inputs to the units that hold them: a sorted array with 24 bytes per input."""
+"""An in-memory index from input files to the work units that processed them: a sorted array, 24 bytes per input."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,7 +29,7 @@ Places = npt.NDArray[np.int64]
 
 
 class Held(NamedTuple):
-    """A lookup result: one unit that holds an input."""
+    """A lookup result: a work unit that processed an input file, and whether the file is unchanged since."""
 
     entry: ShardEntry
     is_current: bool
@@ -41,7 +41,7 @@ class Held(NamedTuple):
 
 
 class Ledger:
-    """An index of the manifest that looks up inputs by name and size. It scales to hundreds of millions."""
+    """Looks up, by name and size, which input files an output has processed. It scales to hundreds of millions."""
 
     def __init__(
         self, entries: Iterable[ShardEntry] = (), *, rows: Iterable[pa.RecordBatch] | None = None
@@ -66,7 +66,7 @@ class Ledger:
         return len(self._records)
 
     def find(self, name: str, size_bytes: int | None) -> list[Held]:
-        """The units that hold an input."""
+        """Returns the work units that processed the input file of this name, and whether its size still matches."""
         if not (places := self._places(name)):
             return []
         own = self._records[places.start : places.stop]
@@ -77,7 +77,7 @@ class Ledger:
         return found
 
     def knows(self, name: str) -> bool:
-        """Whether any unit holds an input of this name."""
+        """Whether an earlier run processed an input file of this name."""
         return len(self._places(name)) > 0
 
     def checksum_of(self, name: str) -> int:
@@ -85,13 +85,13 @@ class Ledger:
         return next((int(self._records[place]["checksum"]) for place in self._places(name)), UNKNOWN)
 
     def first_places(self, names: Sequence[str]) -> Places:
-        """Returns the position of each input's first record, or -1 for new inputs. Ten times faster than `find`."""
+        """Returns each input name's first position in the index, or -1 if it is new. Ten times faster than `find`."""
         if not len(self):
             return np.full(len(names), -1)
         return self._first_places(np.frombuffer(b"".join(map(name_digest, names)), "<u8"))
 
     def plain_places(self, names: Sequence[str], sizes: Sequence[int | None]) -> Places:
-        """Returns each image's record position if exactly one unit holds it, unchanged and with a mask; else -1."""
+        """Returns each image's index position if it was segmented exactly once and has the same file size; else -1."""
         first = self.first_places(names)
         if len(self):
             own, following = self._records[first], self._records[(first + 1).clip(max=len(self) - 1)]
@@ -121,13 +121,13 @@ class Ledger:
                     record["size"] = ((source.size_bytes or 0) + 1) % ANY_SIZE
 
     def take_restamped(self) -> dict[str, int]:
-        """Returns the shard size, by unit, of the units whose inputs got new stamps since the last call."""
+        """Returns shard sizes by unit ID, for work units with files found merely touched since the last call."""
         entries = self.entries.take(np.flatnonzero(self._is_restamped).tolist())
         self._is_restamped[:] = False
         return {entry.unit: entry.num_bytes for entry in entries}
 
     def stamped(self, entry: ShardEntry) -> ShardEntry:
-        """Returns a copy of the entry with this index's stamps for the inputs whose checksums match."""
+        """Returns a copy of a manifest row with updated storage versions for the files whose checksums still match."""
         if not entry.versions or not len(self):
             return entry
         versions = np.frombuffer(entry.versions, VERSION).copy()
@@ -138,11 +138,11 @@ class Ledger:
         return replace(entry, versions=versions.tobytes())
 
     def units_at(self, places: Places) -> list[ShardEntry]:
-        """Returns the distinct units of the records at these positions."""
+        """Returns the distinct work units that processed the input files at these positions of the index."""
         return self.entries.take(np.unique(self._records["holder"][places]).tolist())
 
     def not_found(self, was_found: npt.NDArray[np.bool_]) -> Iterator[tuple[ShardEntry, set[int]]]:
-        """Yields each unit that has records not marked in `was_found`, with the name hashes of those inputs."""
+        """Yields each work unit with input files that `was_found` does not mark, and the hashes of their names."""
         num_passes = -(-(len(self) - np.count_nonzero(was_found)) // AT_ONCE)
         for number in range(num_passes):
             parts = (np.s_[start : start + AT_ONCE] for start in range(0, len(self), AT_ONCE))
@@ -154,7 +154,7 @@ class Ledger:
                 yield self.entries[holder], set(names.tolist())
 
     def doubles(self) -> Iterator[tuple[ShardEntry, int]]:
-        """Yields units that repeat inputs of an earlier unit, with their count. Videos count only if sizes differ."""
+        """Yields work units that repeat earlier units' inputs, and how many. Videos count only if sizes differ."""
         names, holders, sizes = (self._records[field] for field in ("name", "holder", "size"))
         found: Counter[int] = Counter()
         for place in 1 + np.flatnonzero(names[1:] == names[:-1]):
@@ -182,7 +182,7 @@ def _as_kept(sizes: Sequence[int | None]) -> npt.NDArray[np.uint32]:
 
 
 def _records(batch: pa.RecordBatch, first_holder: int) -> npt.NDArray[np.void]:
-    """Returns a RECORD for each input key in a batch of manifest rows."""
+    """Returns an index row (name hash, work unit, size, checksum, storage version) per input in these manifest rows."""
     counts = pc.binary_length(batch["keys"]).to_numpy() // KEY.itemsize
     keys = np.frombuffer(b"".join(batch["keys"].to_pylist()), KEY)
     padded = (

@@ -54,7 +54,7 @@ SMALL_PART_BYTES = 2**20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardEntry:
-    """A row of the manifest, which describes one shard or one quarantined unit."""
+    """A row of the manifest (the index of finished work), which describes one Parquet shard or one failed work unit."""
 
     unit: str
     source: str
@@ -80,14 +80,14 @@ class ShardEntry:
 
     @property
     def input_name(self) -> str:
-        """The name of the unit's video, or of the archive that contains it. Only for entries with `video_units`."""
+        """The name of a video work unit's input file: the video itself, or the archive that contains it."""
         parts = self.source.split("/")
         names = ("/".join(parts[:count]) for count in range(len(parts), 0, -1))
         return next((name for name in names if self.keys.startswith(name_digest(name))), self.source)
 
     @property
     def is_done(self) -> bool:
-        """Whether the unit has a shard, rather than being quarantined."""
+        """Whether the unit of work produced a Parquet shard, rather than failing."""
         return self.num_bytes > 0
 
 
@@ -108,7 +108,7 @@ SCHEMA = pa.schema(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatasetTotals:
-    """Sums over all shards of a dataset."""
+    """The total numbers of shards, rows, bytes, still images and videos in a dataset."""
 
     num_shards: int
     num_rows: int
@@ -166,20 +166,20 @@ def name_hash(name: str) -> int:
 
 
 def input_key(name: str, size_bytes: int | None, *, has_error: bool = False) -> bytes:
-    """Returns an input's KEY as bytes. `size_bytes` is its file size, or None if unknown."""
+    """Returns the 12 bytes that identify an input file in the manifest: its name's hash and its size (may be None)."""
     size = ANY_SIZE if size_bytes is None else size_bytes % ANY_SIZE
     return np.array((name_hash(name), size + HAS_ERROR * has_error), KEY).tobytes()
 
 
 def with_errors(keys: bytes, has_error: Sequence[bool]) -> bytes:
-    """Returns the keys of images, with the HAS_ERROR flag set on those that have no mask."""
+    """Returns the packed (name hash, size) keys of images, with the HAS_ERROR bit set for those without a mask."""
     marked = np.frombuffer(keys, KEY).copy()
     marked["size"] |= np.where(has_error, np.uint32(HAS_ERROR), np.uint32(0))
     return marked.tobytes()
 
 
 def input_versions(checksums: Iterable[int], sources: Iterable[Source]) -> bytes:
-    """Returns the VERSION (checksum and stamp) of each input, as concatenated bytes."""
+    """Packs each input file's checksum and the hash of its storage version into bytes, to detect later changes."""
     return np.array(
         [*zip(checksums, (stamp(each.version) for each in sources), strict=True)], VERSION
     ).tobytes()
@@ -214,7 +214,7 @@ def with_rows(table: pa.Table, is_kept: Sequence[bool]) -> pa.Table:
 
 
 def unit_of(url: str) -> str:
-    """Returns the unit ID in the URL of a shard or quarantine record."""
+    """Returns the work unit's ID from the URL of its Parquet shard or its failure report."""
     return url.rsplit("/", 1)[-1].rpartition(".")[0]
 
 
@@ -314,12 +314,12 @@ def read_part(part_url: str) -> list[ShardEntry] | None:
 
 
 def entries_of(batch: pa.RecordBatch) -> list[ShardEntry]:
-    """Converts a batch of manifest rows to entries."""
+    """Converts an Arrow batch of manifest rows to `ShardEntry` objects."""
     return [ShardEntry(**row) for row in batch.to_pylist()]
 
 
 def batches_of(entries: Iterable[ShardEntry]) -> Iterator[pa.RecordBatch]:
-    """Converts entries to batches of manifest rows."""
+    """Converts `ShardEntry` objects to Arrow batches of manifest rows."""
     entries = iter(entries)
     for first in entries:
         some = [first, *islice(entries, _rows_at_once(len(first.keys) + len(first.versions)) - 1)]
@@ -333,7 +333,7 @@ def _rows_at_once(row_bytes: int) -> int:
 
 
 def parquet_bytes(table: pa.Table, **options: Any) -> bytes:
-    """A table as a Parquet file."""
+    """Serialises an Arrow table to the bytes of a Parquet file."""
     pq.write_table(table, sink := pa.BufferOutputStream(), **options)
     return bytes(sink.getvalue())
 
@@ -364,17 +364,17 @@ def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry
 
 
 def checked_url(url: str, name: str) -> str:
-    """Returns the URL of the marker that a video or archive has no outdated frames, despite `has_old_frames`."""
+    """Returns the URL of the marker file saying that an older gwm's frame numbers for a video or archive still hold."""
     return storage.join(url, FOLDER, CHECKED, name_digest(name).hex())
 
 
 def checked_urls(url: str) -> set[str]:
-    """Returns the URLs of all markers of videos and archives that were checked for outdated frames."""
+    """Returns the URLs of the marker files of all videos and archives whose frame numbering was verified."""
     return {*storage.list_folder(storage.join(url, FOLDER, CHECKED))}
 
 
 class PartWriter:
-    """Buffers the entries of finished units, and writes them as a new manifest part every minute."""
+    """Buffers the manifest rows of finished work units, and writes them to a new manifest file every minute."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -382,13 +382,13 @@ class PartWriter:
         self._written = time.monotonic()
 
     def add(self, entry: ShardEntry) -> None:
-        """Buffers a finished unit's entry, and writes a part if one is due."""
+        """Buffers a finished work unit's manifest row, and writes the buffer to a file if that is due."""
         self._entries.append(entry)
         if time.monotonic() - self._written >= SECONDS_BETWEEN_PARTS:
             self.write()
 
     def write(self) -> None:
-        """Writes the buffered entries as a manifest part."""
+        """Writes the buffered rows as a new Parquet file of the manifest."""
         entries, self._entries = self._entries, []
         write_part(self._url, entries)
         self._written = time.monotonic()

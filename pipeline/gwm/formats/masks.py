@@ -91,7 +91,7 @@ def mask_schema(
     scores: bool = False,
     confidences: bool = False,
 ) -> pa.Schema:
-    """The columns of a mask shard; `source` names the work unit's input in the schema metadata."""
+    """Returns the Arrow schema of a Parquet file of masks, with the input's name (`source`) in its metadata."""
     fields = [
         pa.field("source", pa.string(), nullable=False),
         pa.field("frame_index", pa.int32()),
@@ -119,7 +119,7 @@ def mask_schema(
 
 
 def mask_table(rows: Sequence[MaskRow], *, source: str, segments: bool, **columns: bool) -> pa.Table:
-    """A mask shard's table, rows in the order given; `columns` as in `mask_schema`."""
+    """Converts per-image mask results to an Arrow table, in the order given; `columns` is as in `mask_schema`."""
     schema = mask_schema(source=source, segments=segments, **columns)
     num_errors = sum(row.error is not None for row in rows)
     schema = schema.with_metadata({**schema.metadata, NUM_ERRORS: str(num_errors).encode()})
@@ -130,7 +130,7 @@ def mask_table(rows: Sequence[MaskRow], *, source: str, segments: bool, **column
 def with_input_columns(
     table: pa.Table, inputs: Sequence[Source], archive: str | None, output: Dataset
 ) -> pa.Table:
-    """Adds the columns that join a shard's rows to the user's data. `inputs` has a source for each row."""
+    """Adds each row's input key, archive position and `keep_columns` to a mask table, for joins with user data."""
     if not output.record.has_keys:
         return table
     members = (member_at(source.url) if archive else None for source in inputs)
@@ -151,7 +151,7 @@ def with_input_columns(
 
 
 def own_column(output: Dataset, name: str) -> str:
-    """Returns the name of gwm's column `pts_s`, `box` or `object_boxes`: prefixed `gwm_` if a kept column has it."""
+    """Returns an output column's name, such as `box`, prefixed with `gwm_` if a user's column already has that name."""
     return f"gwm_{name}" if name in dict(output.record.kept_types) else name
 
 
@@ -199,13 +199,13 @@ def _object_boxes(table: pa.Table) -> pa.Array:
 
 
 def mask_rows(table: pa.Table) -> list[MaskRow]:
-    """The rows of a mask shard."""
+    """Converts the Arrow table of a mask shard to one `MaskRow` per image or frame."""
     names = [name for name in table.schema.names if name in MaskRow.__slots__]
     return [MaskRow(**row) for row in table.select(names).to_pylist()]
 
 
 def mask_columns(prediction: "Prediction") -> dict[str, Any]:
-    """Returns a prediction's values for the columns that every row with a mask has."""
+    """Returns a predicted mask's column values: height, width, RLE, area fraction, `quality` and `object_score`."""
     mask = prediction.mask
     return {
         "height_px": mask.shape[0],
@@ -292,13 +292,13 @@ class Inputs:
         root: str | None = None,
         sources: Iterable[Source] | None = None,
     ) -> None:
-        """`sources` are the inputs of `spec`, or only the needed ones, if the caller has already listed them."""
+        """`spec` is the `images=` path. `sources` are its input files, or the needed ones, if already listed."""
         self._spec, self._limits = spec, limits
         self._root = input_root(spec) if root is None else root
         self._prefix, self._listed = _listed(spec, root, sources, limits)
 
     def file_names(self, rows: Sequence[MaskRow]) -> list[str]:
-        """Returns the relative image paths of rows of one source. Frames of a video file are named by their index."""
+        """Returns relative image paths for one image's or video's mask rows. Video file frames are named by index."""
         source = rows[0].source
         if rows[0].frame_index is None:
             return [source]
@@ -308,18 +308,18 @@ class Inputs:
         return [f"{source}/{name}" for name in names]
 
     def jpegs(self, rows: Sequence[MaskRow]) -> Iterator[bytes]:
-        """Yields upright JPEGs for rows of one source. Raises GwmError if an image is missing or has another size."""
+        """Yields upright JPEGs for mask rows of one input. Raises GwmError if an image is missing or resized."""
         read = self._video_frames if self._is_video_file(rows[0]) else self._images
         with as_gwm_error(UnitError, f"images={self._spec}"):
             yield from read(rows)
 
     def video(self, row: MaskRow) -> Source:
-        """The video of a frame: a file, or a folder of frames."""
+        """Returns the input video that a frame's mask row comes from: a file, or a folder of frames."""
         is_file = self._is_video_file(row)
         return Source(url=self._url(row), name=row.source, kind="video" if is_file else "frames")
 
     def frame_list(self, rows: Sequence[MaskRow]) -> FrameList:
-        """Returns a `FrameList` that reads the images of rows of one source."""
+        """Returns a `FrameList` that reads the original images for mask rows of one image or video."""
         if self._is_video_file(rows[0]):
             numbers = tuple(row.frame_index or 0 for row in rows)
             return FrameList(kind="video", urls=(self._url(rows[0]),), numbers=numbers)
@@ -350,7 +350,7 @@ class Inputs:
         return [urls[position] for position in positions]
 
     def _is_video_file(self, row: MaskRow) -> bool:
-        """Whether a row's source is a video file, rather than a folder of frames or an image."""
+        """Whether a mask row comes from a video file, rather than from a folder of frames or an image."""
         if row.frame_index is None:
             return False
         suffix = PurePosixPath(row.source).suffix.lower()
@@ -380,7 +380,7 @@ class Inputs:
 def _listed(
     spec: str, root: str | None, sources: Iterable[Source] | None, limits: DecodeLimits
 ) -> tuple[str | None, dict[str, str]]:
-    """Returns the prefix that turns names in list files into URLs (None without lists), and exceptions by name."""
+    """Returns the URL prefix of the inputs in list files (None without lists), and by name the URLs that lack it."""
     is_named = suffix_of(spec) in LIST_SUFFIXES
     if sources is None:
         may_be = is_named or storage.is_folder(spec)

@@ -74,7 +74,7 @@ class Model:
 
     @property
     def inputs(self) -> InputSize:
-        """The sizes at which frames are loaded."""
+        """Returns the resolutions to which frames are resized for this model's neural network."""
         if self._inputs is None:
             self._inputs = self._loaded().inputs(self.scale)
         return self._inputs
@@ -98,7 +98,7 @@ class Model:
         return self._loaded().to(device)
 
     def _loaded(self) -> "Segmenter":
-        """Returns the segmenter without moving it, because a stage may be using it on its current device."""
+        """Loads the segmenter once and returns it on its current device, where a pipeline stage may be using it."""
         if self._opened is None:
             segmenter, sha256 = _load(self.url)
             if self.sha256 and sha256 != self.sha256:
@@ -156,7 +156,7 @@ def _fetched(url: str, to: Path) -> Path:
 
 
 def fresh_segmenter(config: SegmenterConfig) -> "Segmenter":
-    """A segmenter with a fresh head; the backbone's weights may lie in a bucket."""
+    """Builds a segmenter with an untrained head on a pretrained backbone, whose weights may be in a bucket."""
     from gwm_model.networks.segmenter import build_segmenter
 
     with storage.local_weights(config.backbone.weights) as weights:
@@ -187,12 +187,12 @@ def describe_backbone(segmenter: "Segmenter") -> dict[str, str]:
 
 
 def is_quick(model: str) -> bool:
-    """Whether a model folder holds a fallback model."""
+    """Whether a model folder holds a fallback model: one that gwm trains in seconds if all cameras are static."""
     return storage.exists(storage.join(model, QUICK_MARK))
 
 
 def read_supervision(url: str) -> Supervision | None:
-    """Returns a model's record of the labelled examples that it was given, or None if there were none."""
+    """Reads from segmenter.json how a model was tuned on the user's labelled examples; None if it had none."""
     with _description(url) as description:
         return Supervision.of(description)
 
@@ -216,7 +216,7 @@ def _description(url: str) -> Iterator[Any]:
 
 
 def expectation(examples: Mapping[str, Any]) -> str:
-    """Returns a message about the J to expect of a model with labelled examples, from its `Supervision` fields."""
+    """Returns a sentence on the mask IoU (J) to expect on new images, from a model's scores on labelled examples."""
     count, before = examples["num_examples"], round(100 * examples["j_before"])
     if examples["j_expected"] is None:
         return (
@@ -251,7 +251,7 @@ def read_typical(url: str, images: str) -> list[MaskRow]:
 
 
 def read_labelled(url: str) -> list[tuple[str, int | None]]:
-    """Returns the source and frame index of each labelled example that a model was given."""
+    """Returns the input name and frame index of each labelled example that a model was given."""
     with suppress(GwmError, ValueError, TypeError, RecursionError):
         return [(name, frame) for name, frame in json.loads(storage.read_bytes(storage.join(url, LABELLED)))]
     return []
@@ -286,7 +286,7 @@ def write_segmenter(segmenter: "Segmenter", url: str) -> str:
 
 
 def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
-    """The configured object finder on a device; GwmError if something it needs is missing."""
+    """Builds the inference pipeline (segmenter, region merging, refinement). Raises GwmError if a part is missing."""
     from gwm_model.inference.object_finder import ObjectFinder, default_batch_size
 
     check_refinement(config.refine)
@@ -367,7 +367,7 @@ def sam_obstacle() -> str | None:
 
 
 def _uses_merger(merge: MergeConfig, merges: Callable[[], bool]) -> bool:
-    """Whether a second network is needed to merge regions. Warns if one is configured but not needed."""
+    """Whether a second neural network must merge the predicted regions. Warns if one is configured but not needed."""
     if merge.features == "segmenter":
         return False
     if not (is_needed := merges()):

@@ -40,7 +40,7 @@ SOURCE = "Source"
 
 
 def safe_key(name: str, *, is_folder: bool = False, as_released: bool = False) -> str:
-    """Turns a source name into a relative path that cannot escape its folder, collide with another or be too long.
+    """Turns an input's name into a relative path that cannot escape its folder, collide with another or be too long.
 
     A plain name is unchanged. Any other is sanitised and put in a folder that is named after its hash.
     """
@@ -66,7 +66,7 @@ def _is_plain(part: str, *, as_released: bool) -> bool:
 
 
 def video_folder(source: str) -> str:
-    """The folder of a video's flow: the video's own path, a video file's without its suffix."""
+    """Returns the relative folder for a video's flow files: the video's path without any video suffix."""
     path = PurePosixPath(source)
     return str(path.with_suffix("") if path.suffix.lower() in VIDEO_SUFFIXES else path)
 

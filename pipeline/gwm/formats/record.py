@@ -43,7 +43,7 @@ MAX_DIFFERENCES = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatasetRecord:
-    """The content of dataset.json; the defaults are those of a new output."""
+    """The content of dataset.json: an output's kind and the options that made it. Defaults are for a new output."""
 
     kind: str = ""
     schema_version: int | None = None
@@ -84,7 +84,7 @@ class DatasetRecord:
     flow_gaps: tuple[int, ...] = ()
 
     def text(self, option: str) -> str | None:
-        """Returns an option's recorded value if it is a string, else None."""
+        """Returns an option's value in dataset.json if it is a string, else None."""
         return value if isinstance(value := self.values.get(option), str) else None
 
     def number(self, option: str) -> int:
@@ -98,7 +98,7 @@ class DatasetRecord:
         }
 
     def list_options(self, limits: Limits) -> Limits:
-        """Returns `limits` with its unset list options filled in from those that this output was started with."""
+        """Returns `limits` with unset options for reading list files, such as `url_column`, taken from dataset.json."""
         columns = {
             name: getattr(limits, name) or self.text(f"decode.{name}")
             for name in ("url_column", "clip_column")
@@ -108,7 +108,7 @@ class DatasetRecord:
         return replace(limits, url_column=columns["url_column"], clip_column="none", read_annotations=True)
 
     def check_same(self, new: "DatasetRecord", url: str, unknown: Collection[str] = ()) -> None:
-        """Raises GwmError unless a job with the `new` record can resume this output."""
+        """Raises GwmError if `new` differs from this dataset.json in kind, schema or options: it cannot resume."""
         if self.kind != new.kind:
             raise GwmError(f"{url} holds a {self.kind} dataset already: choose another output.")
         if self.schema_version != new.schema_version:
@@ -195,7 +195,7 @@ def read_record(output: str) -> DatasetRecord | None:
 
 
 def update_record(output: str, values: Mapping[str, Scalar], **fields: str) -> None:
-    """Rewrites the record of an output whose inputs have moved, or whose training was extended."""
+    """Rewrites the dataset.json of an output whose inputs have moved, or whose training was extended."""
     url = storage.join(storage.absolute(output), FILE)
     content = json.loads(storage.read_bytes(url)) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))

@@ -37,7 +37,7 @@ class ListedUnits:
         self._is_claimed = np.zeros(len(units), np.bool_)
 
     def claim(self, rows: pa.RecordBatch) -> npt.NDArray[np.int64]:
-        """Returns for each row the index of the file with its unit and size, or -1 if there is no unclaimed one."""
+        """Matches manifest rows to listed files by unit ID and size, each file once. Returns file indices, or -1."""
         claimed = np.full(len(rows), -1)
         if len(self.units):
             named = as_names(unit.encode() for unit in rows["unit"].to_pylist())
@@ -61,7 +61,7 @@ class ListedUnits:
 
 
 class ShardTable(Sequence[ShardEntry]):
-    """Manifest entries in Arrow columns, about 120 bytes each. They omit `sha256` and standalone images' keys."""
+    """Manifest rows in Arrow columns, about 120 bytes each, without `sha256` and standalone images' name hashes."""
 
     def __init__(self, batches: Iterable[pa.RecordBatch], *, by_unit: bool = False) -> None:
         self._batches, self._by_unit = [_light(batch) for batch in batches if len(batch)], by_unit
@@ -97,7 +97,7 @@ class ShardTable(Sequence[ShardEntry]):
         return entries_of(self._batches[place].slice(number - self._starts[place], 1))[0]
 
     def take(self, numbers: Iterable[int]) -> list[ShardEntry]:
-        """Returns the entries at these indices. Consecutive ones in one batch are read together, which is faster."""
+        """Returns the manifest rows at these indices. Consecutive ones in a batch are read together, for speed."""
         by_batch = groupby(numbers, lambda number: bisect_right(self._starts, number) - 1)
         batches = (
             self._batches[place].take([each - self._starts[place] for each in own]) for place, own in by_batch
@@ -105,12 +105,12 @@ class ShardTable(Sequence[ShardEntry]):
         return [*chain.from_iterable(map(entries_of, batches))]
 
     def has_source_in(self, folder: str) -> bool:
-        """Whether the name of any entry's video, or of its first image, begins with this path."""
+        """Whether the name of any shard's video, or of its first image, begins with this folder path."""
         return any(pc.any(pc.starts_with(batch["source"], folder)).as_py() for batch in self._batches)
 
     @cached_property
     def digest(self) -> str | None:
-        """The `content_digest`, if the entries are sorted by unit."""
+        """Returns a hash of all shards' unit IDs and file sizes; None unless the table is sorted by unit ID."""
         columns = ((batch["unit"].to_pylist(), batch["num_bytes"].to_pylist()) for batch in self._batches)
         return (
             sorted_digest(chain.from_iterable(zip(*each, strict=True) for each in columns))
@@ -129,12 +129,12 @@ def _light(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 class ShardIndex(Sequence[ShardEntry]):
-    """A shard index for training, with 32 bytes per shard: only its unit, source, row count and file size."""
+    """A shard index for training, with 32 bytes per shard: only its unit ID, video, row count and file size."""
 
     def __init__(
         self, units: npt.NDArray[np.bytes_], values: npt.NDArray[np.void], sources: Sequence[str]
     ) -> None:
-        """`values` has the fields of INDEXED for each unit."""
+        """`values` has the file size, row count and video number of the shard of each work unit ID in `units`."""
         text = units.tobytes()
         digits = text.replace(b"-", b"")
         is_packed = units.itemsize == UUID_LENGTH and len(digits) == 32 * len(units) and _are_uuids(text)
@@ -153,7 +153,7 @@ class ShardIndex(Sequence[ShardEntry]):
 
     @staticmethod
     def of(entries: Iterable[ShardEntry]) -> "ShardIndex":
-        """The index of these shards, in their order."""
+        """Builds a compact index from the shards' manifest rows, keeping their order."""
         entries, sources = [*entries], dict[str, int]()
         values = [
             (each.num_bytes, each.num_rows, sources.setdefault(each.source, len(sources))) for each in entries
@@ -176,7 +176,7 @@ class ShardIndex(Sequence[ShardEntry]):
         return ShardEntry(unit=unit, source=source, num_rows=num_rows, num_bytes=num_bytes)
 
     def units(self) -> Iterator[str]:
-        """The names of all units."""
+        """Yields the ID of each shard's unit of work, which is also the stem of its file name."""
         for start in range(0, len(self), ROWS_AT_ONCE):
             yield from map(self._unit, self._units[start : start + ROWS_AT_ONCE].tolist())
 
@@ -195,7 +195,7 @@ class ShardIndex(Sequence[ShardEntry]):
 
     @staticmethod
     def joined(by_prefix: Mapping[str, "ShardIndex"]) -> "ShardIndex":
-        """Merges indexes into one that is sorted by unit, prefixing their source names. Duplicate units count once."""
+        """Merges shard indexes, sorted by unit ID, and prefixes their video names. Duplicate shards count once."""
         units, values, sources = [], [], list[str]()
         for prefix, index in by_prefix.items():
             units.append(as_names(unit.encode() for unit in index.units()))
@@ -206,12 +206,12 @@ class ShardIndex(Sequence[ShardEntry]):
         return ShardIndex(unique, np.concatenate(values)[first], sources)
 
     def only(self, units: npt.NDArray[np.bytes_]) -> "ShardIndex":
-        """Returns the index of the shards of these units."""
+        """Returns an index of only those shards whose work unit IDs are in `units`."""
         return self.where(np.isin(as_names(unit.encode() for unit in self.units()), units))
 
     @cached_property
     def digest(self) -> str:
-        """The `content_digest` of the shards, computed incrementally. The index must be sorted by unit."""
+        """Returns a hash of all shards' unit IDs and file sizes. The index must be sorted by unit ID."""
         return sorted_digest(zip(self.units(), self._values["num_bytes"], strict=True))
 
 

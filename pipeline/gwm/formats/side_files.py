@@ -56,7 +56,7 @@ def remove_pages(output_url: str, but: Collection[str] = ()) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudentRecord:
-    """The JSON record of which per-camera network handles which frames of a video segment."""
+    """A JSON file that says which small per-camera neural network segments which frames of a part of a video."""
 
     source: str
     keys: str
@@ -81,7 +81,7 @@ class StudentRecord:
 
     @staticmethod
     def read(url: str) -> "StudentRecord":
-        """Reads a record from its JSON file. Raises GwmError if it is damaged."""
+        """Reads which per-camera neural network segments which frames from JSON. Raises GwmError if it is damaged."""
         try:
             return StudentRecord(**json.loads(storage.read_bytes(url)))
         except (ValueError, TypeError, RecursionError) as error:
@@ -96,7 +96,7 @@ class SideFiles:
 
     @cached_property
     def students(self) -> dict[str, StudentRecord | None]:
-        """The records of per-camera networks, by URL; None for a damaged record."""
+        """The parsed JSON files that assign frames to per-camera neural networks, by URL; None for a damaged one."""
 
         def read(url: str) -> StudentRecord | None:
             with suppress(GwmError):
@@ -119,7 +119,7 @@ class SideFiles:
         return storage.list_folder(storage.join(self._output.url, folder))
 
     def of(self, video: str) -> list[str]:
-        """A video's files in the HASHED_FOLDERS."""
+        """Returns the URLs of a video's overlay parts, tracking state and event files."""
         return self._by_hash.get(name_digest(video), [])
 
     def parts_of(self, video: str) -> list[str]:
@@ -131,7 +131,7 @@ class SideFiles:
         storage.delete_all(url for name in videos for url in self.parts_of(name))
 
     def remove(self, entries: Collection[ShardEntry]) -> None:
-        """Deletes all side files of these shards' videos. Delete the shards last, so that a killed run can redo it."""
+        """Deletes the overlays, tracks and other side files of these shards' videos. Call it before deleting shards."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
             delete_files(name, self._output.url, self._output.naming, is_video=True)
@@ -170,7 +170,7 @@ class SideFiles:
         return [url for key in self._by_hash.keys() - map(name_digest, names) for url in self._by_hash[key]]
 
     def remove_students(self, goes: Callable[[str, StudentRecord], bool]) -> None:
-        """Deletes the records that `goes` selects, and each per-camera network that no remaining record uses."""
+        """Deletes the frame assignments (JSON) that `goes` selects, and per-camera neural networks left unused."""
         records = {url: record for url, record in self.students.items() if record}
         gone = {url: records.pop(url) for url in [*records] if goes(url, records[url])}
         for url in {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())}:

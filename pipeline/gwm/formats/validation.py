@@ -18,13 +18,13 @@ VIDEOS_NAMED = 3
 
 
 def write_validation(url: str, result: Mapping[str, Any]) -> None:
-    """Stores the result of a validation beside its model."""
+    """Writes a model's validation scores to validation.json in the folder `url`, unless they are empty."""
     if result:
         storage.write_json(storage.join(url, VALIDATION), result)
 
 
 def read_validation(url: str) -> dict[str, Any]:
-    """Returns the fields of a model's validation that job summaries include; empty if it was not validated."""
+    """Reads a model's mask-motion agreement, warning and labelled-example results from validation.json, if any."""
     keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
     found = _content(url)
     return {key: found[key] for key in keys if key in found}
@@ -44,7 +44,7 @@ def _content(url: str) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Checks:
-    """The videos of a mask dataset that have been checked."""
+    """Per-video results of checking whether a dataset's masks agree with motion, and whether backgrounds changed."""
 
     agreements: dict[str, float] = field(default_factory=dict)
     unscored: dict[str, bool] = field(default_factory=dict)
@@ -54,7 +54,7 @@ class Checks:
 
     @staticmethod
     def read(url: str) -> "Checks":
-        """Reads the checks from an output's validation.json."""
+        """Reads each video's mask-motion agreement and background warnings from an output's validation.json."""
         found = _content(url)
         return Checks(
             found.get("video_agreements", {}),
@@ -66,7 +66,7 @@ class Checks:
         return name in self.agreements or name in self.unscored
 
     def write(self, url: str, advice: str) -> None:
-        """Replaces an output's validation.json with these checks. `advice` ends the warning, if there is one."""
+        """Writes the videos' mask-motion agreement to validation.json. Any warning in it ends with `advice`."""
         content = judged(self.agreements, advice) if self.agreements else {}
         content |= {"unscored_videos": dict(sorted(self.unscored.items()))} if self.unscored else {}
         if self.doubts:
@@ -81,7 +81,7 @@ class Checks:
 
 
 def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:
-    """Summarises the agreement scores of one or more videos, with a warning ending in `advice` if many are low."""
+    """Returns the videos' mean mask-motion agreement and the low scorers; if many, a warning that ends in `advice`."""
     failed = sorted(
         (video for video in sorted(scores) if scores[video] < LEAST_AGREEMENT), key=scores.__getitem__
     )

@@ -84,7 +84,7 @@ def split_field(name: str) -> tuple[str, str]:
 def one_of_each_sample(
     entries: Sequence[Entry], tar_field: str | None, described: Collection[str] = ()
 ) -> tuple[list[Entry], list[str]]:
-    """Chooses the image or video of each tar sample by decode.tar_field. Returns them, and notes for the user.
+    """Picks one image or video per WebDataset sample of a tar, by decode.tar_field. Returns them, and user notes.
 
     `described` has the stems of the JSON files. Images that each have their own JSON file count as separate samples.
     """
@@ -124,14 +124,14 @@ def one_of_each_sample(
 
 
 def _is_wanted(ending: str, tar_field: str | None = None) -> bool:
-    """Whether a field may be its sample's input, judging only by the field's name."""
+    """Whether a WebDataset field, such as `jpg` or `depth.png`, matches `tar_field`; if unset, is no annotation."""
     if tar_field is None:
         return not ANNOTATION.search(ending.lower())
     return tar_field.lower().lstrip(".") in (ALL_FIELDS, ending.lower())
 
 
 def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
-    """Returns the sample keys that merely group unrelated images, such as `cat` for `cat.0.jpg` and `cat.1.jpg`.
+    """Returns WebDataset keys that merely group unrelated images, such as `cat` for `cat.0.jpg` and `cat.1.jpg`.
 
     Numbered views of real samples have similar names, but there a few numbers recur across many samples.
     """
@@ -144,7 +144,7 @@ def _only_alike(samples: Mapping[str, set[str]]) -> set[str]:
 
 
 def _rank(ending: str) -> tuple[bool, bool, bool, bool, str]:
-    """Returns a sort key that is smallest for the field most likely to be its sample's main image or video."""
+    """Returns a sort key that is smallest for the file most likely to be a WebDataset sample's main image or video."""
     label, _, suffix = ending.lower().rpartition(".")
     is_plain = not label or PHOTOGRAPH.search(label) is not None
     is_video, is_lossy = KINDS.get(f".{suffix}") == "video", suffix in ("jpg", "jpeg", "webp")
@@ -156,7 +156,7 @@ def _in_words(endings: Collection[str]) -> str:
 
 
 class _Samples:
-    """Gathers the files of an archive, and the columns of its samples."""
+    """Collects an archive's images and videos, and the `keep_columns` values in their sidecar files, such as JSON."""
 
     def __init__(self, keep: Sequence[str], *, keys_are_stems: bool) -> None:
         self._keep, self._keys_are_stems = keep, keys_are_stems
@@ -169,7 +169,7 @@ class _Samples:
     def add(
         self, position: int, given: str, size_bytes: int, opened: Callable[[], IO[bytes]]
     ) -> Entry | None:
-        """Adds a member, and returns its entry if it is an image or video. Other files are read for `keep_columns`."""
+        """Adds an archive member; returns it if it is an image or video. Other files are read for `keep_columns`."""
         name = clean_name(given)
         sample, ending = split_field(name)
         if SIDE_FILES.search(name):
@@ -203,7 +203,7 @@ class _Samples:
         return {each: fields[each] for each in self._keep if each in fields}
 
     def entries(self) -> list[Entry]:
-        """Returns the images and videos, each with the columns from its own sidecar files, or else its sample's.
+        """Returns the images and videos, with metadata from their own sidecar files or their WebDataset sample.
 
         `ball.json` describes `ball.jpg` and `ball.depth.png`, but not a `ball.1.jpg` next to them.
         """
@@ -234,7 +234,7 @@ class TarReader:
         """The members seen so far, by name. A hard link refers to the last earlier member with its target's name."""
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:
-        """Lists one entry per sample. After a damaged header, listing continues at the next intact one."""
+        """Lists one image or video per WebDataset sample. After a damaged header, it goes on at the next intact one."""
         samples, found, begun = _Samples(keep, keys_are_stems=True), Index(), set[str]()
         try:
             for tar, member in self._members(found):
@@ -326,7 +326,7 @@ class ZipReader:
         self._zip = zipfile.ZipFile(file)
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
-        """Lists all entries, regardless of `at_most`, because the zip directory is read as a whole."""
+        """Lists all images and videos in the zip, regardless of `at_most`, as its directory is read as a whole."""
         samples = _Samples(keep, keys_are_stems=False)
         for number, member in enumerate(self._zip.infolist()):
             if not member.filename.endswith("/"):

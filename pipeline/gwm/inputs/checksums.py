@@ -28,7 +28,7 @@ _lists_md5: dict[str, bool] = {}
 
 
 def stamp(version: str) -> int:
-    """Returns a 32-bit hash of a `Source.version`, or UNKNOWN if it is empty."""
+    """Returns a 32-bit hash of a file's version string in the storage listing, or UNKNOWN if that is empty."""
     return (zlib.crc32(version.encode()) or 1) if version else UNKNOWN
 
 

@@ -24,7 +24,7 @@ Span = tuple[float, float]
 
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
-    """Yields a source per clip in a list row, named like `walk.mp4/1.5-4.mp4`, or the video if the row has none."""
+    """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video."""
     cells = {
         name.strip().lower().replace(" ", "_"): value
         for name, value in row.items()

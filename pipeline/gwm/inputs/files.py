@@ -139,7 +139,7 @@ def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
 
 
 def with_size(source: Source) -> Source:
-    """Fills in the size of a source from a list. Missing files and archive members are left without one."""
+    """Returns an input from a list file with its size in bytes filled in, unless it is missing or in an archive."""
     if source.size_bytes is not None or member_at(source.url):
         return source
     with suppress(UnitError), present(source.url):
@@ -214,7 +214,7 @@ def shown(url: str) -> str:
 
 
 class Contents(NamedTuple):
-    """The images and videos of an archive; `damage` and `seek_cost` are those of its `archives.Index`."""
+    """An archive's images and videos, with a description of any damage and the cost of seeking in it."""
 
     members: list[Source]
     damage: str
@@ -276,7 +276,7 @@ def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[Entry]
 
 
 def _join_frames(index: Index, is_told: bool | None) -> None:
-    """Replaces the frames among an archive's entries by their videos."""
+    """Replaces, in an archive's listing, each sequence of frame images by a single video."""
     videos, annotations = _videos_among(index, is_told=bool(is_told))
     if videos:
         others = [
@@ -358,7 +358,7 @@ def _reader(url: str, file: BinaryIO) -> Reader:
 
 
 def _beside(member: Member, path: str) -> str:
-    """Resolves a file path in a Parquet row to a URL with an access mark, as for lists. It may not name a row."""
+    """Resolves a path in a Parquet row to a URL, marked with the access allowed. Raises UnitError if it names a row."""
     folder = _folder_of(member.archive)
     url, is_relative = located(path, folder)
     if (other := member_at(url)) and suffix_of(other.archive) == PARQUET:

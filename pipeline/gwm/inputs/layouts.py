@@ -66,7 +66,7 @@ def video_of_member(name: str) -> str:
 
 
 def frames_by_video(names: Iterable[str], *, is_told: bool) -> dict[str, list[str]]:
-    """Groups members into videos' frames. Top-level or unevenly numbered ones need `is_told` (frames=true)."""
+    """Groups an archive's images by video. Top-level or unevenly numbered ones count only with `is_told`."""
     sequences = defaultdict[str, defaultdict[tuple[str, str], list[str]]](lambda: defaultdict(list))
     for name in names:
         if suffix_of(name) in FRAME_SUFFIXES:

@@ -50,7 +50,7 @@ def name_today(name: str) -> str:
 
 
 class ListedSources:
-    """Converts the rows of one or more lists to sources, dropping repeated inputs."""
+    """Converts the rows of list files (tables of paths or URLs) to input images and videos, dropping repeats."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class ListedSources:
         archives: bool = False,
         clip_column: str | None = None,
     ) -> None:
-        """`usual` is the kind that is assumed for an entry whose kind cannot be detected."""
+        """`usual` is the kind, image or video, that is assumed for a listed file whose kind cannot be detected."""
         self._usual, self._keep, self._archives = usual, keep_columns, archives
         self._clip_column = clip_column
         self._is_mixed: bool | None = None
@@ -68,7 +68,7 @@ class ListedSources:
         """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
 
     def of(self, rows: Iterable[Row], folder: str, root: str, reach: Reach | None = None) -> Iterator[Source]:
-        """Yields the sources of a list whose paths are relative to `folder`, with names relative to `root`.
+        """Yields the inputs in a list file's rows, whose paths are relative to `folder`, named relative to `root`.
 
         `reach` limits where entries may point. It is None for gwm's own URLs, which were already checked.
         """

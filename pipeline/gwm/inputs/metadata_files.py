@@ -23,7 +23,7 @@ class MetadataFiles:
         self._rows_in = lru_cache(maxsize=32)(self._read)
 
     def described(self, source: Source) -> Source:
-        """Returns the source with its `keep_columns` filled in, if a metadata file has a row for it."""
+        """Returns an input file with its `keep_columns` values filled in, if a metadata file has a row for it."""
         folder, lacking = posixpath.dirname(source.url), ""
         while f"{folder}/".startswith(f"{self._root.rstrip('/')}/"):
             file, rows = self._rows_in(folder)

@@ -88,7 +88,7 @@ class ParquetReader:
         return None
 
     def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
-        """Lists an entry per row, named by its path, key or row number, without reading the embedded files."""
+        """Lists each row's embedded image or video, named by its path, key or row number, without reading its bytes."""
         column = self.bytes_column
         if column is None:
             raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
@@ -134,7 +134,7 @@ class ParquetReader:
         return (row for batch in batches for row in batch.to_pylist())
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:  # noqa: ARG002
-        """The file in a row, and its size."""
+        """Returns the image or video embedded in a Parquet row as an open file, and its size in bytes."""
         rows = self.rows_from(position, [self.bytes_column], FILES_AT_ONCE) if self.bytes_column else None
         if rows is None:
             raise UnitError("its archive has changed")

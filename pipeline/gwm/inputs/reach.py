@@ -1,4 +1,4 @@
-"""Restricts where the entries of a list file, and the paths in a Parquet file's rows, may point.
+"""Restricts which files and hosts the paths in a list file, or in a Parquet file's rows, may point to.
 
 The decision is stored as a mark in the entry's URL (`common/console.py`), so it reaches every worker and reader.
 `io/storage.py` and `io/web_client.py` enforce it.
@@ -39,7 +39,7 @@ class Reach:
         """Whether, with decode.trust_lists unset, an entry was allowed that `false` would refuse."""
 
     def marked(self, url: str, is_relative: bool) -> str:
-        """Returns an entry's URL with its access mark, if it needs one: refused, public hosts only, or any host."""
+        """Returns a listed URL, marked if needed with the access allowed: refused, public hosts only, or any host."""
         if url.startswith(REFUSED):  # what follows that mark was not made absolute
             return url
         url = split_mark(url)[1]
@@ -70,7 +70,7 @@ class Reach:
 
 
 def located(entry: str, folder: str) -> tuple[str, bool]:
-    """The URL of an entry of a list in `folder`, and whether the entry is relative to that."""
+    """Resolves a path from a list file in `folder` to a URL. Returns it, and whether the path was relative."""
     if "://" in entry or entry.startswith(("/", "~")):
         return entry if is_web(entry) else storage.absolute(entry), False
     has_dots = not is_web(folder) and not {".", ".."}.isdisjoint(entry.split("/"))

@@ -55,7 +55,7 @@ and its images, and returns an earlier run's decision, or None for a new folder.
 
 
 def input_root(spec: str) -> str:
-    """The folder to which the names of the sources are relative."""
+    """Returns the folder that input names are relative to, for the file, folder, glob or URL in `spec`."""
     searched = searched_by(spec)
     if searched is not None:
         return searched[0]
@@ -196,7 +196,7 @@ class Search:
             )
 
     def _of_lists(self, tables: Sequence[Source], root: str, *, is_one: bool) -> Iterator[Source]:
-        """Yields the sources in list files. Of several lists, an unreadable one becomes a source that fails later."""
+        """Yields the inputs that list files name. Of several lists, an unreadable one is yielded, to fail later."""
         listed = ListedSources(
             usual="image" if self.images else "video",
             keep_columns=self.keep_columns,
@@ -224,7 +224,7 @@ class Search:
                 yield table
 
     def _one(self, file: File, name: str, kind: Kind | None) -> Iterator[Source]:
-        """Yields a file's source if it is an input, and otherwise counts it as skipped."""
+        """Yields a file as an input if it is a wanted image, video or archive, and otherwise counts it as skipped."""
         url = file.url
         source = Source(
             url=url, name=name, kind=kind or "archive", size_bytes=file.size_bytes, version=file.version
@@ -255,7 +255,7 @@ class Search:
         return any(opened)
 
     def _group(self, files: Iterable[File], root: str, *, takes_all: bool) -> Iterator[Source]:
-        """Turns a sorted stream of files into sources, buffering only the numbered images of unfinished folders."""
+        """Turns sorted files into input images and videos, buffering only the numbered images of unfinished folders."""
         open_folders: list[_Folder] = []
         start = len(root.rstrip("/")) + 1  # of names in URLs
         own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
@@ -286,7 +286,7 @@ class Search:
                 self.side_files += 1
 
     def _close(self, folder: _Folder, root: str) -> Iterator[Source]:
-        """Yields a folder's frames as one source, and each of its other images as its own."""
+        """Yields a folder's frame sequence as one input video, and each other image as a separate input."""
         start, images = len(root.rstrip("/")) + 1, {file.url: file for file in folder.images}
         frames = frames_among(images) if folder.is_sequence else []
         if frames and self._is_video(folder.url, frames):

@@ -38,7 +38,7 @@ class Spread(Generic[T]):
         self._kept: list[T] = []
 
     def add(self, item: T) -> None:
-        """Offers an item to the sample. Whenever twice as many as needed are kept, every second one is dropped."""
+        """Adds an item as a candidate. Whenever twice as many as needed are kept, every second one is dropped."""
         if self._seen % self._step == 0:
             self._kept.append(item)
             if len(self._kept) == 2 * self._at_most:
@@ -85,7 +85,7 @@ def find_images(
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
 ) -> Iterator[Source]:
-    """Yields the still images and videos that `images=` names, one source each. Otherwise like `find_videos`."""
+    """Yields each still image and video that `images=` names. The arguments are as in `find_videos`."""
     limits = limits or DecodeLimits(trust_lists=trust_lists)
     return _find(
         spec,
@@ -135,7 +135,7 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
 
 
 def _named_from(root: str, source: Source) -> Source:
-    """Returns the source with its name relative to `root`. A list's entry in another storage keeps its name."""
+    """Returns an input with its name relative to `root`, unless a list file places it in another storage."""
     url = split_mark(source.url)[1]
     is_apart = is_web(url) or url.rpartition("://")[0] != root.rpartition("://")[0]
     if source.size_bytes is None and is_apart:
@@ -152,7 +152,7 @@ def unpacked(
     *,
     frames: bool | None = False,
 ) -> Iterator[Source]:
-    """Replaces each archive by its members, at least the first `at_most`. A stage reports the broken ones later."""
+    """Yields the inputs with each archive replaced by its members (at least `at_most`). Skips unreadable archives."""
     for source in sources:
         if source.kind != "archive":
             yield source
@@ -176,7 +176,7 @@ def matched_by(spec: str) -> Callable[[str], bool]:
 
 
 def frame_urls(source: Source) -> list[str]:
-    """The frames of a source of kind `frames`, in order."""
+    """Returns the ordered image URLs of a video that is stored as frames in a folder or archive."""
     if member_at(source.url):
         return sandboxed(LISTING_LIMITS, frames_in_archive, source.url)
     return frames_among(storage.list_folder(source.url))

@@ -113,7 +113,7 @@ def _lines(url: str, file: BinaryIO) -> Iterator[str]:
 
 
 def _json_rows(first: Sequence[str], others: Iterable[str], wanted: str | None) -> Iterator[Row]:
-    """Yields the rows of a JSONL list. A line that is not an object becomes an entry itself, and fails alone."""
+    """Yields (file path, row) for each line of a JSONL list. A line that is not a JSON object is taken as the path."""
 
     def parsed(line: str) -> Any:
         with suppress(ValueError, RecursionError):

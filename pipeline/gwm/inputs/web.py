@@ -285,7 +285,7 @@ class Downloads:
 
 @asynccontextmanager
 async def _slot(slots: asyncio.Semaphore, *, unless: asyncio.Event) -> AsyncIterator[None]:
-    """Waits for a slot or for `unless`, which avoids a deadlock when paused downloads hold all slots."""
+    """Holds one of the limited download slots, or goes on without once `unless` is set, to avoid a deadlock."""
     taking, excused = asyncio.ensure_future(slots.acquire()), asyncio.ensure_future(unless.wait())
     await asyncio.wait((taking, excused), return_when=asyncio.FIRST_COMPLETED)
     excused.cancel()

@@ -51,7 +51,7 @@ class FrameList:
         return len(self.pts or self.numbers if self.kind == "video" else self.urls)
 
     def pick(self, positions: Sequence[int]) -> "FrameList":
-        """The frames at ascending positions of this list."""
+        """Returns a `FrameList` with only the frames at these ascending positions of this one."""
 
         def picked(column: tuple[T, ...]) -> tuple[T, ...]:
             return tuple(column[position] for position in positions) if column else ()

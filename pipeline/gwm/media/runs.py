@@ -1,4 +1,4 @@
-"""Groups a video's units into runs: consecutive chunks that one worker decodes, so few frames are decoded twice.
+"""Groups a video's work units into runs: consecutive chunks for one worker, so few frames are decoded twice.
 
 Decoding can start only at keyframes, which may be 250 frames apart (x264) or more, while a unit has a few dozen frames.
 So units may start anywhere, but runs start near a keyframe. Keyframe-aligned units would need no runs, but their
@@ -34,7 +34,7 @@ def keyframes_before(index: VideoIndex) -> Numbers:
 
 
 def continued(spans: Sequence[tuple[int, int]], windows: Sequence[int], keyframes: Numbers) -> Iterator[bool]:
-    """For each unit of a video, in order, whether the next one belongs to the same run.
+    """Yields, for each chunk of a video's frames, whether the same worker should go on to decode the next chunk.
 
     `spans` has each unit's frames [start, stop), and `windows` its window's index. A window is never split across runs.
     """

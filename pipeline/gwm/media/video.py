@@ -222,7 +222,7 @@ class _Video:
         self._held = {pts[i]: [size.copy() for size in frames[i]] for i in last}
 
     def read(self, place: Place, frame: Sizes) -> bool:
-        """Fills `frame` with the one at this place; returns whether there is one."""
+        """Decodes the frame at `place` into the arrays in `frame`, one per output size. Returns whether it exists."""
         if place.pts in self._held:
             for size, held in zip(frame, self._held[place.pts], strict=True):
                 size[:] = held

@@ -1,4 +1,4 @@
-"""Draws the report's samples: workers read the input images again, and draw masks, regions and flow."""
+"""Draws the report's example images: workers read the inputs again, and draw masks, regions and flow."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -38,7 +38,7 @@ SIDE_PX = 480
 def draw_samples(
     samples: Sequence[Sample], limits: DecodeLimits, flow: str | None, *, executor: Executor | None = None
 ) -> list[Sample]:
-    """Returns the samples with their images drawn, sorted by name. `flow` is a flow dataset of their videos."""
+    """Draws the pictures of the report's example frames; returns them sorted by name. `flow` is a flow dataset."""
     drawn, executor = list[Sample](), executor or Executor()
     if not samples:
         return drawn
@@ -63,13 +63,13 @@ def _place(sample: Sample) -> tuple[str, int]:
 
 
 class DrawSample(Stage[Sample, Sample]):
-    """The stage that draws a sample's images, or adds a note if its input cannot be read again."""
+    """The pipeline stage that draws one example frame's masks and flow for the report, or notes why it cannot."""
 
     def __init__(self, limits: DecodeLimits, flow: str | None, *, keep_open: bool = False) -> None:
         self._limits, self._flow, self._keep_open = limits, flow, keep_open
 
     def work(self, unit: Sample) -> Iterator[Sample]:
-        """Yields the sample with `pictures` filled in, or with a `note` that says why not."""
+        """Yields a report's example frame with its JPEG `pictures` drawn, or with a `note` that says why not."""
         if unit.image is None or 0 in unit.size:  # it was unreadable when segmented, as its note says
             yield unit
             return
@@ -84,7 +84,7 @@ class DrawSample(Stage[Sample, Sample]):
         yield replace(unit, pictures=pictures)
 
     def _pictures(self, sample: Sample, images: FrameList) -> Iterator[tuple[str, Image | None]]:
-        """Yields a sample's titled images, all of one size. An image is None if there is nothing to show."""
+        """Yields (title, picture) for an example frame's image, flow and masks, all of one size; None if absent."""
         size = picture_size(*sample.size, SIDE_PX)
         (planes,) = images.read(*size, self._limits, keep_open=self._keep_open)
         image = np.ascontiguousarray(planes.transpose(1, 2, 0))
@@ -105,7 +105,7 @@ class DrawSample(Stage[Sample, Sample]):
 
 
 def objects_picture(image: Image, sample: Sample) -> Image:
-    """Draws each object with its box and confidence. Their runs are sampled, since there may be hundreds to decode."""
+    """Draws each object's mask, box and confidence. The RLEs are read only at the shown pixels, for speed."""
     numbers, boxes = np.zeros(image.shape[:2], np.uint8), np.zeros((len(sample.objects), 4))
     rows, columns = (
         ((np.arange(image.shape[axis]) + 0.5) * sample.size[axis] / image.shape[axis]).astype(int)

@@ -1,4 +1,4 @@
-"""The report of gwm segment."""
+"""Writes report.html for `gwm segment`, with example masks, failed inputs and links to overlay videos."""
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -42,7 +42,7 @@ class Section(Protocol):
         ...
 
     def rows_to_show(self, rows: Sequence[MaskRow], inputs: Inputs) -> Sequence[MaskRow]:
-        """Returns the mask rows that the report shows as samples. The section may replace some of `rows`."""
+        """Returns the mask rows that the report shows as example images. The section may replace some of `rows`."""
         ...
 
     def added_to(self, report: Report) -> Report:
@@ -146,7 +146,7 @@ def inputs_of(
 
 
 def _needed(sources: Iterable[Source], names: set[str]) -> Iterator[Source]:
-    """Yields the sources with these names, and the first source, which shows whether they come from list files."""
+    """Yields the inputs with these names, and the first input, which shows whether they come from list files."""
     return (source for number, source in enumerate(sources) if not number or source.name in names)
 
 

@@ -172,7 +172,7 @@ def render(report: Report, state: str = "") -> str:
 
 
 def _rank(sample: Sample) -> tuple[float, str, int]:
-    """Returns a sample's sort key: errors first, then by ascending score, and other unscored samples last."""
+    """Returns an example image's sort key: errors first, then by ascending score, and other unscored ones last."""
     score = (-1.0 if sample.note else 2.0) if sample.score is None else sample.score
     return score, sample.name, sample.frame_index or 0
 

@@ -1,4 +1,4 @@
-"""Chooses the sample masks and the failures that a dataset's report shows."""
+"""Chooses the example masks and the failed inputs that a dataset's report shows."""
 
 import json
 from collections.abc import Sequence
@@ -73,7 +73,7 @@ def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, s
 
 
 def _quality(row: MaskRow) -> float:
-    """Returns a row's sort key. Empty video frames come last, as do failed rows, which are listed elsewhere."""
+    """Returns a mask's confidence as a sort key; 1 for empty video frames and failed rows, so that they come last."""
     return (
         1.0
         if row.quality is None or (row.frame_index is not None and row.area_fraction == 0)
@@ -82,7 +82,7 @@ def _quality(row: MaskRow) -> float:
 
 
 def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
-    """Converts a mask row to a report sample that is ranked by its quality. Its image is looked up in `inputs`."""
+    """Converts a mask row to an example for the report, scored by mask confidence, with its image from `inputs`."""
     return Sample(
         name=row.source,
         frame_index=row.frame_index,
@@ -98,7 +98,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
 
 
 def quarantined_units(dataset: Dataset) -> list[Failure]:
-    """Returns the first MAX_LISTED quarantine records as failures for the report."""
+    """Returns the first MAX_LISTED failed units of work, each with its reason, for the report."""
     urls = islice(storage.list_files(storage.join(dataset.url, "quarantine")), MAX_LISTED)
     with ThreadPoolExecutor(READERS) as threads:
         return list(threads.map(_read_record, urls))

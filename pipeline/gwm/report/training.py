@@ -38,7 +38,7 @@ OBJECT_FIGURES = {
 
 
 def validation_measure(validation: Mapping[str, Any]) -> str:
-    """Returns the name of the score that a validation's `builtin` and `trained` are."""
+    """Returns the metric that compares the built-in and trained models: "AP50" for objects, else "J" (mask IoU)."""
     return "AP50" if "objects" in validation else "J"
 
 
@@ -176,7 +176,7 @@ def _frames_block(model: str, flow: FlowDataset, count: int) -> Block:
 
 
 def held_out_samples(model: str) -> list[Sample]:
-    """The held-out frames that a training has stored, each with its pseudo-label and both masks."""
+    """Returns a model's saved held-out frames, with pictures of the pseudo-label and the built-in and trained masks."""
     return [
         Sample(name=video, frame_index=index, pictures=dict(zip(MASKS, pictures, strict=True)))
         for video, index, pictures in read_held_out_frames(model)

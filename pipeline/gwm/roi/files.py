@@ -33,7 +33,7 @@ MOST_GREY = 0.2
 
 @contextmanager
 def errors_of(option: str, spec: str) -> Iterator[None]:
-    """Turns UnitErrors into GwmErrors that name the option."""
+    """Returns a context that turns a failure to read a region file into a GwmError that names the option."""
     try:
         yield
     except UnitError as error:
@@ -71,7 +71,7 @@ def stem_of(url: str) -> str:
 
 
 def keys_of(name: str) -> Iterator[str]:
-    """Yields the names that an input's region file may have: its path's tails, longest first, then its folders'."""
+    """Yields candidate names of an input's region file: tails of its path, longest first, then of its parent paths."""
     parts = name.split("/")
     for stop in range(len(parts), 0, -1):
         for path in ("/".join(parts[start:stop]) for start in range(stop)):
@@ -79,7 +79,7 @@ def keys_of(name: str) -> Iterator[str]:
 
 
 def key_for(name: str, keys: Container[str]) -> str:
-    """Returns the most specific region key that matches an input, or EVERY_INPUT if none does.
+    """Returns the most specific region file name in `keys` that matches an input's path, else EVERY_INPUT.
 
     Among numeric keys the outermost wins, since in CAMERA/YEAR/MONTH/DAY a day may have another camera's number.
     """

@@ -57,7 +57,7 @@ class RegionsOfInterest:
             raise GwmError(f"{url} is damaged: delete it, and rerun the command that made it.") from error
 
     def keep_in(self, output: Dataset) -> None:
-        """Saves the regions in an output. Raises GwmError if they changed for an input that it has, or may have."""
+        """Saves the regions as regions.json. Raises GwmError if they changed for an input that may already be done."""
         url = storage.join(output.url, FILE)
         if not output.record.has_roi or storage.create_bytes(url, json.dumps(self._by_option).encode()):
             return
@@ -85,7 +85,7 @@ class RegionsOfInterest:
         return _watched(json.dumps(regions), source_px, size_px or source_px) if any(regions) else None
 
     def check(self, inputs: Iterable[Source], decode: FrameSelection, output: str) -> None:
-        """Checks the regions against some inputs and warns of doubts. Raises GwmError if one clearly does not fit.
+        """Checks that the regions fit some inputs' frames and names; warns if unsure, raises GwmError if clearly not.
 
         An existing output is resumed instead, and `check_video` fails only the affected videos.
         """
@@ -103,7 +103,7 @@ class RegionsOfInterest:
             self.say_unused(names)
 
     def check_frames(self, inputs: Sequence[Source], limits: DecodeLimits, output: str) -> None:
-        """Checks the regions against the first frames of a sample of the inputs, as in `check`."""
+        """Checks that the regions fit a few inputs' first frames. A clear misfit in a new output raises GwmError."""
         alike = defaultdict[tuple[str, ...], list[Source]](list)
         for source in inputs:
             if source.kind != "archive" and any(self._of_input(source.name)):
@@ -145,7 +145,7 @@ class RegionsOfInterest:
                     say_once(f"gwm: decode.{option} has one file for {_some(namesakes)}, in several folders.")
 
     def _try_on(self, sources: Sequence[Source], limits: DecodeLimits, *, may_refuse: bool) -> None:
-        """Checks inputs that share their regions. Still images vary in shape, so the regions need fit only one."""
+        """Warns or raises if regions do not fit these inputs' frames. Of still images, only one needs to fit."""
         found, sizes = dict[str, Sequence[Misfit]](), set[Size]()
         for source in sources:
             try:

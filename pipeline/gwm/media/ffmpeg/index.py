@@ -139,7 +139,7 @@ class VideoIndex:
         )
 
     def selected(self, decode: FrameSelection) -> Numbers:
-        """The numbers of the frames that these options keep."""
+        """Returns the indices of the frames that the time range, `stride` and `fps` in `decode` select."""
         index = self.at_rate(decode.frame_rate)
         times_s, ticks_s = index.times_s, index.pts_s
         if index.selects_as_before and index.former_times_s is not None:
@@ -151,7 +151,7 @@ class VideoIndex:
         return np.asarray(first + kept_frames(ticks_s[first:stop], stride=decode.stride, fps=decode.fps))
 
     def clock(self, numbers: Sequence[int] | Numbers) -> Clock:
-        """Returns the `Clock` for masks of these frames. The last mask spans as many frames as the one before it."""
+        """Returns the timing (start, frame interval, end) for masks of these frames, to map them to player time."""
         times_s, kept, frame_s = self.times_s, np.asarray(numbers, np.intp), 1 / float(self.look.rate or FPS)
         steps_s = np.diff(times_s[kept])
         last_s = self.last_duration_s or min(np.diff(times_s[-3:]), default=frame_s)

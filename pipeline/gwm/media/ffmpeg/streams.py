@@ -258,7 +258,7 @@ def counted_frames(
     has_damaged_packets, packet_dts, dts, delay = False, array("q"), array("q"), 0
 
     def numbered() -> Iterator[Any]:
-        """The packets with their number as time stamp, which their frames then have too."""
+        """Yields the packets with their PTS replaced by their index, so that each decoded frame names its packet."""
         nonlocal has_damaged_packets
         for number, packet in enumerate(packets_of(container, stream)):
             has_damaged_packets |= packet.is_corrupt
