@@ -93,7 +93,7 @@ def _refuse_mistakes(command: str, config: Any) -> None:
 
 
 def _is_input(command: str, place: str) -> bool:
-    """Whether the command could read this path or URL as its input."""
+    """Whether this path or URL holds what the command reads: images or videos, or a suitable output of gwm."""
     kind = kind_of(place)
     if command not in MEDIA_COMMANDS:
         return kind == "flow" if command == "train" else kind is not None

@@ -152,7 +152,7 @@ def _evaluate(config: EvaluateConfig) -> dict[str, Any]:
 
 
 def _shards(output: str, sources: Iterable[Source], chunk_images: int = 1) -> dict[str, Any]:
-    """Counts the sources by kind, their bytes and the finished units; estimates what remains from an earlier run."""
+    """Counts input files by kind, their bytes and finished shards; estimates the work left from an earlier run."""
     kinds: Counter[str] = Counter()
     num_bytes = 0
     for source in sources:

@@ -128,7 +128,7 @@ def _object_figures(scores: Summary) -> str:
 
 
 def _things(num_rows: int, num_photographs: int, num_videos: int, without: int = 0, **_: int) -> str:
-    """Formats counts as `1,000 images and 2 videos (90 frames)`. Rows `without` a mask come off the images first."""
+    """Formats counts as `1,000 images and 2 videos (90 frames)`, leaving out the number `without` a mask."""
     num_rows -= without
     num_photographs -= min(without, num_photographs)
     found = [counted(num_photographs, "image")] if num_photographs else []
@@ -138,7 +138,7 @@ def _things(num_rows: int, num_photographs: int, num_videos: int, without: int =
 
 
 def _problems(summary: Summary, output: str) -> list[str]:
-    """Returns a message for each thing that went wrong."""
+    """Returns the messages on what went wrong in a command: failed inputs, untrustworthy videos and any warning."""
     sentences = _failed(summary, output)
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
         sentences.append(f"{counted(untrusted, 'video')} cannot be trusted: export videos.csv to see why.")

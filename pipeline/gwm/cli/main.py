@@ -229,7 +229,7 @@ def verify(
     ] = False,
     debug: Debug = False,
 ) -> int:
-    """Checks every shard against the manifest; if all is well, or with --repair, rebuilds it with unlisted shards."""
+    """Checks an output's Parquet shards against its index; if all is well, or with --repair, rebuilds the index."""
 
     def run() -> int:
         from gwm.resume.verify import verify as check

@@ -40,7 +40,7 @@ def input_of(command: str, config: Any) -> str:
 
 
 def with_keys(command: str, words: Sequence[str]) -> list[str]:
-    """Returns all arguments as `key=value`. Positional arguments fill, in order, the keys of PLACES not yet given."""
+    """Returns all arguments as `key=value`. Positional ones get, in order, the command's input and output keys left."""
     words = _with_whole_lists(words)
     named = [word for word in words if KEY.match(word)]
     keys = {word.partition("=")[0] for word in named}

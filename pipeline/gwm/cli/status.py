@@ -1,4 +1,4 @@
-"""gwm status: the progress of commands into their outputs, and the jobs of a cluster."""
+"""`gwm status`: shows how far the jobs that write to given output folders are, or lists a Ray cluster's jobs."""
 
 import json
 import sys
@@ -48,7 +48,7 @@ def show_jobs(address: str | None) -> None:
 
 
 def show_outputs(urls: Sequence[str]) -> None:
-    """Shows the progress of each output: units by outcome, the rate, and the remaining time."""
+    """Prints each output folder's progress: counts of work by status, the rate, and the remaining time."""
     _show("outputs", [job_status(url, name) for url in urls for name in _progress_files(url)])
 
 

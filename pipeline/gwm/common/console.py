@@ -53,13 +53,13 @@ _MARKED = re.compile(rf"(?:{REFUSED})*((?i:https?)://)?(?(1)({PUBLIC_ONLY}|{ANYW
 
 
 def split_mark(url: str) -> tuple[str, str]:
-    """Returns a URL's access mark (PUBLIC_ONLY, ANYWHERE, REFUSED or empty), and the URL without it."""
+    """Splits a URL into gwm's tag for which hosts it may reach (such as PUBLIC_ONLY, or empty) and the plain URL."""
     scheme, mark, rest = cast("re.Match[str]", _MARKED.fullmatch(url)).groups("")
     return REFUSED if url.startswith(REFUSED) else mark, scheme + rest
 
 
 def with_mark(mark: str, url: str) -> str:
-    """Returns the URL with `mark` as its only access mark (PUBLIC_ONLY, ANYWHERE or REFUSED)."""
+    """Returns the URL tagged with which hosts it may reach (PUBLIC_ONLY, ANYWHERE or REFUSED), without other tags."""
     url = split_mark(url)[1]
     return mark + url if mark == REFUSED else url.replace("://", f"://{mark}", 1)
 
@@ -173,7 +173,7 @@ class Progress:
     """In a worker, the callback that forwards `within_unit` reports to the driver."""
 
     def __init__(self, stage: str, *, unit: str, total: int | None = None, per_unit: int = 1) -> None:
-        """`per_unit` is how much a unit of work that reports through `within_unit` adds to the count when it ends."""
+        """Sets up a counter of `unit`, such as frames, up to `total`. Each call of `ended` adds `per_unit` to it."""
         self._per_unit = per_unit
         self._stage = stage
         self._total = total
@@ -221,11 +221,11 @@ class Progress:
             self._print_line()
 
     def advance(self, count: int = 1, **fields: Field) -> None:
-        """Counts units as done. `fields` are added to the JSON progress lines."""
+        """Adds to the count of finished items. `fields` are added to the JSON progress lines."""
         self.reach(self._done + count, **fields)
 
     def reach(self, done: int, **fields: Field) -> None:
-        """Sets the number of units done, as a resumed training does."""
+        """Sets the count of finished items to an absolute value, as a resumed training does."""
         self.forget("")
         self._done, self._begun = done, max(0.0, self._begun - abs(done - self._done))
         self._fields |= fields
@@ -233,7 +233,7 @@ class Progress:
 
     @classmethod
     def within_unit(cls, fraction: float, name: str = "") -> None:
-        """Reports a long unit's completed fraction to the innermost instance. A named unit counts until `ended`."""
+        """Shows a long task's completed fraction in the innermost progress bar. A named task counts until `ended`."""
         if Progress.relay is not None:
             Progress.relay(fraction, name)
             return
@@ -242,12 +242,12 @@ class Progress:
             progress._show()
 
     def ended(self, name: str) -> None:
-        """Counts the unit with this name as done."""
+        """Counts the named task as done, in place of the fraction that it has reported."""
         self.forget(name)
         self.advance(self._per_unit)
 
     def forget(self, name: str) -> None:
-        """Discards the fraction that a unit has reported, before the unit is counted in another way."""
+        """Removes the fraction that the named task has reported from the progress count."""
         self._fractions.pop(name, None)
 
     def _show(self) -> None:
@@ -278,7 +278,7 @@ class Progress:
         }
 
     def _counted_as(self) -> tuple[float, str] | None:
-        """Returns how many displayed items (such as frames) a unit has, and their name; None if not yet known."""
+        """Returns how many displayed items (such as frames) one counted step stands for, and their noun, or None."""
         return 1.0, self._unit
 
     def _words(self) -> str:

@@ -25,7 +25,7 @@ class ProxyError(GwmError):
 
 
 class UnitError(Exception):
-    """A unit cannot be processed (a broken video, an unreadable image). It is quarantined, and the job continues."""
+    """A unit of work cannot be processed (a broken video or image). The failure is recorded, and the job continues."""
 
     attempts: int = 1
     """How often the unit was tried."""
@@ -34,7 +34,7 @@ class UnitError(Exception):
 
 
 class NothingToDoError(UnitError):
-    """A unit is valid but has nothing to compute: a clip without motion, or an archive without images."""
+    """A unit of work is valid but has nothing to compute: a clip without motion, or an archive without images."""
 
 
 @contextmanager

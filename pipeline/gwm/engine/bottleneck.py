@@ -35,7 +35,7 @@ class Clocks:
 
 
 def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_gpu: bool) -> dict[str, Any]:
-    """Returns the summary's `busy_workers`, `network_busy`, `bottleneck` and `advice`, from each stage's seconds.
+    """Returns which pipeline stage limited a job's speed, and how busy the workers were, from each stage's seconds.
 
     `busy_workers` is the mean number of busy workers in each stage. `network_busy` is the fraction of their time in
     which the workers of the `network` stage did not wait for other stages.
@@ -58,7 +58,7 @@ def of_stages(seconds: Mapping[str, float], network: str, clocks: Clocks, *, on_
 
 
 def of_training(history: Sequence[Mapping[str, float]], *, on_gpu: bool) -> dict[str, Any]:
-    """Returns the summary's bottleneck fields for a training, whose workers compute a step or wait for a batch."""
+    """Returns whether a training was limited by computing steps or by loading data, and the share of time of each."""
     if not (logged := [each for each in history if "data_wait_s" in each]):
         return {}
     step_s, wait_s = (mean(each[name] for each in logged) for name in ("step_s", "data_wait_s"))

@@ -1,4 +1,4 @@
-"""Recognises device errors, such as a failed GPU or a lack of memory, and postpones or quarantines the unit."""
+"""Recognises GPU failures and lack of memory, and decides whether the affected unit of work is retried or given up."""
 
 import re
 from typing import Any
@@ -39,7 +39,7 @@ def is_too_large(error: Exception) -> bool:
 def after_device_fault(
     error: Exception, unit: object, stage: Stage[Any, Any], *, on_gpu: bool, device: str
 ) -> Failure | Postponed:
-    """Postpones a unit whose device failed, or quarantines it if it is too large for any such GPU."""
+    """Marks a unit of work whose GPU failed for a later retry, or as failed if it is too large for any such GPU."""
     work = unit_of(unit)
     if work is not None and on_gpu and is_too_large(error):
         reason = f"it needs more memory than {device} has: {first_line(error)}"

@@ -37,7 +37,7 @@ FAILURES_OF_A_FAULTY_DEVICE = 3
 
 
 class DeviceError(GwmError):
-    """The remaining units failed on every device, also when they were retried."""
+    """Raised when the remaining units of work failed on every GPU or CPU worker, also when they were retried."""
 
     def __init__(self, last: Postponed) -> None:
         super().__init__(
@@ -49,7 +49,7 @@ class DeviceError(GwmError):
 
 @dataclass(frozen=True, slots=True)
 class Executor:
-    """Runs stages on a Ray that is already started, or in this process."""
+    """Passes units of work through a pipeline's stages, on a Ray that is already started or in this process."""
 
     placement: object = None
     """The `placement` section of a config: each stage's resources under its name, and the limits of failures."""
@@ -60,7 +60,7 @@ class Executor:
         return replace(self, on_ray=False) if is_little_work else self
 
     def run(self, stages: Stages, pending: Pending) -> Iterator[Any]:
-        """Yields the results of the last stage. Unless the units are a list, they are enumerated as the stages run.
+        """Passes units of work, a list or listed lazily, through the stages; yields the last stage's results.
 
         Raises DeviceError if retries left units undone, and GwmError if most of the last `watched_units` units failed.
         """
@@ -77,7 +77,7 @@ class Executor:
     def run_once(
         self, stages: Stages, units: Iterable[Any], faulty_devices: Mapping[str, int]
     ) -> Iterator[Any]:
-        """Runs the stages once, without retries. Yields results, and `Postponed` for units whose device failed."""
+        """Runs the stages once, without retries. Yields results, and `Postponed` for work whose device failed."""
         if isinstance(units, Sequence) and not units:
             return
         if not (self.on_ray and isinstance(units, Sequence)):
@@ -121,7 +121,7 @@ class _LocalWorker:
         self._device = torch_device(resources) if isinstance(resources, StagePlacement) else "cpu"
 
     def run(self, units: Iterable[Any]) -> Iterator[Any]:
-        """Yields the stage's results for units, and for lists of consecutive units."""
+        """Runs the stage on each unit of work, given singly or in lists of consecutive ones; yields the results."""
         if self._stage.is_shared and self._device == "cpu":
             from gwm_model.cores import chained_on_all_cores  # torch takes seconds to import
 
@@ -176,7 +176,7 @@ def with_retries(
     *,
     may_retry: bool = True,
 ) -> Iterator[Any]:
-    """Repeats a round until no unit is postponed, and yields all other results.
+    """Calls `run_round` until no unit of work is left over from a device failure, and yields all other results.
 
     `faulty_devices` counts the rounds in which each device failed: in the next round its workers start last.
     Raises DeviceError if a retry completes nothing although every worker had its chance.
@@ -203,7 +203,7 @@ def with_retries(
 
 @dataclass(slots=True)
 class _Round:
-    """Tracks the successes and device failures in one pass over the pending units."""
+    """Counts the successes and the device failures in one pass over the pending units of work."""
 
     has_progress: bool = False
     postponed: Postponed | None = None
@@ -228,19 +228,19 @@ class _Round:
         self.devices.add(unit.device_id)
 
     def has_tried_all(self) -> bool:
-        """Whether every worker has failed since the last completed unit, and had its GPU to itself."""
+        """Whether every worker has failed since the last unit of work was completed, and had its GPU to itself."""
         last = self.postponed
         return last is not None and not last.shares_gpu and len(self.in_a_row) >= last.num_workers
 
     def is_hopeless(self, timeout_s: float) -> bool:
-        """Whether all workers fail. Workers that have yet to start are waited for until the timeout."""
+        """Whether to abandon this pass: every worker has failed repeatedly, or failures have outlasted the timeout."""
         num_failing = sum(failures >= FAILURES_OF_A_FAULTY_DEVICE for failures in self.in_a_row.values())
         is_late = 0 < timeout_s < time.monotonic() - self.failing_since_s
         return is_late or (self.postponed is not None and num_failing >= self.postponed.num_workers)
 
 
 def _with_failure_limit(results: Iterator[Any], watched_units: int) -> Iterator[Any]:
-    """Passes results on, and raises GwmError once most of the last units failed: their inputs are not the cause."""
+    """Passes results on, and raises GwmError once most of the last `watched_units` units of work have failed."""
     failures = deque[bool](maxlen=watched_units)
     for result in results:
         yield result

@@ -46,7 +46,7 @@ SECONDS_BETWEEN_COUNTS = 5.0
 
 
 class Feed:
-    """Serves one round's units as Ray datasets. A row has a page of pickled `units`, and the `position` after it."""
+    """Streams units of work into Ray datasets. A row has a pickled batch of `units`, and the `position` after it."""
 
     def __init__(self, folder: Path) -> None:
         self._pages, self._limit_file = folder / "units", folder / "limit"
@@ -60,7 +60,7 @@ class Feed:
     @staticmethod
     @contextmanager
     def of(units: Iterable[Any]) -> Iterator["Feed"]:
-        """Yields a feed, while a background thread lists the units into it."""
+        """Yields a `Feed`, while a background thread writes the units of work to its temporary file."""
         with TemporaryDirectory(prefix="gwm-") as folder:
             feed = Feed(Path(folder))
             writer = Thread(target=feed.write_pages, args=[units], name="gwm-inputs", daemon=True)
@@ -75,12 +75,12 @@ class Feed:
                 feed.stop()
 
     def stop(self) -> None:
-        """Ends the listing."""
+        """Tells the background thread to stop listing units of work."""
         self._is_over.set()
         self._has_result.set()
 
     def datasets(self) -> Iterator[ray.data.Dataset]:
-        """Yields each dataset when the one before it has ended."""
+        """Yields the Ray datasets into which the stream of work is split, each when the one before it has ended."""
         start = 0, 0
         while True:
             self._reached, self._ends_at = start[0], self._num_results + RESULTS_OF_A_DATASET
@@ -94,7 +94,7 @@ class Feed:
             start = self._starts[following]
 
     def note_result(self, position: int) -> None:
-        """Records a result of the page that ends at `position`, and raises the limit to admit more inputs."""
+        """Notes that a result came back for the batch that ends at `position`, and lets Ray read more inputs."""
         self._has_result.set()
         self._num_results += 1
         if self._num_results == self._ends_at:
@@ -119,7 +119,7 @@ class Feed:
         temporary.replace(self._limit_file)
 
     def write_pages(self, units: Iterable[Any]) -> None:
-        """Writes pages of 1, 1, 2, 4, ... units. A page ends early at PAGE_BYTES of video, or after PAGE_S.
+        """Writes units of work to a file in pages (batches) of 1, 1, 2, 4, ..., cut at PAGE_BYTES or PAGE_S.
 
         The last entry is None, or the exception that ended the listing. A long listing pauses until the first result,
         or it would slow down the start of the workers.
@@ -166,7 +166,7 @@ def _video_bytes(unit: object) -> int:
 
 
 class _Pages(Datasource):
-    """A Ray datasource with one read task, which emits the pages of a file while the driver still writes it."""
+    """A Ray datasource with one read task, which emits batches of work from a file that is still being written."""
 
     def __init__(self, file: Path, limit_file: Path, start: tuple[int, int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -189,7 +189,7 @@ class _Pages(Datasource):
 
 
 def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iterator[Block]:
-    """Yields the pages from a file offset on, each once the limit exceeds the input `position` at which it begins."""
+    """Yields batches of work from a file, each once the number in the limit file exceeds its input `position`."""
     with file.open("rb") as pages:
         pages.seek(offset)
         while True:
@@ -209,7 +209,7 @@ def read_pages(file: Path, limit_file: Path, position: int, offset: int) -> Iter
 
 
 def _is_let_in(position: int, limit_file: Path) -> bool:
-    """Waits until the limit admits the page at `position`. Returns False if the page belongs to the next dataset."""
+    """Waits until the batch at input `position` may be read. Returns False if it belongs to the next Ray dataset."""
     while True:
         limit, is_last = map(int, limit_file.read_text().split())
         if position < limit or is_last:

@@ -26,7 +26,7 @@ OUTPUTS: Mapping[str, tuple[Kind, int]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job(Generic[C]):
-    """A job's resolved config, with its output, its model and the values that determine its result."""
+    """One resumable computation (flow, training or masks): its config, output folder, model and deciding options."""
 
     command: str
     config: C
@@ -38,7 +38,7 @@ class Job(Generic[C]):
     """The segmenter that `config` names, opened."""
 
     def begin(self, root: str = "", kept_types: Sequence[tuple[str, str]] = ()) -> "Job[C]":
-        """Returns the job with its output created, or checked for the same values. Arguments go to `Dataset.open`."""
+        """Creates the output folder, or checks that an existing one was made with the same options; returns the job."""
         kind, version = OUTPUTS[self.command]
         output = Dataset.open(
             self.output.url,
@@ -54,14 +54,14 @@ class Job(Generic[C]):
         return replace(self, output=output)
 
     def check_output(self, root: str = "", unknown: Collection[str] = ()) -> None:
-        """Raises the GwmError that `begin` would, but writes nothing. The values named in `unknown` may differ."""
+        """Raises GwmError if the output is not writable or was made with other options, apart from `unknown` ones."""
         kind, version = OUTPUTS[self.command]
         check_writable(url := self.output.url)
         if begun := read_record(url):
             begun.check_same(parse_record(encode_record(kind, self.values, version, root)), url, unknown)
 
     def without(self, key: str) -> "Job[C]":
-        """Returns the job without one of its `values`, so that a rerun may change that option."""
+        """Returns a copy of the job in which option `key` is not recorded, so that a rerun may change it."""
         return replace(self, values={name: value for name, value in self.values.items() if name != key})
 
     @property
@@ -71,10 +71,10 @@ class Job(Generic[C]):
 
     @property
     def fingerprint(self) -> str:
-        """A hash of the job's `values`, which is equal for runs that compute the same result."""
+        """A hash of the options that determine the job's result, equal for runs that compute the same result."""
         return digest(self.values)
 
     @property
     def unit_fingerprint(self) -> str:
-        """A hash of the job's `values` without paths. It goes into unit names, so that a name identifies a result."""
+        """A hash of the options that determine the result, except paths. It goes into the names of output shards."""
         return digest({name: value for name, value in self.values.items() if name not in {*PLACES, "direct"}})

@@ -1,4 +1,4 @@
-"""Runs the units of one job, records them in the manifest, and writes the job's summary."""
+"""Runs one job's units of work, lists the finished ones in the output's manifest, and writes summary.json."""
 
 import math
 import time
@@ -48,12 +48,12 @@ class JobRun:
     """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
 
     def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
-        """Runs the stages on the remaining inputs, and yields each outcome after adding it to manifest and totals."""
+        """Processes the unfinished inputs; yields each unit of work's outcome, after adding it to the manifest."""
         config: PrepareConfig | SegmentConfig = self.job.config
         ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
         def pending() -> Iterable[Any]:
-            """Lists the inputs that are missing now. What has failed in this run is not tried again."""
+            """Lists the inputs that the output still lacks. What has failed in this run is not tried again."""
             ledger.write()
             retry, self.has_planned = config.retry_quarantined and not self.has_planned, True
             known = inputs.take_up(self.job.output, retry=retry)
@@ -102,7 +102,7 @@ class JobRun:
             self.logger.log_metrics(self.totals.metrics(), step=self.totals.units.total())
 
     def sum_up(self) -> dict[str, Any]:
-        """Returns the summary's fields on the output, which include the shards of this run and of all others."""
+        """Returns, for summary.json, the `bytes` written, counts of omitted inputs, and totals over all shards."""
         self.entries = entries = self.job.output.table()
         if self.is_main:
             self.logger.log_dataset(self.job.output.url, entries, context="output")
@@ -111,7 +111,7 @@ class JobRun:
         return {"bytes": self.totals.num_bytes, **counts, "dataset": asdict(sums_of(entries))}
 
     def write_summary(self, counts: Mapping[str, int] | None = None, **values: Any) -> dict[str, Any]:
-        """Writes and returns summary.json: units by outcome, total and per-stage seconds, and the given values."""
+        """Writes and returns summary.json: counts of done, skipped and failed work, timings, and the given values."""
         seconds = {**self.totals.seconds, "total": time.monotonic() - self.began}
         seconds.pop(WAITING, None)
         network, place = network_stage(self.job.config)

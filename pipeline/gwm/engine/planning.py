@@ -36,7 +36,7 @@ STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
 def index_as_begun(
     source: Source, decode: FrameSelection, output: Dataset, units: Callable[[VideoIndex], Iterable[str]]
 ) -> VideoIndex:
-    """Returns a video's index at its true frame rate.
+    """Returns a video's frame index (its frames' timestamps) at its true frame rate.
 
     If an earlier version of gwm has already processed some of its `units`, the index keeps that version's frames.
     """
@@ -49,12 +49,12 @@ def index_as_begun(
 
 
 def revision(index: VideoIndex) -> tuple[str, ...]:
-    """Returns the tags added to a video's unit names where earlier versions used those names for other frames."""
+    """Returns tags for a video's shard names, which tell them from those that older gwm versions gave other frames."""
     return ("as shown",) * index.is_revised + ("retimed",) * index.is_retimed
 
 
 def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> int:
-    """Removes the units in which an earlier version numbered frames differently; returns how many there were."""
+    """Deletes a video's results in which an older gwm numbered frames differently; returns the number of work units."""
     if not video.is_unchecked:
         return 0
     is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
@@ -75,7 +75,7 @@ def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> 
 
 
 def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:
-    """Returns a failure of the unit `end` if the video is truncated or has undecodable frames, or else no failure."""
+    """Returns a list with one `Failure` if the video is truncated or has undecodable frames, else an empty list."""
     listed, readable, lost = index.declared_frames, len(index.pts), index.num_undecodable
     losses = [f"is cut off: it lists {listed} frames and only {readable} can be read"] * (listed > readable)
     if lost > 0:
@@ -108,7 +108,7 @@ def opened(
     keep_columns: Sequence[str] = (),
     frames: bool | None = False,
 ) -> tuple[Contents, list[Plan[Any]]]:
-    """Returns an archive's contents, and a plan in which the unit `whole` fails if the archive cannot be fully read."""
+    """Lists an archive's members in a sandbox. Returns them, and a failure to report if it cannot be fully read."""
     contents, failures = Contents([], "", 1), []
     try:
         slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
@@ -130,13 +130,13 @@ def opened(
 
 
 def frames_as_begun(begun: Sequence[ShardEntry], frames: bool | None) -> bool | None:
-    """Whether an archive's numbered images are videos: as in its existing shards, or without any, as `frames` says."""
+    """Whether to read an archive's numbered images as video frames: as earlier runs did, or else as `frames` says."""
     done = [entry for entry in begun if entry.num_rows]
     return any(entry.source.endswith(FRAMES_SUFFIX) for entry in done) if done else frames
 
 
 def attempted(stage: str, video: Unit, plan: Callable[[], Plan[U]]) -> Plan[U]:
-    """Returns `plan()`, or if that raises UnitError, a plan in which the unit `video` has failed."""
+    """Calls `plan()`, which splits a video into units of work; on UnitError, returns no units and one failure."""
     try:
         return plan()
     except UnitError as error:
@@ -152,7 +152,7 @@ def in_runs(
     *,
     is_ordered: bool = False,
 ) -> Iterator[UnitGroup[U]]:
-    """Yields a video's or archive's remaining units in groups for one worker, then failures and `settled` counts.
+    """Yields a video's or archive's unfinished units of work in per-worker groups, then failures and skip counts.
 
     At most `max_units` are taken, spread evenly. With `is_ordered`, the first ones of each plan are taken instead, and
     decoded one by one. The first unit or count also counts the input, `whole`, for progress.
@@ -204,7 +204,7 @@ def spread(items: Sequence[T]) -> list[T]:
 
 
 def _runs(units: list[Any], keyframes: Numbers | None) -> Iterator[list[Any]]:
-    """Groups units for the workers that decode them. With `keyframes`, they are clips or chunks of one video."""
+    """Groups units of work so that one worker decodes each group; a video's `keyframes` decide where groups end."""
     if keyframes is None:
         yield from [units] if units else []
         return
@@ -221,7 +221,7 @@ def _runs(units: list[Any], keyframes: Numbers | None) -> Iterator[list[Any]]:
 
 
 def _counts(source: str, settled: Sequence[tuple[Status, int]]) -> Iterator[Outcome]:
-    """Yields one outcome for each status, which counts the units that have it."""
+    """Counts the units of work that earlier runs finished or gave up on, and yields one `Outcome` for each status."""
     for status in STATUSES:
         if errors := [num_errors for other, num_errors in settled if other == status]:
             yield Outcome(status=status, source=source, num_units=len(errors), num_errors=sum(errors))

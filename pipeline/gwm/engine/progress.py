@@ -54,7 +54,7 @@ def _rates(values: Mapping[str, Any], seconds: float) -> dict[str, float]:
 
 @dataclass(slots=True)
 class UnitTotals:
-    """Counts of units by status, rows and bytes written, and seconds by stage (summed over workers)."""
+    """A job's running totals: units of work by status, rows and bytes written, and worker seconds by stage."""
 
     units: Counter[str] = field(default_factory=Counter)
     """The number of units by status: done, skipped and quarantined."""
@@ -75,7 +75,7 @@ class UnitTotals:
     """The number of images in this run that were skipped because their servers opt out (`decode.skip_noai`)."""
 
     def add(self, outcome: Outcome) -> None:
-        """Adds a unit's outcome to the totals."""
+        """Adds the counts, rows, bytes and seconds of some processed or skipped work to the totals."""
         self.units[outcome.status] += outcome.num_units
         self.num_inputs += outcome.num_inputs
         self.input_units += outcome.input_units
@@ -89,7 +89,7 @@ class UnitTotals:
             self.num_bytes += outcome.entry.num_bytes
 
     def plan_anew(self) -> None:
-        """Resets the planning counts before a retry, in which this run's completed units will reappear as skipped."""
+        """Resets the input and skip counts before a retry lists the inputs again, so no work is counted twice."""
         done = self.units["done"]
         self.units = Counter({"done": done, "skipped": -done} if done else {})
         self.num_inputs = self.input_units = self.num_errors = self.num_gone = 0
@@ -101,7 +101,7 @@ class UnitTotals:
         return {"rows": float(self.num_rows), "bytes": float(self.num_bytes)} | errors | units
 
     def progress(self) -> dict[str, int]:
-        """Returns the counts for progress.json: units by outcome, and the inputs planned so far with their units."""
+        """Returns the counts for progress.json: units of work by status, and the inputs split into units so far."""
         units = {status: max(0, self.units[status]) for status in ("done", "skipped", "quarantined")}
         counts = {f"units_{status}": number for status, number in units.items()}
         return counts | {"inputs": self.num_inputs, "input_units": self.input_units}
@@ -187,7 +187,7 @@ State = Literal["running", "finished"]
 
 
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:
-    """Estimates the total number of units, from the mean number of units of the inputs planned so far."""
+    """Estimates a job's total number of units of work, from the mean number per input among the inputs seen so far."""
     return round(input_units * inputs_in_all / max(1, num_inputs))
 
 
@@ -238,7 +238,7 @@ class JobProgress(Progress):
         self._write("finished")
 
     def reach(self, done: int, **fields: Field) -> None:
-        """Sets the number of units done, and updates the estimated total, Ray's metrics and the progress file."""
+        """Sets how many units of work are done, and updates the estimated total, Ray's metrics and progress.json."""
         if self._totals is not None and self._num_inputs is not None:
             self._total = max(
                 done, units_in_all(self._totals.input_units, self._totals.num_inputs, self._num_inputs)
@@ -280,7 +280,7 @@ class JobProgress(Progress):
                 )
 
     def _counted_as(self) -> tuple[float, str] | None:
-        """Returns the images in a unit, or else the mean number of frames in the finished units, with their name."""
+        """Returns the mean number of images or frames per unit of work, and their noun for display; None if unknown."""
         if self._totals is None:
             return super()._counted_as()
         if self._photographs_each:

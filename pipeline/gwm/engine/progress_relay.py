@@ -1,4 +1,4 @@
-"""Relays `Progress.within_unit` from Ray's workers to the driver through the `SharedState` actor, at best effort."""
+"""Relays the progress of unfinished units of work from Ray's workers to the driver through an actor, at best effort."""
 
 import math
 import time
@@ -25,14 +25,14 @@ _sent_s = -math.inf
 
 @dataclass(frozen=True, slots=True)
 class ProgressRelay:
-    """Relays one round's progress to the driver, which otherwise sees only finished units. Workers get a copy."""
+    """Carries the completed fraction of each running unit of work from Ray's workers to the driver's progress bar."""
 
     name: str = field(default_factory=lambda: uuid4().hex)
     began_s: float = field(default_factory=time.time)
 
     @contextmanager
     def sending(self) -> Iterator[Callable[[], bool]]:
-        """Sends a worker's reports while it processes a unit. Yields a function that tells whether any was sent.
+        """Forwards a worker's progress to the driver within this context. Yields a test of whether any was sent.
 
         A unit without a name is reported under the worker's ID, until it ends.
         """
@@ -60,17 +60,17 @@ class ProgressRelay:
                 put(0.0, "")
 
     def announce_worker(self) -> None:
-        """Records that Ray has started this worker, which runs a network."""
+        """Tells the driver, through a shared actor, that Ray has started this worker, which runs a neural network."""
         with suppress(Exception):
             shared_state().add_worker.remote(self.name)
 
     def has_worker(self) -> bool:
-        """Whether any worker with a network has announced its start."""
+        """Whether any Ray worker that runs a neural network has reported that it has started."""
         return bool(ray.get(shared_state().has_worker.remote(self.name), timeout=TIMEOUT_S))
 
     @contextmanager
     def receiving(self) -> Iterator[Callable[[], None]]:
-        """Polls for reports on the driver. Yields a function to call before counting a result, to drain its reports."""
+        """Polls the workers' progress reports on the driver. Yields a function that fetches pending ones at once."""
         is_over, lock, state = Event(), Lock(), shared_state()
 
         def receive() -> None:

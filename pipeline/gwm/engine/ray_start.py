@@ -131,7 +131,7 @@ def _join(cluster: str) -> None:
 
 
 def _spin_waits() -> dict[str, str]:
-    """Returns the workers' OpenMP wait variables: this process's, or a short spin; none if the Ray job sets them."""
+    """Returns the environment variables that limit OpenMP's busy-waiting in workers; none if the Ray job sets them."""
     names = ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")
     if any(f'"{name}"' in os.environ.get(JOB_VARIABLE, "") for name in names):
         return {}

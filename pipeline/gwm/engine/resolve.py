@@ -87,7 +87,7 @@ def check_job_precision(job: Job[Any]) -> None:
 
 
 def for_workers(job: Job[Inference]) -> Job[Inference]:
-    """Returns the job for workers: on a cluster, it names the driver's shared copy of weights that the model lacks."""
+    """Returns the job as sent to workers: on a cluster, it points to a shared copy of weights the model lacks."""
     if is_one_machine(job.config.placement) or (job.model is not None and not job.model.needs_anchors):
         return job
     return replace(

@@ -40,7 +40,7 @@ CPUS_OF_A_WORKER = 2
 
 
 def with_devices(config: Config) -> Config:
-    """Returns the config with the CPUs and GPUs of the network's workers filled in, where `placement` names none.
+    """Returns the config with CPUs and GPUs chosen for the neural network's workers, unless the user set them.
 
     On a cluster that has no suitable machine yet, it waits for the first one. Raises GwmError if this machine is the
     only one, and can never hold the workers.
@@ -108,7 +108,7 @@ def flow_network(on_gpu: bool) -> "RaftName":
 
 
 def network_stage(config: Any) -> tuple[str, WorkerPlacement]:
-    """The name and the placement of a command's stage with a network."""
+    """Returns the name of the stage that runs a command's neural network, and the CPUs and GPUs of its workers."""
     stages = {field.name: getattr(config.placement, field.name) for field in fields(config.placement)}
     return next((name, place) for name, place in stages.items() if isinstance(place, WorkerPlacement))
 
@@ -204,7 +204,7 @@ def _refuse_too_many(num_workers: int, place: WorkerPlacement, machines: Machine
 
 
 def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]]:
-    """Returns the stages with their placements reduced to what this machine can run at once, if gwm started Ray."""
+    """Returns the stages with their worker counts and resources cut to fit this machine, if gwm started Ray."""
     if not local_ray.is_own:
         return stages
     (machine,), fitted = machines_at(ClusterPlacement()), [place for _, place in stages]

@@ -42,7 +42,7 @@ def uses_ray(workload: Workload, cluster: ClusterPlacement) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SharedOptions:
-    """The options that hold for every job of a command, as the user gave them."""
+    """The user's options that hold for every job of a command: device, decoding, cluster resources and MLflow."""
 
     device: Device
     decode: FrameSelection
@@ -54,7 +54,7 @@ class SharedOptions:
 
     @staticmethod
     def of(config: Config, learning: Job[AdaptConfig] | None = None) -> "SharedOptions":
-        """Returns a config's shared options. `decode` comes from the `learning` job, if any, with its value range."""
+        """Extracts the options that all jobs share. `decode` comes from `learning`, the training job, if given."""
         decode = learning.config.decode if learning else getattr(config, "decode", DecodeLimits())
         return SharedOptions(
             device=config.device,
@@ -66,7 +66,7 @@ class SharedOptions:
         )
 
     def applied_to(self, config: Config) -> Config:
-        """Returns the config of one of the command's jobs, with each of the shared options that it has overridden."""
+        """Returns one job's config, with its device, decoding, resources and tracking set to these shared options."""
         stage, workers = network_stage(config)
         if isinstance(workers, StagePlacement):
             workers = self.workers
@@ -91,7 +91,7 @@ def _overridden(section: Any, by: Any) -> Any:
 
 
 class Run:
-    """A running command. `job` makes its output, and `workload` is that job's; other jobs may run before it."""
+    """A running command, with the Ray connection and the MLflow run that its jobs share. `job` is the main one."""
 
     def __init__(self, job: Job[Any], options: SharedOptions, workload: Workload) -> None:
         self.job, self.options, self._workload = job, options, workload

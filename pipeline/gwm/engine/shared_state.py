@@ -9,7 +9,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
 class SharedState:
-    """The state that a job's workers share with each other and with the driver."""
+    """A Ray actor that holds which workers have started, their progress, and how often each was restarted."""
 
     def __init__(self) -> None:
         self._fractions = defaultdict[str, dict[str, float]](dict)
@@ -17,19 +17,19 @@ class SharedState:
         self._with_workers = set[str]()
 
     def add_worker(self, relay: str) -> None:
-        """Notes that a pass through the stages has a worker with a network."""
+        """Notes that a worker that runs a neural network has started in the pipeline pass named `relay`."""
         self._with_workers.add(relay)
 
     def has_worker(self, relay: str) -> bool:
-        """Whether the pass through the stages with this relay name has a worker with a network."""
+        """Whether a worker that runs a neural network has started in the pipeline pass named `relay`."""
         return relay in self._with_workers
 
     def report(self, relay: str, unit: str, fraction: float) -> None:
-        """Stores the completed fraction of a unit."""
+        """Stores the completed fraction of a unit of work, until the driver fetches it."""
         self._fractions[relay][unit] = fraction
 
     def take_reports(self, relay: str) -> dict[str, float]:
-        """Returns and forgets the latest fraction of each unit."""
+        """Returns and forgets the latest completed fraction of each unit of work."""
         return self._fractions.pop(relay, {})
 
     def count_restart(self, actor_id: str) -> int:

@@ -35,18 +35,18 @@ class Stage(Generic[In, Out]):
 
     @classmethod
     def name(cls) -> str:
-        """Returns the stage's name in placements, summaries and quarantine records: `decode_clip` for DecodeClip."""
+        """Returns the class name in snake case, as configs and reports show it: `decode_clip` for DecodeClip."""
         return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", cls.__name__).lower()
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the stage's model, if it has one. The executor calls this in every worker, before its first unit."""
 
     def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
-        """Whether, without Ray, a thread may process this unit while later stages work on the previous one."""
+        """Whether, without Ray, a thread may process this unit of work while later stages handle the previous one."""
         return False
 
     def work(self, unit: In) -> Iterable[Out]:
-        """Processes one unit and yields its results. A UnitError quarantines the unit; other errors end the command.
+        """Processes one unit of work and yields its results. UnitError fails only it; other errors end the command.
 
         If a result is a list, one worker of the next stage processes its items in order. A job's first stage must yield
         something for each input: the feed admits more inputs only when results come back, and would otherwise stall.
@@ -54,7 +54,7 @@ class Stage(Generic[In, Out]):
         raise NotImplementedError
 
     def __call__(self, unit: In | Ended) -> Iterator[Any]:
-        """Runs `work` on a pending unit, and records its time. Finished, failed and postponed units pass through."""
+        """Runs and times `work` on a unit of work. Finished, failed and postponed units pass through unchanged."""
         if isinstance(unit, Ended):
             yield unit
             return
@@ -77,7 +77,7 @@ class Stage(Generic[In, Out]):
 
 
 def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
-    """Returns the `Failure` record for a unit that raised a UnitError in the named stage."""
+    """Returns a `Failure` that describes a unit of work, the UnitError that it raised, and the stage where it did."""
     return Failure(
         unit=bare(unit),
         stage=stage,
@@ -90,13 +90,13 @@ def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
 
 
 class LastStage(Stage[In, Outcome]):
-    """A job's final stage, which writes the shards of units and quarantines the units that failed."""
+    """A job's final stage, which writes each unit of work's results as a Parquet shard, or records why it failed."""
 
     def __init__(self, output: Dataset) -> None:
         self.output = output
 
     def __call__(self, unit: In | Ended) -> Iterator[Any]:
-        """Yields the unit's outcome, after recording a failed unit in the output."""
+        """Yields a unit of work's `Outcome`; if it failed, first writes the reason to the quarantine folder."""
         for result in super().__call__(unit):
             yield self._quarantined(result) if isinstance(result, Failure) else result
 

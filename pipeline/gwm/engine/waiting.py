@@ -21,7 +21,7 @@ GPU_HEAD_START_S = 300.0
 
 
 class Need(NamedTuple):
-    """A group of workers that a job needs before it can start."""
+    """A request for cluster resources: how many workers a job needs to start, and the CPUs and GPUs of each."""
 
     name: str
     num_workers: int
@@ -32,7 +32,7 @@ class Need(NamedTuple):
     """Whether the workers hold their resources for long. False for short tasks, which may just wait for their job."""
 
     def room_on(self, nodes: Iterable[Mapping[str, float]]) -> int:
-        """Returns how many such workers fit onto these machines."""
+        """Returns how many workers with this request's CPUs and GPUs fit onto the given machines."""
         wanted = {name: amount for name, amount in (("CPU", self.num_cpus), ("GPU", self.num_gpus)) if amount}
         fitting = (min((node.get(name, 0) / wanted[name] for name in wanted), default=1) for node in nodes)
         return sum(int(count + 1e-6) for count in fitting)
@@ -99,7 +99,7 @@ def saying_what_is_missing(needs: Callable[[], Sequence[Need]]) -> Iterator[Even
 
 
 def _missing(needs: Sequence[Need], *, is_late: bool) -> str:
-    """Returns a message about the first need that the cluster cannot meet now, or "" if it can meet all."""
+    """Returns a message about the first group of workers that the cluster has no room for, or "" if all fit."""
     nodes = machines()
     for need in needs:
         if (room := need.room_on(nodes)) < need.num_workers:

@@ -58,7 +58,7 @@ SECONDS_TO_END = 60.0
 def run_on_ray(
     stages: Iterable[tuple[Stage[Any, Any], Place]], units: Iterable[Any], faulty_devices: Mapping[str, int]
 ) -> Iterator[Any]:
-    """Runs the placed stages on Ray, and yields the last one's results. `faulty_devices` failed in earlier rounds."""
+    """Runs the stages on Ray workers, and yields the last stage's results. `faulty_devices` have failed before."""
     stages, relay = fitted_to_machine([*stages]), ProgressRelay()
     datasets: Iterator[ray.data.Dataset]
     with ExitStack() as stack:
@@ -103,7 +103,7 @@ def _without_iteration_metrics() -> Iterator[None]:
 
 
 def split_page(row: Row) -> list[Row]:
-    """Splits a row that holds a page of units into one row for each unit."""
+    """Splits a Ray Data row that holds a batch of units of work into one row for each unit."""
     return [_row(unit, row) for unit in pickle.loads(row["units"])]  # noqa: S301
 
 
@@ -188,7 +188,7 @@ def actor_pool(place: StagePlacement, *, is_shared: bool = True) -> dict[str, An
 
 
 def _alone_on_gpus(place: StagePlacement) -> StagePlacement:
-    """Returns the placement with one worker on each GPU, if several workers would share one."""
+    """Returns a stage's resource request changed to one worker per GPU, if several workers would share a GPU."""
     share = place.num_gpus or 0
     if not 0 < share < 1:
         return place
@@ -211,7 +211,7 @@ def _filled(place: StagePlacement) -> tuple[int, float]:
 
 
 class DeviceWorker:
-    """A worker of a stage with a network, which survives the faults of its device.
+    """A Ray worker that runs a stage with a neural network, and survives the faults of its GPU or a lack of memory.
 
     After each consecutive fault it waits twice as long before its next unit, so that healthy workers get most units.
     """
@@ -243,7 +243,7 @@ class DeviceWorker:
                 raise  # else the first unit tries again
 
     def do(self, unit: object) -> object:
-        """Returns the stage's result for a unit, or `Postponed` if the device fails."""
+        """Runs the stage on a unit of work and returns the result, or `Postponed` (retry later) if the device fails."""
         if isinstance(unit, Ended):
             return unit
         if self._is_spent:
@@ -269,7 +269,7 @@ class DeviceWorker:
             self._is_loaded = True
 
     def _start_anew(self) -> None:
-        """Kills this process, so that Ray retries the unit in a new one, unless it was restarted too often already."""
+        """Kills this process so that Ray retries its work in a new one, unless it was restarted too often already."""
         if self._num_starts < MAX_NEW_PROCESSES or time.monotonic() - self._began_s > NEW_PROCESS_AFTER_S:
             ray.kill(ray.get_runtime_context().current_actor, no_restart=False)
             time.sleep(SECONDS_TO_END)
@@ -303,7 +303,7 @@ def device_name() -> str:
 
 
 class _NetworkWorker(DeviceWorker):
-    """A pool's worker, which processes one unit at a time, and records in each how long it had waited for it."""
+    """A Ray actor that runs a neural network on one unit of work at a time, and records its idle time before each."""
 
     def __init__(self, relay: ProgressRelay, **arguments: Any) -> None:
         relay.announce_worker()
@@ -323,7 +323,7 @@ class _NetworkWorker(DeviceWorker):
 
 
 def _row(made: object, before: Row | None = None, *, has_reported: bool = False) -> Row:
-    """Packs a stage's result into a row, which keeps the feed position of the input row `before`."""
+    """Pickles a stage's result into a Ray Data row, which keeps the stream position of the input row `before`."""
     before = before or {}
     return {
         "units": pickle.dumps(made if isinstance(made, list) else [made], protocol=5),

@@ -28,7 +28,7 @@ FEWEST_CORES_FOR_VIDEOS = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """How much a job has to do, by which `gwm.engine.run.uses_ray` decides where it runs."""
+    """A rough size of a job's remaining work, which decides whether it runs on Ray or in the command's own process."""
 
     is_small: Callable[[], bool] = lambda: False
     """Whether one process would finish before Ray's workers. It may list inputs, so it is not called on a cluster."""
@@ -37,13 +37,13 @@ class Workload:
     """Whether the workload would be small if its videos were short."""
 
     def suits_one_process(self) -> bool:
-        """Whether Ray's workers would be slower on this machine."""
+        """Whether this machine would finish the job sooner in a single process than on Ray's workers."""
         has_few_cores = joblib.cpu_count() < FEWEST_CORES_FOR_VIDEOS and not has_driver()
         return self.is_small() or (has_few_cores and self.is_small_but_for_videos())
 
     @staticmethod
     def of(sources: Iterable[Source]) -> "Workload":
-        """Returns the workload of these images and videos."""
+        """Returns a `Workload` that tells whether these images and videos are few enough to process without Ray."""
         return Workload(
             is_small=cache(lambda: are_few(sources)),
             is_small_but_for_videos=cache(lambda: _are_few_but_for_videos(sources)),
@@ -51,12 +51,12 @@ class Workload:
 
     @staticmethod
     def of_images(count: int) -> "Workload":
-        """Returns the workload of `count` images or frames."""
+        """Returns a `Workload` that tells whether `count` images or frames are few enough to process without Ray."""
         return Workload(is_small=lambda: count <= FEW_PHOTOGRAPHS)
 
     @staticmethod
     def left_of(job: Job[PrepareConfig] | Job[SegmentConfig], inputs: JobInputs) -> "Workload":
-        """Returns the workload of the inputs that the job's output, new or existing, does not hold yet."""
+        """Returns a `Workload` (is Ray worth starting?) for the inputs that have no results in the output yet."""
 
         def is_left(test: Callable[[Iterable[Source]], bool]) -> bool:
             if job.config.retry_quarantined:

@@ -23,7 +23,7 @@ PREFIXES_AT_ONCE, PAGES_AHEAD = 6, 16
 
 
 class File(NamedTuple):
-    """A file as a listing describes it."""
+    """A listed file's URL, its size in bytes, and a version stamp that changes on every write."""
 
     url: str
     size_bytes: int

@@ -64,7 +64,7 @@ _last_said = -float("inf")
 
 
 def answered() -> str:
-    """Returns the servers that have answered so far, as a value for ANSWERED_VARIABLE."""
+    """Returns the storage servers that have responded so far, space-separated, for an environment variable."""
     return " ".join(sorted(_answered))
 
 

@@ -70,7 +70,7 @@ def whole_url(url: str) -> URL:
 
 
 async def without_deadline(waiting: Any) -> None:
-    """Awaits `waiting` with the current task's DEADLINE paused."""
+    """Awaits `waiting` without counting that time against the current download's timeout."""
     deadline, loop = DEADLINE.get(), asyncio.get_running_loop()
     if deadline is None or (when := deadline.when()) is None:
         await waiting
@@ -82,7 +82,7 @@ async def without_deadline(waiting: Any) -> None:
 
 
 def open_session(mark: str, **options: Any) -> aiohttp.ClientSession:
-    """Opens an aiohttp session for URLs with this access mark: PUBLIC_ONLY, ANYWHERE or none."""
+    """Opens an aiohttp session. `mark` says if it may reach private addresses: PUBLIC_ONLY, ANYWHERE or empty."""
 
     async def begin(_session: object, _context: object, request: aiohttp.TraceRequestStartParams) -> None:
         _route.set(_Route(without_secrets(str(request.url)), mark, is_public_only=mark == PUBLIC_ONLY))
@@ -106,7 +106,7 @@ def open_session(mark: str, **options: Any) -> aiohttp.ClientSession:
 
 @dataclass(slots=True)
 class _Route:
-    """The access state of one request, which is kept across its redirects."""
+    """Tracks, across one request's redirects, whether it may reach private addresses and whether it uses a proxy."""
 
     url: str
     mark: str
@@ -266,7 +266,7 @@ class _BoundedResponse(aiohttp.ClientResponse):
 
 
 class WebFiles(HTTPFileSystem):  # type: ignore[misc]
-    """The fsspec file system of http:// and https://, for URLs with one access mark."""
+    """The fsspec file system for http:// and https://, with timeouts and one policy (`mark`) on private addresses."""
 
     def __init__(self, mark: str, patience_s: float, **options: Any) -> None:
         async def client(**_: Any) -> aiohttp.ClientSession:
@@ -276,7 +276,7 @@ class WebFiles(HTTPFileSystem):  # type: ignore[misc]
         super().__init__(get_client=client, **options)
 
     def encode_url(self, url: str) -> URL:
-        """Returns the URL as it is sent: encoded, and without its access mark."""
+        """Returns the URL as it is sent: percent-encoded, and without gwm's tag for which hosts it may reach."""
         return whole_url(split_mark(url)[1])
 
     async def _info(self, url: str, **named: Any) -> Any:

@@ -21,7 +21,7 @@ MAX_COUNT = 2**40
 
 
 def passes(num_frames: int, decode: DecodeConfig) -> Iterator[list[list[int]]]:
-    """Yields the clips of each pass over a video, as ascending positions; together they have every frame once."""
+    """Yields ever denser samplings of a video's frames, each as lists of positions; every frame occurs exactly once."""
     first, is_taken = decode.spread_frames or 1, np.zeros(num_frames, np.bool_)
     for number, size in enumerate(_pass_sizes(first)):
         if is_taken.all():
@@ -43,7 +43,7 @@ def _pass_sizes(first: int) -> Iterator[int]:
 
 
 class FramesOfClips:
-    """A piecewise linear function from n to the number of frames in a long video's first n clips."""
+    """Maps n to the number of frames in the first n clips (groups of frames) that are sampled from a long video."""
 
     def __init__(self, decode: DecodeConfig) -> None:
         runs: list[tuple[int, int]] = []  # how many clips have how many frames
@@ -65,7 +65,7 @@ class FramesOfClips:
 def levelled(
     have: Counts, most: Counts, budget: int, frames: FramesOfClips, videos: Counts | int = 1
 ) -> Counts:
-    """Returns how many more clips each input gets of a budget: those with the fewest per video first, ties in order.
+    """Shares a frame budget among inputs: returns how many more clips each gets, fewest per video first, ties in order.
 
     Args:
         have: the clips that each input has.

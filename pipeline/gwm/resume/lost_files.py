@@ -80,7 +80,7 @@ def lost_files(inputs: JobInputs, output: Dataset, folders: Sequence[str]) -> It
 def _lost_of_archives(
     entries: Sequence[ShardEntry], output: Dataset, folders: Sequence[str], there: _Files
 ) -> Iterator[LostFiles]:
-    """Yields the lost files of images in archives. Only shards know their names, and are read if files are too few."""
+    """Yields, by shard, the archived images whose PNG files are missing. Reads a shard only if files are too few."""
     num_masks = Counter[str]()
     for entry in entries:
         num_masks[entry.source] += entry.num_rows - entry.num_errors

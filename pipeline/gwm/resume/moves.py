@@ -33,7 +33,7 @@ LEVELS = 3
 
 
 def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger]) -> Dataset:
-    """Returns the output, after recording a new root if `spec` names its inputs in another location."""
+    """Returns the output dataset, with its input folder updated if `spec` names the same files in a new location."""
     if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
         return output
     if (folder := input_root(spec)) == output.root or not len(known := ledger()):
@@ -69,7 +69,7 @@ def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callab
 
 
 def with_inputs_nearby(output: Dataset) -> Dataset:
-    """Returns the output, with a new root if it was moved together with its inputs; for commands without inputs."""
+    """Returns the output dataset, with its input folder updated if that is gone and its files lie near the output."""
     if not output.root or not storage.is_local(output.root) or storage.exists(output.root):
         return output
     roots = [root for root in dict.fromkeys(_places_near(output.url, output.root)) if _is_there(root)]
@@ -91,7 +91,7 @@ def nearby(path: str, output: str) -> str:
 
 
 def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dataset | None = None) -> bool:
-    """Updates a model's record if its training images have moved to `images`; returns whether they have.
+    """Updates the image path in a model's dataset.json if its training images moved to `images`; True if they did.
 
     `masks` is an existing output of the same images, whose record was already updated for the move.
     """
@@ -105,12 +105,12 @@ def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dat
 
 
 def listing_digest(sources: Iterable[Source]) -> str:
-    """Returns a digest of the names and sizes of the first inputs."""
+    """Hashes the names and sizes of the first input files, so that they can be recognised after a move."""
     return digest({source.name: source.size_bytes for source in islice(sources, READ_AT_ONCE)})
 
 
 def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
-    """Returns a job's values with the recorded paths of weights and flow files that moved, which unit names use."""
+    """Returns a job's options with moved weights and flow files at their former paths, so shard names stay the same."""
     paths = (key for key in values if key.endswith((".weights", ".files")))
     moved = (key for key in paths if _has_moved(begun.text(key) or "", str(values[key])))
     return {**values, **{key: begun.values[key] for key in moved}}
@@ -123,7 +123,7 @@ def _has_moved(before: str, now: str) -> bool:
 
 
 def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
-    """Returns the output with a new root and `inputs` path. By default, the recorded inputs move with the root."""
+    """Returns the output dataset with `root` as its input folder. Unless given, the `inputs` path moves along."""
     if inputs is None:
         inputs = output.record.inputs
         with suppress(GwmError):
@@ -136,7 +136,7 @@ def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
 
 
 def _places_near(place: str, former: str) -> Iterator[str]:
-    """Yields candidate roots: `place` and its parents, each also joined with the last components of `former`."""
+    """Yields folders that moved inputs may be in: `place` and its parents, each also with the end of `former` added."""
     names = [name for name in former.rpartition("://")[2].split("/") if name]
     for _ in range(LEVELS + 1):
         yield from (
@@ -160,13 +160,13 @@ def _name_of(url: str, root: str) -> str:
 
 
 def _are_same(pairs: Iterable[tuple[str, str]], known: Ledger, former_root: str) -> bool:
-    """Whether most of the (name, URL) pairs whose file exists match what the manifest records for that name."""
+    """Whether most existing files at these URLs have the size and checksum that earlier runs stored for their names."""
     answers = [*in_order(lambda pair: _is_same(*pair, known, former_root), dict(pairs).items())]
     return answers.count(True) > answers.count(False)
 
 
 def _is_same(name: str, url: str, known: Ledger, former_root: str) -> bool | None:
-    """Whether the file at `url` matches the manifest's size and checksum for `name`; None if there is no file."""
+    """Whether the file at `url` has the size and checksum that earlier runs stored for `name`; None if missing."""
     if is_web(url):
         return True
     if not _is_there(url):

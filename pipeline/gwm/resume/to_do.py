@@ -49,13 +49,13 @@ NEAR_ENOUGH = 0.02
 
 
 class JobInputs:
-    """The videos and images that a config names, or those of its `part`.
+    """The videos, images and archives that a job reads: all that its config names, or its share (`part=3/8`).
 
     When images are added to a folder of numbered images, it is still read as before: as still images or as a video.
     """
 
     def __init__(self, config: Config, urls: Sequence[str] | None = None) -> None:
-        """`urls` replace the inputs that the config names. Raises GwmError if a new output would have no inputs."""
+        """Prepares to list the config's input files, or `urls` if given. Raises GwmError if a new job has none."""
         found = Dataset.found(config.output)
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
         self._ledger: Ledger | None = None
@@ -74,7 +74,7 @@ class JobInputs:
             next(iter(self), None)
 
     def __iter__(self) -> Iterator[Source]:
-        """Yields all inputs of the job's part. Raises GwmError if the config names no inputs."""
+        """Yields each image, video or archive in this job's share. Raises GwmError if the config names no inputs."""
         num_given = 0
         for source in self._kept:
             num_given += 1
@@ -99,7 +99,7 @@ class JobInputs:
         self.kinds = self._kinds_seen
 
     def _listed(self) -> Iterator[Source]:
-        """Lists the inputs of all parts, without the cache."""
+        """Lists all input files afresh, including those that `part=` assigns to other jobs."""
         config = self.config
         limits = self._found.record.list_options(config.decode) if self._found else config.decode
         frames = self._was_video if config.frames is None else config.frames
@@ -117,7 +117,7 @@ class JobInputs:
         )
 
     def kept_types(self) -> list[tuple[str, str]]:
-        """Infers a new output's `keep_columns` types from the first rows. Raises GwmError if these lack a column."""
+        """Infers the types of the input columns that a new output copies. Raises GwmError for missing columns."""
         config = self.config
         if isinstance(config, PrepareConfig) or not config.keep_columns or Dataset.found(config.output):
             return []
@@ -164,7 +164,7 @@ class JobInputs:
         return self._found
 
     def has_only_images(self, count: int) -> bool:
-        """Whether the inputs of all parts begin with this many images, loose or in archives, and with no video."""
+        """Whether the input listing begins with `count` still images, loose or in archives, before any video."""
         sources = iter(self) if self.config.part is None else self._listed()
         first = next(sources, None)
         if first is not None and first.kind == "archive":
@@ -177,14 +177,14 @@ class JobInputs:
         return sum(1 for _ in images) == count
 
     def num_videos(self) -> int:
-        """Estimates the total number of videos in all parts of the job."""
+        """Estimates the number of input videos, including those in archives and those of other `part=` jobs."""
         sources = iter(self) if self.config.part is None else self._listed()
         kinds = Counter(source.kind for source in sources)
         return kinds.total() + (kinds["archive"] and kinds["archive"] * (self._videos_of_an_archive - 1))
 
     @cached_property
     def _videos_of_an_archive(self) -> int:
-        """The mean number of videos in the first archives, which are the same for all parts."""
+        """The mean number of videos per input archive, estimated from the first few archives."""
         archives = [*islice((each for each in self._listed() if each.kind == "archive"), ARCHIVES_COUNTED)]
         members = unpacked(archives, self.config.decode, sys.maxsize, frames=self.config.frames)
         return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
@@ -197,35 +197,35 @@ class JobInputs:
         return False if len(ledger) and any(ledger.knows(self._name_of(each)) for each in pictures) else None
 
     def ledger(self) -> Ledger:
-        """Returns the output's manifest, which is loaded on the first call and then cached."""
+        """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
         if self._ledger is None:
             self._ledger = self._found.take_up() if self._found else Ledger()
         return self._ledger
 
     def take_up(self, output: Dataset, *, retry: bool = False) -> Ledger:
-        """Reloads and returns the output's manifest. The cached one is freed first, because it may take gigabytes."""
+        """Reloads and returns the output's index of finished inputs, first freeing the old one (maybe gigabytes)."""
         self.forget_ledger(output)
         self._ledger = output.take_up(retry=retry)
         return self._ledger
 
     def forget_ledger(self, output: Dataset) -> None:
-        """Frees the cached manifest of an output that has changed."""
+        """Frees the cached index of finished inputs, because the output has changed."""
         self._found, self._ledger = output, None
 
     def _name_of(self, url: str) -> str:
-        """Returns a source's name: its path from the root, or the root's own name if the source is the root."""
+        """Returns an input file's path relative to the input folder, or the folder's name if that is the input."""
         name = storage.path_from(url, self.root)
         return self.root.rsplit("/", 1)[-1] if name == "." else name
 
     def is_mine(self, hashed: int) -> bool:
-        """Whether the input whose name has this hash belongs to the job's part."""
+        """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
         if self.config.part is None:
             return True
         part, num_parts = map(int, self.config.part.split("/"))
         return hashed % num_parts == part - 1
 
     def new_videos(self, dataset: Dataset | None, among_first: int | None) -> list[InputVideo]:
-        """Returns the videos, among the first `among_first` inputs, of which the dataset holds nothing yet."""
+        """Returns the videos, among the first `among_first` input files, that have no results in `dataset` yet."""
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
         ledger = self.ledger() if videos and dataset else Ledger()
         ledger.verify(videos)
@@ -233,7 +233,7 @@ class JobInputs:
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
     def sweep(self, dataset: Dataset) -> None:
-        """Cleans up after pruning: removes side files without a video, and the manifest's entries of removed units."""
+        """Deletes the per-video files of videos that were removed from the output, and compacts its manifest."""
         matches = matched_by(self.spec)
         SideFiles(dataset).sweep(dataset.table(), lambda name: matches(storage.follow(self.root, name)))
         dataset.rewrite_ledger()
@@ -275,7 +275,7 @@ class JobInputs:
 
 
 class _Known:
-    """Matches inputs against the manifest as they are listed, and collects counts and outdated units."""
+    """Looks up input files in the index of earlier runs' results; counts finished work and notes outdated results."""
 
     def __init__(self, dataset: Dataset, ledger: Ledger, *, retry: bool) -> None:
         self._dataset, self._ledger, self._retry = dataset, ledger, retry
@@ -289,7 +289,7 @@ class _Known:
         """Counts of earlier runs' units, by status, that the next `flush` yields."""
 
     def without_plain(self, sources: Iterator[Source]) -> Iterator[Source | None]:
-        """Yields the sources except images that are done and unchanged, and None after each batch of look-ups."""
+        """Yields the input files except images that are done and unchanged, and None after each batch of look-ups."""
         while some := list(islice(sources, LOOKED_UP_AT_ONCE)):
             self._ledger.verify(some)
             places = self._ledger.plain_places(
@@ -305,7 +305,7 @@ class _Known:
             yield None
 
     def as_before(self, source: Source) -> Source:
-        """Returns a web source as earlier runs knew it: named with its signature, or as a video without a suffix."""
+        """Returns an input URL with the name (maybe signed) and the kind (image or video) that earlier runs gave it."""
         if source.size_bytes is not None or not len(self._ledger) or not is_web(source.url):
             return source
         if public_url(source.url) != source.url and not self._ledger.knows(source.name):
@@ -315,7 +315,7 @@ class _Known:
 
     @cached_property
     def _former_names(self) -> dict[str, str]:
-        """Maps today's names to the names given by earlier versions, which kept a URL's query."""
+        """Maps the names of web inputs to the names that older gwm versions gave them, which kept the URL's query."""
         entries = self._ledger.entries
         names = [entry.input_name for entry in entries if entry.video_units]
         if not self._dataset.record.has_keys:
@@ -325,7 +325,7 @@ class _Known:
         return {name_today(name): name for name in names if "?" in name or "@" in name}
 
     def has_photograph(self, source: Source) -> bool:
-        """Whether a unit holds the current version of this image. Marks the image for removal from any other unit.
+        """Whether an earlier run processed this version of the image. Marks its other results for removal.
 
         A signed URL that has failed is tried again, because it may have a new signature.
         """
@@ -340,13 +340,13 @@ class _Known:
         return has_it
 
     def _count_units(self, entries: Sequence[ShardEntry], num_errors: int = 0) -> None:
-        """Counts each unit of still images once, however many of its images still exist."""
+        """Adds chunks of still images that earlier runs processed to the progress counts, each chunk only once."""
         new = [entry for entry in entries if hash(entry.unit) not in self._counted]
         self._counted.update(hash(entry.unit) for entry in new)
         self._count(new, num_inputs=len(new), num_errors=num_errors)
 
     def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
-        """Returns the remaining work of a video or archive, or None. Marks a replaced file's units for removal."""
+        """Returns the remaining work of a video or archive, or None. Marks a replaced file's results for removal."""
         begun = []
         for unit in self._find(source):
             if not unit.entry.video_units:  # a stack, of which the first page was taken for a photograph
@@ -382,7 +382,7 @@ class _Known:
             hashes.add(name_hash(photograph.name))
 
     def _take_out_frames(self, folder: Source) -> None:
-        """Marks a folder's frames for removal where earlier versions read them as stills despite `frames=true`."""
+        """Marks for removal the results of a folder's frames that an older gwm wrongly read as still images."""
         with suppress(UnitError), present(folder.url):  # a stage says that it is missing
             for url in frame_urls(folder):
                 frame = Source(url=url, name=storage.path_from(url, self._dataset.root), kind="image")
@@ -415,7 +415,7 @@ class _Known:
             counted |= hashes if entry.video_units else set()
 
     def _prune(self, entry: ShardEntry, missing: set[int], is_named: Callable[[str], bool]) -> set[int]:
-        """Prunes the missing inputs that the job names, and returns their hashes. Image names come from the shard."""
+        """Removes the results of deleted input files that the job's input path covers; returns their names' hashes."""
         names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
         gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
         if gone:
@@ -429,7 +429,7 @@ class _Known:
         return {*gone}
 
     def flush(self, *, tidy: bool) -> Iterator[Outcome]:
-        """Yields the counts gathered since the last call. With `tidy`, first removes the outdated results."""
+        """Yields counts of earlier runs' work seen since the last call. With `tidy`, first deletes outdated results."""
         if tidy and self._outdated_videos:
             self._side_files.remove(self._outdated_videos)
         if tidy and self._outdated:

@@ -27,7 +27,7 @@ WAITING = "waiting"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
-    """A video, an archive or a group of images that still has work to do."""
+    """A video, an archive or a group of images that is not fully processed yet, with what earlier runs did of it."""
 
     sources: Sequence[Source]
     settled: Settled = field(default_factory=dict)
@@ -43,7 +43,7 @@ class Input:
 
     @property
     def is_video(self) -> bool:
-        """Whether a worker must open the input to split it into units: a video, a folder of frames or an archive."""
+        """Whether this is a video, a folder of frames or an archive, which a worker must open to split up the work."""
         return self.sources[0].kind != "image"
 
     @property
@@ -54,7 +54,7 @@ class Input:
 
 
 class InputVideo(NamedTuple):
-    """A video's source with its size, and the manifest `keys` of its units: its own, or those of its archive."""
+    """A video file with its size, and the hash by which its results, or its archive's, are found in the manifest."""
 
     source: Source
     keys: bytes
@@ -70,7 +70,7 @@ class Timed:
 
 @dataclass(slots=True, kw_only=True)
 class Unit(Timed):
-    """Base of all units of work: a name, a source, and the fields that the manifest records."""
+    """Base of all units of work (a clip of a video or a chunk of images): its name and its input files' hashes."""
 
     unit: str
     """The unit's name, which is also the name of its shard."""
@@ -89,7 +89,7 @@ class Unit(Timed):
     """Whether earlier versions of gwm numbered the video's frames differently (`VideoIndex.is_revised`)."""
 
     def entry(self) -> ShardEntry:
-        """Returns the unit's manifest entry, without the fields that describe a shard."""
+        """Returns this unit of work's row for the manifest (the index of finished work), without shard details."""
         return ShardEntry(
             unit=self.unit,
             source=self.source,
@@ -128,17 +128,17 @@ class Clip(Unit):
 
     @property
     def window_start(self) -> int:
-        """The position at which the clip's decoding window starts. Each clip is a window of its own."""
+        """The frame position at which decoding for this clip starts, which is the clip's own `start`."""
         return self.start
 
     @property
     def own(self) -> slice:
-        """The slice of the clip's lists that holds its own frames, without their neighbours."""
+        """The slice of `frame_index` and `pts_s` that holds the clip's own frames, without their neighbours."""
         return slice(self.owned, self.owned + self.stop - self.start)
 
     @property
     def own_places(self) -> Sequence[int]:
-        """The indices of the clip's own frames in its lists."""
+        """The indices in `frame_index` of the clip's own frames, without the neighbours that only flow pairs need."""
         return range(self.own.start, self.own.stop)
 
 
@@ -158,13 +158,13 @@ class SampledClip(Clip):
 
     @property
     def own_places(self) -> Sequence[int]:
-        """The indices of the sampled frames in the clip's lists."""
+        """The indices in `frame_index` of the sampled frames, without their neighbours."""
         return [int(place) for place in np.searchsorted(self.positions, self.sampled)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClipFlow:
-    """The flow of a clip's own frames, as it is stored."""
+    """The optical flow of a clip's frames as it is stored: quantised int16 vectors for each frame gap."""
 
     height_px: int
     """`height_px` and `width_px` are the size at which the flow is stored."""
@@ -178,18 +178,18 @@ class ClipFlow:
 
 
 class WithData:
-    """Base of the types that pair a unit with the data that a stage has computed for it."""
+    """Base of the types that pair a unit of work with the data that a pipeline stage has computed for it."""
 
     __slots__ = ()
 
     @property
     def work_unit(self) -> Unit:
-        """The unit that the data belongs to."""
+        """The unit of work (a clip or a chunk of images) for which this data was computed."""
         raise NotImplementedError
 
 
 def unit_of(item: object) -> Unit | None:
-    """Returns the unit that an item between two stages is or wraps, or None for other kinds of work."""
+    """Returns the unit of work that an item passed between stages is or wraps, or None if it has none."""
     if isinstance(item, WithData):
         return item.work_unit
     return item if isinstance(item, Unit) else None
@@ -197,7 +197,7 @@ def unit_of(item: object) -> Unit | None:
 
 @dataclass(slots=True, kw_only=True)
 class Failure:
-    """A unit that has failed, without its frames. The last stage quarantines it."""
+    """A failed unit of work, without its frames, with the stage, reason and traceback for the quarantine folder."""
 
     unit: Unit
     stage: str
@@ -213,7 +213,7 @@ class Failure:
 
 @dataclass(slots=True, kw_only=True)
 class Outcome(Timed):
-    """The result of one unit, or a count of units and inputs that earlier runs finished or quarantined."""
+    """The status and counts of one processed unit of work, or a count of work that earlier runs finished or failed."""
 
     status: Status
     source: str = ""
@@ -241,7 +241,7 @@ class Outcome(Timed):
 
     @staticmethod
     def of(unit: Unit, status: Status, entry: ShardEntry, **values: Any) -> "Outcome":
-        """Returns the outcome of a unit that this run has completed or quarantined."""
+        """Builds the `Outcome` (status, counts, timings) of a unit of work that this run completed or gave up on."""
         counts = {"num_inputs": int(unit.input_units > 0), "input_units": unit.input_units}
         values = {
             "num_errors": entry.num_errors,
@@ -257,7 +257,7 @@ class Outcome(Timed):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Postponed:
-    """A unit whose device failed. Nothing is written for it, and it is planned again in the next round."""
+    """Stands for a unit of work whose GPU failed or ran out of memory. Nothing is written, and it is retried later."""
 
     source: str
     reason: str
@@ -276,6 +276,6 @@ Ended = Failure | Outcome | Postponed
 
 
 def bare(unit: Unit) -> Unit:
-    """Returns a copy of the unit without its frames and other data that stages have added."""
+    """Returns a copy of a unit of work without its frames and the other data that stages have added."""
     names = ("unit", "source", "keys", "video_units", "versions", "input_units", "seconds")
     return Unit(**{name: getattr(unit, name) for name in names})

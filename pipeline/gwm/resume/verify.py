@@ -100,7 +100,7 @@ def _repair(problems: list[Problem]) -> list[Problem]:
 
 
 def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:
-    """Returns the manifest's entries for each shard, and a problem for each unreadable manifest file.
+    """Reads the manifest: returns what it says about each shard, and a `Problem` for each of its unreadable files.
 
     A shard may have several valid entries: two jobs that computed a unit at once on GPUs wrote different bytes.
     """
@@ -128,7 +128,7 @@ def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> I
 
 
 def _examined(dataset: Dataset) -> Iterator[tuple[str, ShardEntry | str]]:
-    """Yields each shard's URL with its actual entry, or with a message if it is damaged. Reads a few at a time."""
+    """Reads every shard, a few at a time. Yields its URL with a manifest row made from it, or a message if damaged."""
     urls = dataset.shards()
     with ThreadPoolExecutor(READERS) as threads:
         while batch := list(islice(urls, READERS)):
@@ -171,7 +171,7 @@ def _difference(listed: ShardEntry, found: ShardEntry) -> str:
 
 
 def _bad_records(dataset: Dataset) -> Iterator[Problem]:
-    """Yields a problem for each malformed quarantine record. Once the record is removed, its unit is tried again."""
+    """Yields a `Problem` for each malformed failure report in the quarantine folder. Removing one allows a retry."""
     for url in storage.list_files(storage.join(dataset.url, "quarantine")):
         try:
             record = json.loads(storage.read_bytes(url))

@@ -54,7 +54,7 @@ MODEL_TIMEOUT_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class _Flush:
-    """Tells a waiting thread that all entries before it are delivered or dropped."""
+    """A marker in the logging queue, whose event is set once everything before it was sent to MLflow or dropped."""
 
     reached: threading.Event
 
@@ -73,7 +73,7 @@ class MlflowLogger:
         watches_machine: bool = False,
         registered_model: str | None = None,
     ) -> None:
-        """Without a description nothing is tracked."""
+        """Starts the thread that sends to the MLflow run in `description`; if that is None, nothing is logged."""
         self._description, self._registered_model = description, registered_model
         self._watches_machine = watches_machine
         self._queue: queue.Queue[Entry] = queue.Queue(LONGEST_QUEUE)
@@ -86,7 +86,7 @@ class MlflowLogger:
 
     @staticmethod
     def start(job: "Job[Any]") -> "MlflowLogger":
-        """Returns a logger for the new or resumed MLflow run that has the job's fingerprint and output.
+        """Returns a logger for the job's MLflow run; a run with the same options hash and output is resumed.
 
         The run is opened in the background. Without a tracking URI, runs with a local output are kept in
         `<output>/mlflow.db`; with an output in a bucket nothing is tracked, and a warning says so. With the URI `none`
@@ -218,7 +218,7 @@ class MlflowLogger:
         self._put(lambda run: run.set_tags({name: str(value) for name, value in tags.items()}))
 
     def flush(self, timeout_s: float = FINISH_TIMEOUT_S) -> int:
-        """Waits until all entries so far are delivered or dropped; returns how many were dropped."""
+        """Waits until everything queued so far is sent to MLflow or dropped; returns how many items were dropped."""
         self._wait(timeout_s)
         return self._dropped
 
@@ -287,7 +287,7 @@ class MlflowLogger:
         return batch
 
     def _send(self, batch: list[Entry]) -> None:
-        """Sends a batch, which consists of metrics except possibly for its last entry."""
+        """Sends a batch of queued log items to MLflow: metrics, except possibly for the last item."""
         run, metrics = self._run, [entry for entry in batch if isinstance(entry, MetricValue)]
         if metrics and (run is None or not self._attempt(partial(run.log_metrics, metrics))):
             self._dropped += len(metrics)
@@ -336,7 +336,7 @@ def store_model(
 
 
 def store_again(job: "Job[Any]", step: int) -> dict[str, str]:
-    """Calls `store_model` for a model that an earlier run finished but may have failed to log; makes no duplicate."""
+    """Logs an already trained model in MLflow, in case the run that trained it failed to; makes no duplicate."""
     is_asked = tracking_uri(job.config.tracking) or job.config.tracking.registered_model
     if not is_asked and not storage.exists(storage.join(job.output.url, OWN_STORE)):
         return {}

@@ -63,7 +63,7 @@ MODEL_URI = re.compile(r"models:/(?:(m-[^/@]+)|([^/@]+)(?:@([^/@]+)|/(\d+)))")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmenterFiles:
-    """A segmenter to be logged."""
+    """A segmentation model to upload to MLflow: its local folder, SHA-256, training steps and registry name."""
 
     folder: Path
     """A local folder that holds only the segmenter's files."""
