@@ -65,7 +65,7 @@ class Content(NamedTuple):
         return np.ascontiguousarray(np.moveaxis(cropped, (0, 1), (-2, -1)))
 
     def is_picture(self, height: int, width: int) -> Bool[np.ndarray, "H W"]:
-        """Returns a mask of this size over the content's box, which is False on the vignette."""
+        """Returns a boolean mask of this size over the content's box: True on the picture, False on a vignette."""
         if not self.outline:
             return np.ones((height, width), np.bool_)
         corners = np.rint(np.multiply(self.outline, (width - 1, height - 1))).astype(np.int32)
@@ -135,7 +135,7 @@ def _margins(image: Image) -> tuple[int, int, int, int] | None:
 
 
 def _bars(differs: Bool[np.ndarray, "H W"], *, is_black: bool) -> tuple[int, int, int, int] | None:
-    """Returns the top, bottom, left and right margins where `differs` is False, if they look like bars or a frame."""
+    """Returns the widths of letterbox bars (top, bottom, left, right) or None; `differs` marks non-bar colours."""
     (top, bottom), (left, right) = (_flat_ends(differs.mean(axis), is_black=is_black) for axis in (1, 0))
     (height, width), margins = differs.shape, (top, bottom, left, right)
     inside = differs[top : height - bottom, left : width - right]

@@ -45,7 +45,7 @@ def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> It
 def chained_on_all_cores(
     compute: Callable[[Given], Iterable[Made]], given: Iterable[Given]
 ) -> Iterator[Made]:
-    """Like `on_all_cores`, but `compute` yields many results per item; each is passed on as soon as it is next."""
+    """Runs the generator `compute` on items in parallel threads; yields all results in order, as they get ready."""
     every, num_threads = [*given], torch.get_num_threads()
     at_once = min(len(every), num_threads, MOST_AT_ONCE)
     if at_once < 2 or not _dividing.acquire(blocking=False):

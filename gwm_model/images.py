@@ -130,6 +130,6 @@ def encode_downscaled(image: Image, side_px: int = DOWNSCALED_SIDE_PX) -> bytes:
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:
-    """Returns at most `anchor_frames` positions spread evenly over `num_frames`, each in the middle of its span."""
+    """Returns the indices of up to `anchor_frames` sample frames: the middles of equal spans of `num_frames`."""
     count = min(num_frames, anchor_frames)
     return [(2 * span + 1) * num_frames // (2 * count) for span in range(count)]

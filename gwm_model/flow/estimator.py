@@ -17,7 +17,7 @@ DIS_MIN_SIDE_PX = 16
 
 
 class PairFlow(Protocol):
-    """A method that finds the flow of frame pairs."""
+    """The interface of an optical flow method, such as RAFT or DIS, that is called on pairs of a clip's frames."""
 
     weights_sha256: str | None
     """Hash of the network's weights; None for a method without weights."""
@@ -27,7 +27,7 @@ class PairFlow(Protocol):
     def __call__(
         self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[Pair]
     ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the flow in px of each pair, in their order."""
+        """Yields the optical flow [2, H, W], in pixels, of each pair of frame indices, in the order of `pairs`."""
         ...
 
 
@@ -44,7 +44,7 @@ class FlowEstimator:
 
     @property
     def precision(self) -> Precision:
-        """The precision of the network: float32 or bfloat16."""
+        """The floating-point precision in which the flow is computed: float32 or bfloat16."""
         return self._pair_flow.precision
 
     def __call__(
@@ -86,7 +86,7 @@ class DisFlow:
     def __call__(
         self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[Pair]
     ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the flow in px of each pair, in their order."""
+        """Yields the optical flow [2, H, W], in pixels, of each pair of frame indices, in the order of `pairs`."""
         method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
         height, width = frames.shape[-2:]
         rows, columns = max(0, DIS_MIN_SIDE_PX - height), max(0, DIS_MIN_SIDE_PX - width)

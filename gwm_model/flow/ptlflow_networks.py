@@ -51,7 +51,7 @@ class NewerFlow:
     def __call__(
         self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
     ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the flow in px of each pair, in their order, on `device`."""
+        """Yields the optical flow [2, H, W], in pixels and on `device`, of each pair of frame indices, in order."""
         for start in range(0, len(pairs), self.pairs_per_batch):
             batch = torch.tensor(pairs[start : start + self.pairs_per_batch])
             for flows in in_halves(batch, lambda some: self._flow(frames[some])):

@@ -64,7 +64,7 @@ class Raft:
     def __call__(
         self, frames: UInt8[Tensor, "T 3 H W"], pairs: Sequence[tuple[int, int]]
     ) -> Iterator[Float[Tensor, "2 H W"]]:
-        """Yields the flow in px of each pair, in their order, on `device`."""
+        """Yields the optical flow [2, H, W], in pixels and on `device`, of each pair of frame indices, in order."""
         features = self._encode(
             self.network.feature_encoder, frames, sorted({frame for pair in pairs for frame in pair})
         )
@@ -161,7 +161,7 @@ class Raft:
 
 
 class RecurrentUnit:
-    """torchvision's ConvGRU with the context's share of its convolutions taken out of the update loop.
+    """RAFT's ConvGRU, made faster by convolving the constant context features once instead of in every update.
 
     A convolution is linear in its input channels (hidden state, context, motion), and the context stays the same in
     every update: a third of raft_large's gates is computed once. The two gates share one convolution.
@@ -172,7 +172,7 @@ class RecurrentUnit:
         self._candidate_context, self._candidate = _split([unit.convq], num_hidden, num_context)
 
     def context_shares(self, context: Float[Tensor, "P D h w"]) -> tuple[Tensor, Tensor]:
-        """Returns the context's contribution to the gates and to the candidate, biases included."""
+        """Convolves the context features; returns their terms in the GRU's gates and candidate state, with biases."""
         context = _channels_last(context)
         return self._gates_context(context), self._candidate_context(context)
 
@@ -192,7 +192,7 @@ class RecurrentUnit:
 def _split(
     convolutions: Sequence[Any], num_hidden: int, num_context: int
 ) -> tuple[Callable[[Tensor], Tensor], Callable[[Tensor], Tensor]]:
-    """Fuses convolutions of one input, and splits them by input channel: the context with the bias, and the rest."""
+    """Fuses GRU convolutions; returns one function for the context channels and bias, one for the other channels."""
     weight = torch.cat([convolution.weight for convolution in convolutions])
     bias = torch.cat([convolution.bias for convolution in convolutions])
     first_motion = num_hidden + num_context

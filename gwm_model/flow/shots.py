@@ -41,7 +41,7 @@ class Shot(NamedTuple):
 
 
 def find_shots(frames: Iterable[Image], anchor_frames: int) -> list[Shot]:
-    """Splits a video's frames [H, W, 3] into shots, with about `anchor_frames` anchor frames in all, spread evenly."""
+    """Splits frames [H, W, 3] into shots at cuts, and picks about `anchor_frames` evenly spread sample frames."""
     cuts = find_cuts(frames)
     num_frames = len(cuts) + 1
     borders = [0, *(np.flatnonzero(cuts) + 1).tolist(), num_frames]

@@ -1,1 +1,1 @@
-"""Everything that runs on the network's device: `ObjectFinder.predict` and its steps."""
+"""The steps of inference that run on the neural network's device (CPU or GPU), led by `ObjectFinder.predict`."""

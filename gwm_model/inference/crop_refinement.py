@@ -35,7 +35,7 @@ def refine_by_crops(
     predict: Callable[[Sequence[Image]], Sequence[Float[Tensor, "h w"]]],
     largest: float = LARGEST_CROP,
 ) -> list[Float[Tensor, "h w"]]:
-    """Refines the probabilities of small objects; `predict` gives the probabilities of crops."""
+    """Refines the probability maps of small objects by running `predict` on a crop around each and averaging."""
     boxes = {
         number: box
         for number, one in enumerate(to_cpu(coarse))
@@ -51,7 +51,7 @@ def refine_by_crops(
 
 
 def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CROP) -> Box | None:
-    """Returns the object's box with a margin, in cells; None if there is no object or the box exceeds `largest`."""
+    """Returns the object's padded box in a probability map; None if empty or above `largest` of the map's area."""
     inside = probability.cpu().numpy() > 0.5
     sides = []
     for length, occupied in zip(inside.shape, (inside.any(1), inside.any(0)), strict=True):
@@ -67,7 +67,7 @@ def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CRO
 
 
 def cropped(image: Image, box: Box, grid: Sequence[int]) -> Image:
-    """Crops an image to a box that is given in cells of `grid`."""
+    """Crops an image to a box given in the coordinates of a probability map whose height and width are `grid`."""
     top, bottom, left, right = (
         round(edge * side / cells)
         for edge, side, cells in zip(box, np.repeat(image.shape[:2], 2), np.repeat(grid, 2), strict=True)
@@ -78,7 +78,7 @@ def cropped(image: Image, box: Box, grid: Sequence[int]) -> Image:
 
 
 def averaged(coarse: Float[Tensor, "h w"], closer: Float[Tensor, "i j"], box: Box) -> Float[Tensor, "H W"]:
-    """Averages both passes, on a grid on which the crop has about as many cells as `closer`."""
+    """Upsamples the whole image's probability map, and blends in `closer`, the map predicted for the crop `box`."""
     top, bottom, left, right = box
     finer = min(MOST_CELLS, -(-closer.shape[0] // (bottom - top)))
     whole = F.interpolate(coarse[None, None], scale_factor=float(finer), mode="bilinear")[0, 0]

@@ -201,7 +201,7 @@ def _pool(values: Float[Tensor, "B *rest"], group: Int64[Tensor, " B"] | None) -
 
 
 def _spread(decided: Int64[Tensor, "V *rest"], group: Int64[Tensor, " B"] | None) -> Int64[Tensor, "B *rest"]:
-    """Broadcasts each group's decision to the group's images."""
+    """Copies each video's value, such as which regions are foreground, to all images of that video."""
     return decided if group is None else decided[group]
 
 

@@ -162,7 +162,7 @@ class ObjectFinder:
     def _predict_tiled(
         self, images: Sequence[Downscaled], features: Features, within: Sequence[np.ndarray | None]
     ) -> list[NetworkOutput]:
-        """Runs `predict` on still images, and on the tiles of one image after another."""
+        """Runs `predict` on still images and on overlapping tiles of each; returns one merged output per image."""
         plain = replace(self, tiles=1, with_instances=True)
         small = [resize_image(each, *downscaled_size(*each.shape[:2])) for each in map(as_pixels, images)]
         # Tiles need no crop, and beside an instance head no refined mask.
@@ -260,7 +260,7 @@ class ObjectFinder:
     def decide_shots(
         self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
     ) -> Iterator[tuple[slice, VideoDecision]]:
-        """Yields each shot's frame slice and its foreground regions; `images` are all frames at the input size."""
+        """Splits a video at its cuts; yields each shot's frame slice and which regions are the object in it."""
         for shot in find_shots(map(_pixels, images), anchor_frames):
             yield shot.frames, self.decide_by_anchors(images[shot.anchors])
 
@@ -366,7 +366,7 @@ class ObjectFinder:
     def regions(
         self, images: UInt8[Tensor, "B 3 H W"], *, still: bool = False
     ) -> tuple[Float[Tensor, "B K h w"], Float[Tensor, "B C i j"]]:
-        """Returns region probabilities and the features for merging them. Raises FloatingPointError if not finite."""
+        """Returns images' soft masks of K regions, and a feature map; raises FloatingPointError if not finite."""
         parts = on_device(
             self.device, partial(self._forward, still=still), torch.split(images, self._images_at_once)
         )
@@ -399,7 +399,7 @@ class ObjectFinder:
         return [torch.cat(parts) for parts in zip(*in_halves(batch, forward), strict=True)]
 
     def _features(self, merger: Backbone, images: UInt8[Tensor, "B 3 H W"]) -> Float[Tensor, "B C i j"]:
-        """Returns the merger's deepest feature map, for images enlarged to `merge.height_px` and to whole patches."""
+        """Runs `merger`, a separate backbone whose features group the regions; returns its deepest feature map."""
         height, width = images.shape[2:]
         size = scaled_size((height, width), max(1.0, self.merge.height_px / height), merger.multiple_px)
         deepest: Tensor = merger(
@@ -414,7 +414,7 @@ class ObjectFinder:
 
     @property
     def _learned_appearance(self) -> Appearance | None:
-        """The model's feature whitening; None with a merger and in older models, where it is fitted to the images."""
+        """The feature whitening fitted in training; None in older models, or if another backbone groups regions."""
         return self.segmenter.appearance if self.merger is None else None
 
     def sides(
@@ -434,7 +434,7 @@ class ObjectFinder:
         return labels, choose_foreground(masks, labels, video_ids)
 
     def decide(self, masks: Float[Tensor, "B K h w"], features: Float[Tensor, "B C i j"]) -> VideoDecision:
-        """Chooses a shot's foreground regions and stray parts, from the regions and features of sample frames."""
+        """Chooses from a shot's sample frames which regions are the object, and which parts only move with it."""
         if not self.needs_anchors:
             return VideoDecision.second_region(masks.device)
         video_ids = torch.zeros(len(masks), dtype=torch.int64, device=masks.device)

@@ -48,7 +48,7 @@ NEIGHBOURS = 64
 
 @dataclass(frozen=True, slots=True)
 class StrayParts:
-    """Unit features of the patches of an object and of its stray parts, made comparable by `appearance`."""
+    """Whitened, L2-normalised patch features of an object, and of things that only move with it, such as a wave."""
 
     object_patches: Float[Tensor, "N C"]
     stray_patches: Float[Tensor, "M C"]
@@ -58,7 +58,7 @@ class StrayParts:
 def find_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> StrayParts | None:
-    """Finds the object's stray parts in frames of one video, from its probability and features; None if it has none."""
+    """Finds patches that move with a video's object but look like background, such as a wave; None if none do."""
     patches, in_mask, border = _thinned(
         unit_patches(appearance(features)).flatten(0, 1)[None],
         _fractions(masks, features).flatten()[None] > 0.5,
@@ -87,7 +87,7 @@ def remove_stray_parts(
 def drop_stray_parts(
     masks: Float[Tensor, "B H W"], features: Float[Tensor, "B C h w"], appearance: Appearance
 ) -> Float[Tensor, "B H W"]:
-    """Finds and suppresses stray parts in each of a batch of unrelated images; returns the object's probability."""
+    """Returns each image's object probability, lowered on parts that look like background, such as a bow wave."""
     patches = unit_patches(appearance(features))
     some, in_mask, border = _thinned(patches, _fractions(masks, features) > 0.5, features)
     stray = _stray(some, in_mask, border)
@@ -129,7 +129,7 @@ def _stray(
 def _stray_half(
     patches: Float[Tensor, "G P C"], kept: Bool[Tensor, "G P"], border: Float[Tensor, " P"]
 ) -> Bool[Tensor, "G P"]:
-    """Splits the kept patches in two; returns the half, if any, that resembles the background more than the rest."""
+    """Splits the object's patches (`kept`) in two; returns the half, if any, that looks like the background."""
     stray = torch.zeros_like(kept)
     count = kept.sum(1)
     graphs = ((count >= FEWEST_PATCHES) & (count < kept.shape[1])).nonzero()[:, 0]
@@ -188,7 +188,7 @@ def cut_costs(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) ->
 
 
 def improved_cuts(sides: Bool[Tensor, "G L N"], affinity: Float[Tensor, "G N N"]) -> Bool[Tensor, "G L N"]:
-    """Improves splits in some rounds in which every node joins the nearer side.
+    """Refines two-way splits of a graph's nodes by repeatedly moving every node to the side that it is nearer to.
 
     That is weighted kernel k-means, which lowers the normalised cut (Dhillon, Guan and Kulis, KDD 2004).
     """

@@ -27,7 +27,7 @@ def with_tiles(
     tiles: int,
     predict: Callable[[Sequence[Image]], list[NetworkOutput]],
 ) -> NetworkOutput:
-    """Adds what `predict` finds in an image's tiles to the output for the whole image.
+    """Runs `predict` on overlapping tiles of an image, and merges the objects found into the whole image's output.
 
     With an instance head, the tiles' views are kept, and `postprocess` adds their objects to the mask. Without one, the
     mask gains each component that lies wholly inside a tile.

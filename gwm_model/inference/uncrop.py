@@ -1,4 +1,4 @@
-"""Maps the network's output for an image without letterboxing back onto the whole image."""
+"""Undoes the crop that removed an image's letterbox bars, by padding the predicted maps to cover the whole image."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from gwm_model.postprocessing.postprocess import NetworkOutput
 
 
 def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
-    """Pads an output to cover the whole image; the letterboxing becomes background and belongs to region 0."""
+    """Undoes the crop to `content`: pads the predicted maps to the whole image, with the bars as background."""
     if content == WHOLE:
         return output
     others = _placed(output.regions[1:], content)
@@ -29,7 +29,7 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
 
 
 def _placed(maps: Float[Tensor, "C h w"], content: Content) -> Float[Tensor, "C H W"]:
-    """Pads maps with zeros in letterboxing and vignette, resampling them as the padding is no whole number of cells."""
+    """Resamples maps of a cropped image into the uncropped one, with zeros on letterbox bars and vignette."""
 
     def centres(cells: int, start: float, stop: float) -> Tensor:
         count = round(cells / (stop - start))

@@ -17,7 +17,7 @@ FrameFlow = tuple[Float[np.ndarray, "B G 2 I J"], Bool[np.ndarray, "B G"]]
 
 @dataclass(frozen=True, slots=True)
 class VideoDecision:
-    """The choice of a shot's foreground: each region's side, the side that is the object, and stray parts to remove."""
+    """Which of the segmenter's regions form the object throughout one shot, and which patches to remove from it."""
 
     labels: Int64[Tensor, " K"]
     object_is: Int64[Tensor, ""]
@@ -25,7 +25,7 @@ class VideoDecision:
 
     @staticmethod
     def second_region(device: torch.device) -> "VideoDecision":
-        """Returns the decision for networks whose two regions are the background and the object."""
+        """Returns the fixed choice that region 0 is the background and region 1 the object, with nothing removed."""
         sides = torch.tensor([0, 1], device=device)
         return VideoDecision(sides, sides[1], None)
 

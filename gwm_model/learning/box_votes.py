@@ -1,4 +1,4 @@
-"""The loss of networks whose cells each vote for the whole box of their object."""
+"""The box regression loss for networks that predict, at each position of a grid, the box of the object there."""
 
 import torch
 from jaxtyping import Float
@@ -7,7 +7,7 @@ from torch.nn import functional as F
 
 
 def vote_losses(votes: Float[Tensor, "... 5"], distances: Float[Tensor, "... 4"]) -> Float[Tensor, "..."]:
-    """Returns the loss of each vote: for its box's IoU with the true box, and for its own estimate of that IoU.
+    """Returns the loss of each predicted box (vote): for its IoU with the true box, and for its estimate of that IoU.
 
     A vote has the distances to the left, top, right and bottom of its box, and then the logit of the estimate.
     """

@@ -34,7 +34,7 @@ MAX_DECOYS = 3
 def composite(
     frames: Sequence[LabelledFrame], cutouts: Sequence[Sequence[Cutout]], random: Generator
 ) -> LabelledFrame:
-    """Pastes a few objects into a zoomed frame or a mosaic. `cutouts` has a list for each video, which count alike."""
+    """Makes a training image by pasting objects into a zoomed frame or a mosaic; `cutouts` lists them by video."""
     height, width = frames[0].objects.shape
     if random.random() < MOSAIC_SHARE:
         image, objects = np.empty_like(frames[0].image), np.empty_like(frames[0].objects)
@@ -76,7 +76,7 @@ def _zoomed(frame: LabelledFrame, size: Sequence[int], zoom: float, random: Gene
 
 
 def _scenery_like(shape: np.ndarray, frame: LabelledFrame, random: Generator) -> Cutout | None:
-    """Cuts a shape out of the most textured of a few places where nothing moves; None if all of them show objects."""
+    """Cuts a piece of textured background in an object's `shape`, to paste as a negative; None if none is free."""
     corners = random.integers(np.subtract(frame.objects.shape, shape.shape) + 1, size=(4, 2))
     places = [np.s_[top : top + shape.shape[0], left : left + shape.shape[1]] for top, left in corners]
     empty = [frame.image[place] for place in places if not frame.objects[place].any()]

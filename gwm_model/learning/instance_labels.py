@@ -17,7 +17,7 @@ MIN_CUTOUT_PX, MIN_CUTOUT_LABEL, MIN_CUTOUT_FILL = 200, 0.85, 0.4
 
 
 class Cutout(NamedTuple):
-    """The box around one object."""
+    """An object cut out of a frame for copy-paste augmentation: the pixels of its bounding box, and its mask."""
 
     pixels: Image
     mask: Bool[np.ndarray, "h w"]
@@ -31,7 +31,7 @@ class LabelledFrame(NamedTuple):
 
 
 def objects_of(image: Image, label: Int8[np.ndarray, "h w"]) -> tuple[LabelledFrame, list[Cutout]]:
-    """Takes each component of a pseudo-label for one object; also returns the confident, compact and whole ones."""
+    """Splits a pseudo-label into connected objects; returns their label map, and cut-outs of those fit to paste."""
     height, width = image.shape[:2]
     soft = cv2.resize(label.astype(np.float32) / SURE, (width, height), interpolation=cv2.INTER_CUBIC).clip(
         0, 1

@@ -1,4 +1,4 @@
-"""The instance head's targets and loss."""
+"""Training targets and loss of the instance head, which predicts a box and objectness at each grid position."""
 
 import cv2
 import numpy as np
@@ -17,7 +17,7 @@ OBJECTNESS_WEIGHT, SMALL_OBJECT_WEIGHT = 2.0, 8.0
 
 
 def cell_targets(objects: Int32[np.ndarray, "H W"], grid: tuple[int, int]) -> Float32[np.ndarray, "6 h w"]:
-    """Returns each cell's distances to its object's box, that vote's weight, and the share of it that is object.
+    """Turns an instance label map into targets per grid cell: 4 distances to the box, loss weight, object fraction.
 
     An object's weights sum to the root of its number of cells, so that small objects count too.
     """
@@ -51,7 +51,7 @@ class InstanceLoss(nn.Module):
         self.head = head
 
     def forward(self, maps: Float[Tensor, "B C i j"], targets: Float[Tensor, "B 6 h w"]) -> Float[Tensor, ""]:
-        """The mean of the images' losses, so that it does not depend on how a batch is divided among ranks."""
+        """Returns the box and objectness loss, averaged over images so that splitting a batch does not change it."""
         cells, targets = self.head(maps).permute(0, 2, 3, 1), targets.permute(0, 2, 3, 1)
         weights = targets[..., 4]
         votes = (weights * vote_losses(cells[..., :5], targets[..., :4])).sum((1, 2))

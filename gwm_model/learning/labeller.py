@@ -46,7 +46,7 @@ NO_OPINION = -1.0
 
 @cache
 def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
-    """Loads a labeller network, which maps cues to logits of moving objects and of burnt-in overlays."""
+    """Loads the pseudo-labelling network, which maps motion and colour evidence to object and overlay logits."""
     with torch.random.fork_rng([]):  # its first weights draw no numbers from a seeded training
         network = SmallUNet(NUM_CUES, 2)
     network.load_state_dict(load_file(file))
@@ -72,7 +72,7 @@ def camera_flow(flow: Flow) -> Flow:
 def cues(
     frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G h w 2"], prior: Map
 ) -> Float[np.ndarray, "C h w"]:
-    """Computes the labeller's input channels (cues), each normalised by the frame's noise or contrast.
+    """Computes the pseudo-labelling network's input channels, each normalised by the frame's noise or contrast.
 
     Args:
         frame: one frame of a video.
@@ -110,7 +110,7 @@ def cues(
 
 
 class FrameLabel(NamedTuple):
-    """The labeller's output for one frame, on the mask grid."""
+    """One frame's pseudo-label of moving objects, and its mask of burnt-in overlays such as logos and clocks."""
 
     label: Int8[np.ndarray, "i j"]
     """The probability that each cell shows a moving object, from 0 to SURE."""
@@ -121,7 +121,7 @@ class FrameLabel(NamedTuple):
 def motion_cues(
     frame: Picture, background: Background, variation: Map, flows: Float[np.ndarray, "G 2 H W"]
 ) -> Float[np.ndarray, "C h w"]:
-    """Computes the `cues` with a zero prior, which needs no network; `flows` may have any size."""
+    """Computes the pseudo-labelling network's input channels, leaving that for the built-in model's logits at 0."""
     size = frame.shape[1::-1]
     factors = (np.array(size) / flows.shape[:1:-1]).astype(np.float32)
     resized = [cv2.resize(flow.transpose(1, 2, 0), size, interpolation=cv2.INTER_AREA) for flow in flows]
@@ -136,14 +136,14 @@ def label_logits(
     prior: Float[np.ndarray, "i j"],
     device: torch.device | str = "cpu",
 ) -> tuple[Map, Map]:
-    """Returns logits of moving objects and of overlays. Arguments as in `cues`; `flows` and `prior` have own sizes."""
+    """Runs the pseudo-labelling network on a frame; returns logit maps of moving objects and of burnt-in overlays."""
     return _completed(motion_cues(frame, background, variation, flows), prior, device)
 
 
 def label_of_cues(
     given: Float[np.ndarray, "C h w"], prior: Float[np.ndarray, "i j"], device: torch.device | str = "cpu"
 ) -> FrameLabel:
-    """Runs the labeller on a frame's `motion_cues` and the built-in model's `prior`; returns the pseudo-label."""
+    """Returns a frame's pseudo-label and overlay mask, from its `motion_cues` and the saliency logits `prior`."""
     completed, overlay = _completed(given, prior, device)
     is_overlay = cv2.dilate((overlay > 0).astype(np.uint8), np.ones((5, 5), np.uint8)) > 0
     return FrameLabel(as_label(completed), is_overlay & (completed < 0))
@@ -158,12 +158,12 @@ def _completed(given: np.ndarray, prior: np.ndarray, device: torch.device | str)
 
 
 def as_label(logits: Map) -> Int8[np.ndarray, "i j"]:
-    """Converts logits to a pseudo-label: the probability that each cell moves, as an integer from 0 to SURE."""
+    """Converts logits to a pseudo-label: each pixel's probability of moving, as an integer from 0 to SURE."""
     return np.asarray(np.rint(SURE / (1 + np.exp(-SHARPNESS * logits))), np.int8)
 
 
 def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.device | str) -> np.ndarray:
-    """Returns the larger of the two labellers' logits, because each misses objects unlike its training data.
+    """Runs both pseudo-labelling networks and returns the larger logits, as each misses objects that the other finds.
 
     The first expects resting objects in the background, so it is ignored where the frame equals that, as on a table.
     """
@@ -176,7 +176,7 @@ def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.
 
 
 def prior_of(probe: LinearProbe | None, maps: Sequence[Tensor], size: tuple[int, int]) -> Map:
-    """Returns the built-in model's logits on the mask grid, from one frame's feature maps."""
+    """Returns the built-in saliency model's object logits at `size`, from one frame's backbone feature maps."""
     if probe is None or not maps:
         return np.full(size, NO_OPINION, np.float32)
     logits = probe.linear(joined([each.float() for each in maps]))

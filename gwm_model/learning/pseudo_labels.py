@@ -1,4 +1,4 @@
-"""The term that the residual head adds to the motion loss: cross-entropy with the labeller's pseudo-labels.
+"""The cross-entropy and Dice loss against pseudo-labels, which the default head adds to the motion loss.
 
 Its values were chosen on footage/tune, the six fixed cameras and the training videos of DAVIS.
 """
@@ -38,7 +38,7 @@ def label_losses(logits: Float[Tensor, "B h w"], labels: Float[Tensor, "B h w"])
 def patch_label_losses(
     logits: Float[Tensor, "B P i j"], labels: Float[Tensor, "B h w"]
 ) -> Float[Tensor, "B P"]:
-    """Returns `label_losses` for each of several probes, computed on the patch grid, where that is cheap."""
+    """Returns cross-entropy plus Dice loss per frame and linear probe, with labels pooled to the patch grid."""
     target, is_sure = _targets(labels)
     marked, is_sure = (
         F.adaptive_avg_pool2d(each[:, None], (logits.shape[2], logits.shape[3]))

@@ -121,7 +121,7 @@ class SegmenterLoss(nn.Module):
     def _loss_with_probes(
         self, head: ResidualHead, probe: ObjectProbes, maps: Float[Tensor, "B C i j"], batch: TrainBatch
     ) -> Float[Tensor, ""]:
-        """Returns the residual head's loss. The probe has its own term, so that it works without the correction."""
+        """Returns the default head's loss, plus a term that trains its linear probes to segment on their own."""
         prior = head.prior.linear(maps).float()
         logits = enlarged(prior + probe(maps))
         of_probes = self._motion_loss(as_regions(logits).softmax(1), batch) + RIDGE * probe.penalty().sum()

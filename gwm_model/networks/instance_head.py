@@ -16,7 +16,7 @@ OBJECT_PRIOR = -2.0
 
 
 class InstanceHead(nn.Module):
-    """Predicts six values for each cell, on a grid that is twice as fine as the features.
+    """Predicts an object's box and two scores at each cell of a grid that is twice as fine as the backbone's features.
 
     They are the distances to the left, top, right and bottom of the box in cells, and the logits of the box's IoU and
     of being part of an object.
@@ -34,7 +34,7 @@ class InstanceHead(nn.Module):
         self.output = nn.Sequential(nn.GELU(), nn.Conv2d(WIDTH, 4 * 6, 1), nn.PixelShuffle(2))
 
     def forward(self, maps: Float[Tensor, "B C i j"]) -> Float[Tensor, "B 6 h w"]:
-        """Computes the cells' values from all feature maps, joined along their channels."""
+        """Maps concatenated backbone features to 4 box distances, an IoU logit and an objectness logit per cell."""
         hidden = self.stem(maps)
         for block in self.blocks:
             hidden = hidden + block(hidden)

@@ -34,7 +34,7 @@ TRUSTED_VIDEOS = 8
 
 
 class ObjectProbes(nn.Module):
-    """One or more probes, each with prototypes of its objects and scenery. A model has one; validation has several."""
+    """Linear probes that adjust the built-in model's logits, each with k-means centres of objects and scenery."""
 
     def __init__(self, channels: list[int], count: int = 1):
         super().__init__()
@@ -59,7 +59,7 @@ class ObjectProbes(nn.Module):
     def learn_prototypes(
         self, probe: int, objects: Float[Tensor, "N C"], scenery: Float[Tensor, "M C"], num_videos: int
     ) -> None:
-        """Fits one probe's prototypes to unit patch features from `num_videos` videos and to its earlier prototypes."""
+        """Updates one probe's k-means centres of object and of scenery, from L2-normalised patch features."""
         for prototypes, patches in ((self.prototypes, objects), (self.scenery, scenery)):
             if len(patches):
                 prototypes[probe] = fit_prototypes(patches, prototypes[probe])
@@ -72,7 +72,7 @@ class ObjectProbes(nn.Module):
         return F.conv2d(maps, weight[..., None, None]).float() + bias[:, None, None]
 
     def penalty(self) -> Float[Tensor, " P"]:
-        """Returns the squared distance of each probe from the built-in model."""
+        """Returns each probe's ridge penalty: the squared distance of its weights from the built-in model's."""
         return (WEIGHT_GAIN * self.weight).square().sum(1)
 
     def object_score(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
@@ -86,7 +86,7 @@ class ObjectProbes(nn.Module):
     def in_new_scenes(
         self, change: Float[Tensor, "B P h w"], deepest: Float[Tensor, "B C h w"]
     ) -> Float[Tensor, "B P h w"]:
-        """Gates the probes' logit `change`, and returns the part that applies to scenes that they were not trained on.
+        """Limits the probes' `change` to the logits in unseen scenes, by how much patches resemble the trained objects.
 
         A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
         that resemble a trained object more than they resemble the scenery.
@@ -103,7 +103,7 @@ class ObjectProbes(nn.Module):
 def _similarity(
     patches: Float[Tensor, "B N C"], prototypes: Float[Tensor, "P K C"]
 ) -> Float[Tensor, "B P N"]:
-    """Returns the cosine of each unit patch with its nearest prototype."""
+    """Returns the cosine similarity of each L2-normalised patch feature to its nearest k-means centre."""
     return (patches[:, None] @ prototypes.mT).amax(3).float()
 
 

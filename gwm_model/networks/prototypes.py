@@ -1,4 +1,4 @@
-"""Prototypes summarise many patch features by spherical k-means; the gates of the default model compare with them."""
+"""Summarises patch features by k-means centres (prototypes), to measure how much an image resembles training data."""
 
 import torch
 from jaxtyping import Float

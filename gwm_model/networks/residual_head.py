@@ -57,7 +57,7 @@ class SimilarityGate(nn.Module):
         return (patches @ self.prototypes.T).amax(2).float().mean(1)
 
     def forward(self, features: Float[Tensor, "B C h w"], fade: Tensor | float = FADE) -> Float[Tensor, " B"]:
-        """Returns the weight of the correction for each image, from 0 to 1."""
+        """Returns a weight from 0 to 1 for each image, which is higher the more it resembles the training frames."""
         return (1 + (self.similarity(unit_patches(features)) - self.full_from) / fade).clamp(0.0, 1.0)
 
 
@@ -104,17 +104,17 @@ class ResidualHead(nn.Module):
         """Probes that each train on a subset of the videos, for validation. They are not saved with the model."""
 
     def add_probe(self) -> ObjectProbes:
-        """Returns the head's probe, after giving it an untrained one if it has none."""
+        """Returns the head's trainable linear probe, after adding an untrained one if it has none."""
         if self.probe is None:
             self.probe = ObjectProbes(self.channels)
         return self.probe
 
     def prior_logits(self, features: list[Tensor]) -> Float[Tensor, "B 1 h w"]:
-        """Returns the built-in model's object logits on the mask grid."""
+        """Returns the built-in saliency model's object logits, upsampled to the size of the head's output."""
         return enlarged(self.prior.linear(joined(features)))
 
     def forward(self, features: list[Tensor], images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B 2 h w"]:
-        """Returns background (always 0) and object logits for RGB images in [0, 1]. Gates apply only in evaluation."""
+        """Returns background (0) and object logits; in evaluation, learned terms fade on unfamiliar images."""
         maps = joined(features)
         base = self.prior_logits([maps])
         correction = self.correction(maps, images, base.shape[2:])
@@ -130,20 +130,20 @@ class ResidualHead(nn.Module):
         return as_regions(base + correction)
 
     def _fade(self) -> Tensor | float:
-        """Returns the gate's fade range, narrowed below four videos: their correction erases objects in like scenes."""
+        """Returns the range of image similarity over which the learned correction fades; narrower below 4 videos."""
         return FADE if self.probe is None else FADE * (2 * self.probe.trust).clamp(0.25, 1.0).square()
 
     def correction(
         self, maps: Float[Tensor, "B C i j"], images: Float[Tensor, "B 3 H W"], size: Sequence[int]
     ) -> Float[Tensor, "B 1 h w"]:
-        """Returns the ungated correction that the head adds to the object's logits."""
+        """Returns the learned term that the head adds to the object's logits, before fading on unfamiliar images."""
         small = F.interpolate(images, tuple(size), mode="bilinear", antialias=True)
         correction: Tensor = CORRECTION_GAIN * self.output(self.patches(maps) + self.colours(4 * small - 2))
         return correction
 
 
 def enlarged(patches: Float[Tensor, "B P i j"]) -> Float[Tensor, "B P h w"]:
-    """Upsamples patch logits by 4, to the mask grid."""
+    """Upsamples logits from the backbone's patch grid by 4, to the resolution of the predicted masks."""
     return F.interpolate(patches.float(), scale_factor=4.0, mode="bicubic")
 
 

@@ -150,7 +150,7 @@ class Segmenter(nn.Module):
 
     @property
     def object_probe(self) -> ObjectProbes | None:
-        """The head's probe for the trained objects, or None; only models that have one give an `object_score`."""
+        """The linear probe trained on the videos' objects, or None; only models with one give an `object_score`."""
         return None if self.residual_head is None else self.residual_head.probe
 
     def general_probe(self) -> LinearProbe | None:
@@ -167,11 +167,11 @@ class Segmenter(nn.Module):
 
     @property
     def finds_instances(self) -> bool:
-        """Whether an instance head tells objects apart; not after example masks have defined other objects."""
+        """Whether the model separates instances: it has an instance head, and was not refitted to example masks."""
         return self.instance_head is not None and self.object_probe is not None and self.supervision is None
 
     def instance_cells(self, features: list[Tensor]) -> Float[Tensor, "B 7 h w"]:
-        """Runs the instance head; returns each cell's four distances, expected IoU, objectness and likeness."""
+        """Returns 7 maps: 4 distances to the box, expected IoU, objectness, and similarity to trained objects."""
         if self.instance_head is None or self.object_probe is None:
             raise ValueError("this segmenter has no instance head")
         distances, logits = torch.split(self.instance_head(joined(features).float()), [4, 2], 1)

@@ -1,1 +1,1 @@
-"""Everything that runs on CPUs after the network: `postprocess` and its steps, separate objects and matting."""
+"""Turns the neural network's probabilities into final masks, separate objects and alpha mattes, on CPUs."""

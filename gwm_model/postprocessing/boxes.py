@@ -12,7 +12,7 @@ def area(boxes: Boxes) -> np.ndarray:
 
 
 def size(boxes: Boxes) -> np.ndarray:
-    """The root of each box's area."""
+    """The square root of each box's area."""
     return np.asarray(np.sqrt(area(boxes)))
 
 
@@ -22,23 +22,23 @@ def centre(boxes: Boxes) -> np.ndarray:
 
 
 def padded(boxes: Boxes, share: float) -> Boxes:
-    """The boxes with a margin of this share of their size."""
+    """Returns the boxes, each grown on all sides by `share` times the square root of its area."""
     return np.asarray(boxes + share * size(boxes)[..., None] * [-1, -1, 1, 1])
 
 
 def intersections(some: Boxes, others: Boxes) -> Float[np.ndarray, "N M"]:
-    """The common area of each pair."""
+    """The area of intersection of each pair of boxes."""
     sides = np.minimum(some[:, None, 2:], others[:, 2:]) - np.maximum(some[:, None, :2], others[:, :2])
     return np.asarray(np.maximum(sides[..., 0], 0) * np.maximum(sides[..., 1], 0))
 
 
 def ious(some: Boxes, others: Boxes) -> Float[np.ndarray, "N M"]:
-    """Intersection over union of each pair."""
+    """The intersection over union of each pair of boxes."""
     both = intersections(some, others)
     return np.asarray(both / np.maximum(area(some)[:, None] + area(others) - both, 1e-12))
 
 
 def gaps(some: Boxes, others: Boxes) -> np.ndarray:
-    """How far each box is from its partner, in sizes of the larger one; negative where they overlap."""
+    """Returns the gap between paired boxes, divided by the larger one's `size`; negative where they overlap."""
     sides = np.maximum(some[..., :2], others[..., :2]) - np.minimum(some[..., 2:], others[..., 2:])
     return np.asarray(sides.max(-1) / np.maximum(size(some), size(others)))

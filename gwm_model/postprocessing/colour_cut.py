@@ -40,7 +40,7 @@ def along_colours(
     picture: UInt8[np.ndarray, "H W 3"],
     config: RefineConfig = ALL_STEPS,
 ) -> Float[np.ndarray, "H W"]:
-    """Applies the graph cut and the removal of specks and faint components, as far as they are switched on.
+    """Aligns a probability map with colour edges by a graph cut, and drops specks and faint parts, as configured.
 
     Returns the mean of the given probability and the resulting mask: it is above one half exactly in that mask.
     """

@@ -84,7 +84,7 @@ class Decoder(nn.Module):
     def _change(
         self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
     ) -> Float[Tensor, "B 2 H W"]:
-        """Returns the U-Net's corrections to the logits and the colour weight, run at half size, which is as good."""
+        """Runs the U-Net at half size; returns its corrections to the mask logits and to the colour term's weight."""
         half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in maps.shape[2:]]
         images, logits, odds = torch.split(F.interpolate(maps, half, mode="bilinear"), [3, 1, 1], 1)
         prior = F.interpolate(coarse[:, None], images.shape[2:], mode="bilinear")

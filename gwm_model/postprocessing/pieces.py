@@ -40,7 +40,7 @@ def whole_lead(probability: Float[Tensor, "*B"]) -> Float[Tensor, "*B"]:
 
 
 def _components(maps: Float[Tensor, "B C H W"]) -> tuple[Int64[Tensor, "B h w"], Float[Tensor, "B C N"]]:
-    """Labels the connected components of the first map's cells; returns the labels, and each map's sum per label."""
+    """Finds connected components of the first map on a coarser grid; returns labels and each map's sum per label."""
     cells = _sums(maps)
     labels, values = component_labels(cells[:, 0] > 0), cells.flatten(2)
     totals = torch.zeros_like(values).scatter_add(2, labels[:, None].expand_as(values), values)

@@ -166,7 +166,7 @@ def postprocess(
 
 
 def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:
-    """Zeroes the probability far outside the region `within`, so that objects there cannot make inner ones specks."""
+    """Zeroes the probability far outside the region of interest `within`, so that objects there have no influence."""
     if within is None:
         return coarse
     near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0

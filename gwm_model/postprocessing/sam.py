@@ -92,7 +92,7 @@ class Sam:
         return np.asarray((probability.clip(1e-3, 1 - 1e-3) + redrawn) / 2, np.float32)
 
     def _closest(self, embedding: list[Tensor], piece: Bool[np.ndarray, "H W"]) -> Float[np.ndarray, "H W"]:
-        """Prompts SAM with a component's box, with and without points; returns the logits of the closest candidate."""
+        """Prompts SAM with a component's box, with and without points; returns the logits of the mask most like it."""
         (rows, columns), (x, y, width, height) = piece.shape, cv2.boundingRect(piece.astype(np.uint8))
         box = x / columns, y / rows, (x + width) / columns, (y + height) / rows
         points = inner_points(piece[y : y + height, x : x + width])

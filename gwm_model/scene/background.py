@@ -38,7 +38,7 @@ MOST_STIRRING = 0.05
 
 
 class NumberedFrame(NamedTuple):
-    """A frame, and its time in any unit."""
+    """A video frame with its time, which may be a frame number or any other measure."""
 
     picture: Picture
     time: float
@@ -82,7 +82,7 @@ class Background:
     def around(
         cls, view: NumberedFrame, frames: Sequence[NumberedFrame], spare: Sequence[NumberedFrame]
     ) -> Self:
-        """Estimates the background of `view` from its video's `frames`; `spare` ones replace any that do not align."""
+        """Estimates the background behind the frame `view` by aligning `frames` to it; `spare` ones fill in."""
         size = view.picture.shape[:2]
         aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
         for frame, time in (*frames, *spare):
@@ -134,7 +134,7 @@ def temporal_variation(frames: UInt8[np.ndarray, "N h w 3"]) -> Map:
 
 
 def alignment(frame: Picture, view: Picture) -> Homography | None:
-    """Returns the homography that maps a frame onto a view; None if they do not show the same scenery."""
+    """Returns the homography that maps a frame onto a reference frame; None if they do not show the same scenery."""
     source, target, identity = _grey(frame), _grey(view), np.eye(3)
     standing = best_error = _error(source, target, identity)
     best = identity

@@ -39,7 +39,7 @@ def segment_with_model(
     videos: VideoSteps | None = None,
     registration: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Runs the masks job, and writes the summary and the report. For still images, `videos` has nothing to do."""
+    """Segments all inputs with a trained model, and writes the masks, the run's summary and its report."""
     inputs, videos = plan.inputs, videos or VideoSteps(run, plan.config, plan.inputs)
     job = job.begin(inputs.root, plan.kept_types)
     plan.roi.keep_in(job.output)
@@ -84,7 +84,7 @@ def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
 def obtain_model(
     run: Run, plan: SegmentPlan, students: Students
 ) -> tuple[Job[SegmentConfig], dict[str, str]]:
-    """Trains the model if the plan says so; returns the job with it, and the summary's `registration_error`, if any."""
+    """Trains a model if needed; returns the segmentation job that uses it, and any error from registering the model."""
     config = plan.config
     if plan.learning is None:
         # The run that trained it may have failed to log it.
@@ -114,7 +114,7 @@ def check_coverage(running: JobRun, plan: SegmentPlan, summary: dict[str, Any]) 
 
 
 def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dict[str, Any]:
-    """Returns the output's validation results, or else its model's, unless those concern videos since removed."""
+    """Returns the saved validation results of the output folder, falling back on the model's if those still apply."""
     of_model = read_validation(str(job.config.model))
     has_lost = job.config.model == own_model(job.config) and not any(entry.is_video for entry in entries)
     return read_validation(job.output.url) or ({} if has_lost and "examples" not in of_model else of_model)

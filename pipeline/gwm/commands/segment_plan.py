@@ -34,7 +34,7 @@ LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
 
 @dataclass(frozen=True, kw_only=True)
 class SegmentPlan:
-    """What one `gwm segment` command will do."""
+    """The checked config, inputs and jobs of one `gwm segment` command, including any training that comes first."""
 
     config: SegmentConfig
     """The config as the user gave it, before the job resolves its defaults."""
@@ -114,7 +114,7 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
-    """Returns what determines the masks besides config and model: the examples' digest, and per-camera training."""
+    """Returns extra values that identify the result: the example masks' hash, and whether it trains per camera."""
     examples_sha256 = config.examples and examples_digest(read_example_masks(config.examples, config.decode))
     if config.makes_model:
         check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)

@@ -52,7 +52,7 @@ def train(config: TrainConfig) -> dict[str, Any]:
 def validation_scores(
     run: Run, images: ValidationImages, model: Model
 ) -> tuple[dict[str, Any], list[Sample]]:
-    """Scores both models on the validation images, and logs that; returns the summary's part and the report's."""
+    """Scores trained and built-in model on validation images; returns the logged scores and examples to report."""
     validated = images.score(model.segmenter())
     run.logger.log_metrics(validated.metrics, step=run.job.config.num_steps)
     return {"validation": validated.scores}, validated.samples
@@ -65,7 +65,7 @@ def summarise(
     others: Mapping[str, Any],
     samples: Sequence[Sample] = (),
 ) -> dict[str, Any]:
-    """Writes the summary and the report; returns the summary."""
+    """Writes a training's summary (steps, final loss, validation, warnings) and its report; returns the summary."""
     job = training.job
     checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
     warnings: tuple[str, ...] = (

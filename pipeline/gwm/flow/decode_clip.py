@@ -41,7 +41,7 @@ class DecodeClip(Stage[Clip, Clip]):
         self._num_threads = max(1, int(job.config.placement.decode_clip.num_cpus))
 
     def work(self, unit: Clip) -> Iterator[Clip]:
-        """Fills in the clip's `frames` and `shot`. Raises NothingToDoError to skip a clip in which nothing moves."""
+        """Decodes a clip into its `frames`, and finds each one's `shot`. Raises NothingToDoError if nothing moves."""
         size = unit.height_px, unit.width_px
         unit.frames = unit.files.read(
             *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
@@ -65,7 +65,7 @@ class DecodeClip(Stage[Clip, Clip]):
         return is_motionless(frames.transpose(0, 2, 3, 1), shots)
 
     def _keep_moving_frames(self, clip: SampledClip, frames: Frames) -> None:
-        """Drops sampled frames around which nothing moves, and encodes the frames that only serve for backgrounds."""
+        """Drops a clip's sampled frames that show no motion; stores JPEGs of frames for background estimation."""
         place_of, gaps = {position: place for place, position in enumerate(clip.positions)}, self._gaps
         windows = {}
         for position in clip.sampled:

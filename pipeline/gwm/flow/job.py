@@ -25,7 +25,7 @@ SHORT_CLIP_FRAMES = 8
 
 
 def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
-    """Chooses how a frame budget samples videos: as single frames or short clips. Existing outputs keep their way."""
+    """Returns the config set to spend `max_frames` on single frames or on short clips, as any earlier run did."""
     decode, begun = config.decode, Dataset.found(config.output)
     if decode.spread_frames is not None:
         return config
@@ -41,14 +41,14 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
 
 
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
-    """Resolves the flow job from the config, without writing anything."""
+    """Returns the job that computes optical flow for `videos`, with its options resolved; writes nothing."""
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
     job = resolve("prepare", config, read_record(config.output), sources=videos)
     return job.without("max_frames")  # a larger budget adds to the same output
 
 
 def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload: Workload) -> dict[str, Any]:
-    """Writes the flow shards that the job's output still lacks; returns the job's summary."""
+    """Computes the optical flow that the output still lacks, as Parquet files; returns the run's summary."""
     shared = job if is_one_machine(job.config.placement) else with_shared_weights(job)
     stages = (
         PlanClips(job),  # a video -> its clips; reads packets
@@ -69,7 +69,7 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
 
 
 def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
-    """Runs the stages on the missing clips; returns whether any was written or recorded as skipped."""
+    """Decodes unfinished clips and computes and writes their flow; returns whether any was written or skipped."""
     has_added = False
     for clip in running.units(stages, videos):
         has_added |= clip.entry is not None

@@ -1,4 +1,4 @@
-"""Decides what `tiles=auto` means for an output: once, from a sample of its still images."""
+"""Resolves `tiles=auto`: chooses into how many tiles to split images for inference, by trials on a few of them."""
 
 from dataclasses import replace
 from itertools import islice
@@ -25,7 +25,7 @@ LEAST_GAIN, FEW_OBJECTS = 1.25, 0.25
 def with_chosen_tiles(
     config: SegmentConfig, model: Model | None, existing: DatasetRecord | None
 ) -> SegmentConfig:
-    """Replaces `tiles=auto` by a number: that of an existing output, or else the one that suits a sample."""
+    """Returns the config with `tiles=auto` replaced by a number: an earlier run's, or the best on a few images."""
     if config.tiles != "auto":
         return config
     if existing is not None:
@@ -42,7 +42,7 @@ def with_chosen_tiles(
 
 
 def _sample(config: SegmentConfig) -> FrameList:
-    """Lists the first inputs anew, without regard to `part`, so that all parts of a job choose alike."""
+    """Picks a few still images from the first inputs, ignoring `part`, so that all parts of a job pick the same."""
     sources = islice(
         find_images(config.images, frames=config.frames, archives=True, limits=config.decode), LISTED
     )
@@ -52,7 +52,7 @@ def _sample(config: SegmentConfig) -> FrameList:
 
 
 def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
-    """Tries ever more tiles on the driver's CPUs, until they find little more; returns the best number, and why."""
+    """Segments a few images with ever more tiles until few more objects appear; returns the best count, and why."""
     sample, found, best = _sample(config), dict[int, float](), 1
     plain = replace(config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None)
     with Progress("choosing tiles", unit="trials") as progress:

@@ -1,4 +1,4 @@
-"""The units of work of the masks job. Each stage wraps a chunk in a type that says what it holds by then.
+"""Chunks, the groups of images or video frames that are segmented together, with a type for each stage's result.
 
 ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
 """
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrameSpec:
-    """How a predictor wants the frames of a video to be loaded."""
+    """How to load a video's frames for a model: the input size, and whether sample or downscaled frames are needed."""
 
     input_px: tuple[int, int]
     needs_anchors: bool = False
@@ -39,20 +39,20 @@ class FrameSpec:
 
 
 class Predictor(Protocol):
-    """Describes how to segment chunks. It holds no weights, is sent along with each chunk, and compares by value."""
+    """A way to segment a chunk of images: how to load them, load the model and make masks. It holds no weights."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
         """Returns how to load the frames of a video of this size."""
         ...
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> "Network":
-        """Loads the network onto a worker's device."""
+        """Loads the neural network that segments the images onto a worker's device."""
         ...
 
     def encode(
         self, job: Job[SegmentConfig], predicted: "PredictedChunk", roi: RegionsOfInterest
     ) -> "MaskedChunk":
-        """Postprocesses the network's outputs into rows of a shard. This needs no weights."""
+        """Turns the neural network's outputs for a chunk of images into mask records. This needs no weights."""
         ...
 
 
@@ -71,7 +71,7 @@ class _BaseChunk(Unit):
 
 @dataclass(slots=True, kw_only=True)
 class ImageChunk(_BaseChunk):
-    """Still images that become one shard."""
+    """A group of still images that are segmented together, and whose masks are written to one Parquet file."""
 
     is_video: ClassVar[bool] = False
     ahead: Sequence[str] = ()
@@ -80,7 +80,7 @@ class ImageChunk(_BaseChunk):
 
 @dataclass(slots=True, kw_only=True)
 class VideoChunk(_BaseChunk):
-    """Consecutive frames of a video that become one shard. A window is a few chunks that are decoded together."""
+    """Consecutive video frames whose masks go into one Parquet file; a few such chunks are decoded as one window."""
 
     is_video: ClassVar[bool] = True
     video: str
@@ -109,7 +109,7 @@ Chunk = ImageChunk | VideoChunk
 
 @dataclass(slots=True, kw_only=True)
 class LoadedImages:
-    """A chunk's decoded images, with the shots, anchor frames and flow that inference on a video may need."""
+    """Decoded images of one unit of work; for video, also any shot numbers, sample frames of shots, and flow."""
 
     images: Frames | None = None
     """A video's readable frames, uint8 [N, 3, h, w], at the network's input size."""
@@ -144,7 +144,7 @@ class LoadedImages:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Regions:
-    """The network's outputs for a chunk, as arrays that travel to the postprocessing stage."""
+    """The neural network's probability maps for a chunk of images, as NumPy arrays to send to postprocessing."""
 
     masks: Sequence[npt.NDArray[np.float32]]
     """Each image's region probabilities [K, h, w]; K is 0 unless `write_segments` is set."""
@@ -158,26 +158,26 @@ class Regions:
 
 @dataclass(slots=True)
 class ChunkWithData(WithData):
-    """A chunk with what the stages have computed for it so far."""
+    """Base class for a unit of work (a chunk of images or frames) with the data computed for it so far."""
 
     chunk: Chunk
 
     @property
     def work_unit(self) -> Unit:
-        """The chunk to which the data belongs."""
+        """The chunk of images or frames to which this data belongs; it is retried and saved as a whole."""
         return self.chunk
 
 
 @dataclass(slots=True)
 class LoadedChunk(ChunkWithData):
-    """A chunk with its decoded images."""
+    """A unit of work (a chunk of images or video frames) after decoding, with its pixels."""
 
     loaded: LoadedImages
 
 
 @dataclass(slots=True)
 class PredictedChunk(ChunkWithData):
-    """A chunk with the network's outputs, and only those of its images that postprocessing still needs."""
+    """A chunk of images after inference: the neural network's outputs, and the pixels that postprocessing needs."""
 
     loaded: LoadedImages
     regions: Regions
@@ -185,7 +185,7 @@ class PredictedChunk(ChunkWithData):
 
 @dataclass(slots=True)
 class MaskedChunk(ChunkWithData):
-    """A chunk with the rows of its shard."""
+    """A chunk of images after postprocessing: one mask record per image, ready to be written to Parquet."""
 
     masks: list[MaskRow]
     files: dict[str, bytes] = field(default_factory=dict)
@@ -203,7 +203,7 @@ def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) 
 
 
 def rows_of(chunk: Chunk, loaded: LoadedImages, columns: Iterable[Mapping[str, Any]]) -> list[MaskRow]:
-    """Returns a chunk's shard rows in order: `columns` for each readable image, and the error for each other one."""
+    """Returns one Parquet row per image of a chunk: `columns` for a readable image, and the error for any other."""
     readable, rows = iter(columns), []
     for number, error in enumerate(loaded.errors):
         source = chunk.names[0 if chunk.is_video else number]

@@ -42,22 +42,22 @@ def write_image_files(
 
 
 class WriteLostFiles(Stage[LostFiles, str]):
-    """Writes the missing files of images whose masks are in a shard already."""
+    """The stage that restores missing per-image files, such as PNG masks, from masks already stored in Parquet."""
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter]) -> None:
         self._job, self._writers, self._num_threads = job, writers, 1
 
     def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Keeps the number of threads that may write files."""
+        """Stores the number of threads for writing image files; there is no model to load."""
         self._num_threads = num_threads
 
     @cached_property
     def _inputs(self) -> Inputs:
-        """The job's inputs, cached across units because a list of inputs has to be read in full."""
+        """The images and videos given to the job, cached because a list of inputs has to be read in full."""
         return Inputs(self._job.config.images, self._job.config.decode, self._job.output.root)
 
     def work(self, unit: LostFiles) -> Iterator[str]:
-        """Writes the missing files of one shard, and yields the names of their images."""
+        """Writes the missing per-image files for one Parquet file of masks, and yields the names of their images."""
         rows = mask_rows(self._job.output.read_shard(unit.unit))
         lost = [row for row in rows if name_hash(row.source) in unit.names and not row.error]
         urls = [self._inputs.frame_list([row]).urls[0] for row in lost]

@@ -1,4 +1,4 @@
-"""Batch inference with the job's model: the network's pass over a chunk, and its postprocessing into rows."""
+"""Batch inference: runs the segmentation network on a chunk of images, and turns its outputs into mask records."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -60,7 +60,7 @@ def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectF
 
 
 class ModelNetwork:
-    """The job's model, loaded onto a worker's device."""
+    """The segmentation model loaded onto a worker's device; calling it runs inference on a chunk of images."""
 
     def __init__(
         self, job: Job[SegmentConfig], device: str, num_threads: int, notes: Sequence[str] = ()
@@ -72,7 +72,7 @@ class ModelNetwork:
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
 
     def __call__(self, unit: LoadedChunk) -> PredictedChunk:
-        """Runs the network, and drops the images that postprocessing does not read."""
+        """Runs inference on a chunk of decoded images; returns the outputs, and any pixels that are still needed."""
         chunk, loaded, config = unit.chunk, unit.loaded, self._config
         chunk.notes = [*chunk.notes, *self._notes]
         self._num_images, self._num_passes = len(loaded.errors), 0
@@ -90,7 +90,7 @@ class ModelNetwork:
         return PredictedChunk(chunk, kept, as_regions(outputs, with_masks=config.write_segments))
 
     def _count(self, num_passes: int) -> None:
-        """Reports progress: on CPUs, a chunk takes most of a minute."""
+        """Adds `num_passes` forward passes to the progress shown for this chunk, which may take a minute on CPUs."""
         self._num_passes += num_passes
         Progress.within_unit(self._num_passes / ((PASSES + self._num_tiles) * self._num_images))
 
@@ -107,7 +107,7 @@ class ModelNetwork:
         return outputs
 
     def _decisions(self, chunk: VideoChunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
-        """Yields slices of a chunk's frames, one per shot, each with the decision which regions are foreground."""
+        """Yields the slice of each shot in a chunk of video frames, with the choice of its foreground regions."""
         if loaded.frames and not self._finder.needs_anchors:
             yield slice(None), VideoDecision.second_region(self._finder.device)
             return
@@ -175,7 +175,7 @@ def object_masks(
     *,
     with_objects: bool = False,
 ) -> Iterator[dict[str, Any]]:
-    """Postprocesses network outputs on all cores, and yields the shard columns of each image.
+    """Postprocesses the neural network's outputs on all cores; yields each image's mask as Parquet column values.
 
     `images` may be empty if no step needs them. Each mask is confined to its region of interest in `watched`.
     """

@@ -31,7 +31,7 @@ from gwm_model.config import RefineConfig
 def masks_job(
     config: SegmentConfig, images: JobInputs, model: Model | None, contents: Mapping[str, Scalar]
 ) -> Job[SegmentConfig]:
-    """Resolves the job, and writes nothing. `contents` are further values that decide its result.
+    """Returns the segmentation job with its options resolved; `contents` are extra values that identify its result.
 
     Without a `model`, which is then still to be trained, the job is only complete enough to be checked.
     """
@@ -55,7 +55,7 @@ def masks_job(
 
 
 def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:
-    """Decides `fast_path` where the config leaves it open; an existing output keeps its first choice."""
+    """Sets `fast_path` (small per-camera networks for static cameras) if it is unset; reruns keep the first choice."""
     if config.fast_path is not None:
         return config
     is_fast = existing.number("fast_path") if existing else not config.cutouts
@@ -63,14 +63,14 @@ def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> Seg
 
 
 def with_recorded_values(job: Job[SegmentConfig], existing: DatasetRecord | None) -> Job[SegmentConfig]:
-    """Keeps an existing output's original chunk sizes in the job's values, as unit ids depend on them."""
+    """Returns the job with the option values to record: the first run's chunk sizes, and `fast_path` only if on."""
     sizes = {key: value for key, value in existing.values.items() if key in WORK_SIZES} if existing else {}
     fast = {"fast_path": True} if job.config.fast_path else {}
     return replace(job, values={**job.without("fast_path").values, **sizes, **fast})
 
 
 def with_original_refinement(refine: RefineConfig, existing: DatasetRecord | None) -> RefineConfig:
-    """Gives `refine.method=auto` the meaning that it had in an existing output's first run."""
+    """Replaces `refine.method=auto` by the mask refinement method that the first run into this output used."""
     method: Any = existing and existing.text("refine.method")
     is_kept = refine.method == "auto" and method in ("photo_decoder", "guided_filter")
     return replace(refine, method=method) if is_kept else refine
@@ -84,7 +84,7 @@ def own_model(config: SegmentConfig) -> str:
 def stages_of(
     job: Job[SegmentConfig], router: Router | None = None, writers: Sequence[FileWriter] = ()
 ) -> list[Stage[Any, Any]]:
-    """Returns the stages that turn images and videos into mask shards."""
+    """Returns the pipeline stages that plan, decode and segment images and videos, and write their masks."""
     refine = [RefineMasks(job)] if job.config.refines_apart else []
     return [
         PlanChunks(job, router),  # images or a video -> chunks; reads packets
@@ -98,7 +98,7 @@ def stages_of(
 def write_masks(
     running: JobRun, images: JobInputs, writers: Sequence[FileWriter], router: Router
 ) -> list[InputVideo]:
-    """Writes the missing shards; returns the videos that the router has deferred."""
+    """Segments the inputs that have no masks yet; returns the videos that `router` has put off until later."""
     outcomes = running.units(lambda: stages_of(for_workers(running.job), router, writers), images)
     return [*{video.source.name: video for each in outcomes for video in each.waiting}.values()]
 

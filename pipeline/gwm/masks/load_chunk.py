@@ -1,4 +1,4 @@
-"""Loads a chunk's still images, or its video frames at the segmenter's input size along with their anchor frames."""
+"""Decodes the images or video frames of one unit of work (a chunk), and any sample frames of their shots."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -31,7 +31,7 @@ OBJECTS_AHEAD = 8
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
-    """The stage that reads and decodes a chunk's images or frames."""
+    """The pipeline stage that reads and decodes a chunk: a group of still images, or consecutive video frames."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._config, self._loader = job.config, ChunkLoader(job)
@@ -41,11 +41,11 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
         self._loader.num_threads = num_threads
 
     def works_ahead(self, unit: Chunk) -> bool:
-        """Lets videos be decoded ahead: decoding takes one core, and no later stage uses the decoder's sandbox."""
+        """Returns whether a chunk may be decoded while earlier ones are still being processed: only video may."""
         return unit.is_video
 
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
-        """Decodes the chunk's images."""
+        """Decodes a chunk's images or video frames, and yields the chunk with their pixels."""
         loaded = self._loader.load(unit)
         if self._config.placement.segment_images.num_gpus and (unit.is_video or self._config.tiles == 1):
             loaded = self._loader.for_gpu(loaded)
@@ -53,7 +53,7 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
 
 
 class ChunkLoader:
-    """Loads chunks. If the model needs anchor frames, it decodes and caches the chunk's whole window of the video.
+    """Decodes chunks of images or frames; caches a longer span of video if the model needs sample (anchor) frames.
 
     A chunk's anchor frames may lie in later chunks, and where keyframes are rare, reading them separately would decode
     the video twice.
@@ -135,7 +135,7 @@ class ChunkLoader:
         return chunks
 
     def _load_frames(self, chunk: VideoChunk, spec: FrameSpec, positions: range) -> LoadedImages | UnitError:
-        """Returns some frames of a window, or the decoding error; the video stays open for the next frames."""
+        """Decodes a range of a video's frames, or returns the error; the video stays open for the next range."""
         try:
             return load_frames(
                 chunk.files.pick(positions),
@@ -260,7 +260,7 @@ def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedIm
 def _add_shots(
     chunks: dict[int, LoadedImages | UnitError], images: dict[int, Image], anchor_frames: int
 ) -> None:
-    """Finds a window's shots and anchor frames, and stores them in its chunks; `images` maps positions to frames."""
+    """Splits decoded frames into shots; gives each chunk its frames' shot numbers and those shots' sample frames."""
     positions = sorted(images)
     shots = find_shots((images[position].transpose(1, 2, 0) for position in positions), anchor_frames)
     shot_of = {position: number for number, shot in enumerate(shots) for position in positions[shot.frames]}

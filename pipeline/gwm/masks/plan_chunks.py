@@ -59,7 +59,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
-        """Yields the chunks of a group of still images, a video or an archive, in groups of consecutive chunks."""
+        """Splits a group of still images, a video or an archive into units of work; yields runs of consecutive ones."""
         if not unit.is_video:
             yield self._of_files(unit)
             return
@@ -89,7 +89,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         yield from in_runs(self.name(), whole, plans, unit.settled)
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
-        """Plans a video or an archive with the chunk size of its existing shards, as other sizes would overlap them."""
+        """Splits a video or archive into chunks of the size that earlier runs used, so that results do not overlap."""
         tried: list[tuple[tuple[int, bool], list[Plan[Chunk]]]] = []
         for size in chunk_sizes(self._job):
             config = replace(
@@ -128,7 +128,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         )
 
     def _of_archive(self, archive: Source, whole: Unit, config: SegmentConfig) -> list[Plan[Chunk]]:
-        """Plans an archive's chunks. Image chunks are grouped so that seeking to each group's start costs little."""
+        """Splits an archive's contents into units of work, grouped so that seeking to each group costs little."""
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
         )
@@ -200,7 +200,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 
     def _is_routed(self, chunks: Sequence[VideoChunk], keys: bytes) -> bool:
-        """Assigns a predictor to each of a video's chunks; returns False if the router defers the video."""
+        """Chooses the model that segments each chunk of a video; returns False if the video is put off until later."""
         predictors = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
         if predictors is None:
             return False
@@ -216,7 +216,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
 
 def input_unit(sources: Sequence[Source], fingerprint: str) -> str:
-    """Returns the unit id of a group of images, or the id from which those of a video's chunks are derived."""
+    """Returns an id for a group of images or one video, from the job's fingerprint and the files' names and sizes."""
     kind = "images" if sources[0].kind == "image" else sources[0].kind
     sizes = (-1 if source.size_bytes is None else source.size_bytes for source in sources)
     return unit_id(fingerprint, kind, *(source.name for source in sources), *sizes)
@@ -236,12 +236,12 @@ def index_of(job: Job[SegmentConfig], source: Source) -> VideoIndex:
 
 
 def numbered_unit(video: str, index: VideoIndex) -> str:
-    """Returns a video's unit id, extended by the revision of its frame index if it has one."""
+    """Returns a video's id, combined with the revision (if any) of the way in which its frames are numbered."""
     return unit_id(video, *revision(index)) if revision(index) else video
 
 
 def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
-    """Yields this run's `chunk_images`, then the chunk sizes that other runs have used for this output."""
+    """Yields the numbers of images per unit of work to try: this run's, then those of other runs into this output."""
     own = job.config.chunk_images
     yield own
     yield from sorted({int(job.values.get("chunk_images") or own), *job.output.added_chunk_sizes()} - {own})
@@ -250,13 +250,13 @@ def chunk_sizes(job: Job[SegmentConfig]) -> Iterator[int]:
 
 
 def chunk_units(video: str, num_frames: int, config: SegmentConfig) -> list[tuple[str, int, int]]:
-    """Returns the unit id and the frame range [start, stop) of each chunk of a video."""
+    """Splits a video into chunks of consecutive frames; returns each chunk's id and frame range [start, stop)."""
     spans = clip_spans(num_frames, config.chunk_images)
     return [(unit_id(video, start, stop), start, stop) for start, stop in spans]
 
 
 def window_spans(num_frames: int, config: SegmentConfig) -> list[tuple[int, int]]:
-    """Returns the frame range [start, stop) of each decoding window: up to RUN_FRAMES, or a little more in the last."""
+    """Returns the ranges [start, stop) of frames that are decoded together: up to RUN_FRAMES, the last a bit more."""
     chunks = clip_spans(num_frames, config.chunk_images)
     num_chunks = min(WINDOW_CHUNKS, max(1, RUN_FRAMES // config.chunk_images))
     return [(chunks[first][0], chunks[last - 1][1]) for first, last in clip_spans(len(chunks), num_chunks)]

@@ -1,4 +1,4 @@
-"""Defines the default predictor (the job's model), and the router that can assign other predictors to video chunks."""
+"""Chooses which model segments each chunk of frames: the job's own by default; subclasses may choose others."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from gwm.roi import RegionsOfInterest
 
 @dataclass(frozen=True, slots=True)
 class ModelPredictor:
-    """Makes masks with the job's model. It imports torch late, because planning and decoding need none."""
+    """Segments images with the job's main model. It imports torch late, because planning and decoding need none."""
 
     notes: tuple[str, ...] = ()
     """Messages for the user, shown if any chunk uses this predictor."""
@@ -30,7 +30,7 @@ class ModelPredictor:
         )
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:
-        """Loads the model."""
+        """Loads the job's segmentation model onto a worker's device."""
         from gwm.masks.inference import ModelNetwork
 
         return ModelNetwork(job, device, num_threads, self.notes)
@@ -38,7 +38,7 @@ class ModelPredictor:
     def encode(
         self, job: Job[SegmentConfig], predicted: PredictedChunk, roi: RegionsOfInterest
     ) -> MaskedChunk:
-        """Postprocesses the network's outputs into shard rows, as configured."""
+        """Turns the neural network's outputs for a chunk of images into mask records, as configured."""
         from gwm.masks.inference import postprocess_chunk
 
         is_refined = job.config.refine.uses_decoder(still=not predicted.chunk.is_video)
@@ -46,18 +46,18 @@ class ModelPredictor:
 
 
 class Router:
-    """Chooses the predictor of each chunk. This base class gives every chunk to the job's model."""
+    """Chooses the model that segments each chunk of images or frames. This base class always chooses the job's own."""
 
     @cached_property
     def default(self) -> Predictor:
-        """The predictor of still images."""
+        """The predictor that runs the job's main model, which segments all still images."""
         return ModelPredictor()
 
     @property
     def preloads_default(self) -> bool:
-        """Whether workers load the default predictor when they start, and not only when a chunk needs it."""
+        """Whether workers load the job's main model when they start, and not only when their work first needs it."""
         return True
 
     def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:  # noqa: ARG002
-        """Returns a predictor for each of a video's chunks, or None to defer the video (see `write_masks`)."""
+        """Returns the model to use for each chunk of a video's frames, or None to put the video off until later."""
         return [self.default] * len(chunks)

@@ -18,7 +18,7 @@ from gwm.roi import RegionsOfInterest
 
 
 class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
-    """Runs the network of each chunk's predictor, and postprocesses too unless `RefineMasks` follows."""
+    """The stage that runs a neural network on each chunk of images; it makes masks too unless `RefineMasks` follows."""
 
     has_network = True
 
@@ -26,7 +26,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
         self._job, self._router = job, router or Router()
 
     def load(self, device: str, num_threads: int) -> None:
-        """Sets up torch, and loads the router's default network if most chunks will need it."""
+        """Sets up torch, and loads the job's main segmentation model if most of the work will need it."""
         set_up_torch(num_threads, device)
         self._resources, self._roi = (device, num_threads), RegionsOfInterest.of(self._job.output)
         self._networks = dict[type, tuple[Predictor, Network]]()
@@ -35,7 +35,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
             self._network_of(self._router.default)
 
     def work(self, unit: LoadedChunk) -> Iterator[PredictedChunk | MaskedChunk]:
-        """Segments one chunk."""
+        """Runs the neural network on a chunk of decoded images; yields its outputs, or the finished masks."""
         predictor = unit.chunk.predictor
         try:
             predicted = self._network_of(predictor)(unit)
@@ -55,7 +55,7 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
 
 
 class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
-    """Postprocesses a chunk on a CPU. Raises GwmError if the CRF is requested but not installed."""
+    """The CPU stage that turns probability maps into masks. Raises GwmError if a requested CRF is not installed."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
         self._job, self._roi = job, RegionsOfInterest.of(job.output)

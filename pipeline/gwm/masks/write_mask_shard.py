@@ -1,4 +1,4 @@
-"""The last stage of the masks job: it writes a chunk's shard atomically."""
+"""The last stage of segmentation: it atomically writes the masks of a chunk of images as one Parquet file (shard)."""
 
 from collections.abc import Iterator, Sequence
 
@@ -21,7 +21,7 @@ from gwm.resume.units import Outcome
 
 
 class WriteMaskShard(LastStage[MaskedChunk]):
-    """Writes each chunk's shard, and before it the files that `writers` make of its still images."""
+    """The stage that writes the masks of each chunk of images to Parquet, after per-image files such as PNG masks."""
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter] = ()) -> None:
         super().__init__(job.output)
@@ -33,7 +33,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         self._num_threads = num_threads
 
     def work(self, unit: MaskedChunk) -> Iterator[Outcome]:
-        """Writes one shard, after the files of its images."""
+        """Writes one chunk's per-image files, such as PNG masks, and then its Parquet file of masks."""
         chunk, masks, config = unit.chunk, unit.masks, self._config
         video = chunk if isinstance(chunk, VideoChunk) else None
         if video is None:

@@ -79,7 +79,7 @@ class BatchLoader:
         *,
         stores_labels: bool = False,
     ):
-        """With `stores_labels`, pseudo-labels are read from the training's output and added to it."""
+        """Sets up frame reading; with `stores_labels`, pseudo-labels are also cached in the training's output."""
         self.config = config
         self.flow = flow
         self.reader = FrameReader(flow)
@@ -150,7 +150,7 @@ class BatchLoader:
         return frames
 
     def _read(self, frame_id: int) -> Frame:
-        """Reads a frame. When training on a GPU, also computes its background and the labeller's cues."""
+        """Reads a frame. When training on a GPU, also precomputes the pseudo-labelling network's input for it."""
         frame, labels = self.reader.read(frame_id), self.pseudo_labels
         if self.device.type != "cpu" and self._gets_label(frame, frame_id) and frame_id not in labels.store:
             self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
@@ -193,7 +193,7 @@ class BatchLoader:
         return sample.flow[np.resize(existing, len(sample.flow))]
 
     def _made(self, ids: Sequence[int], frames: Frames) -> list[Sample]:
-        """Computes the samples of these frames: as one batch on a GPU, and one frame per thread on CPUs.
+        """Reads frames and computes their features, resized flow and pseudo-labels: batched on a GPU, threaded on CPUs.
 
         On CPUs, the labeller thus uses all cores too, and results do not depend on how frames are batched, which
         differs in a resumed run.
@@ -209,7 +209,7 @@ class BatchLoader:
             return [*on_cores(lambda id_: self.sample(read(id_), id_), ids)]
 
     def sample(self, frame: Frame, frame_id: int | None = None) -> Sample:
-        """Turns one frame into a training sample; see `samples`."""
+        """Turns one frame into a training sample: its resized image and flow, backbone features and pseudo-label."""
         return self.samples([frame], [frame_id])[0]
 
     @torch.no_grad()

@@ -1,4 +1,4 @@
-"""Fits the default head's gates to the features of the training scenes and their objects, before the first step."""
+"""Before training, fits the k-means centres by which the model later tells if an image resembles its training data."""
 
 import math
 from collections.abc import Callable
@@ -26,7 +26,7 @@ SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
 
 
 def gate_frames(loader: BatchLoader) -> list[int]:
-    """Returns the ids of the frames to which the gates are fitted, spread evenly over the dataset."""
+    """Returns the ids of evenly spread frames whose features will represent the training scenes and objects."""
     config = loader.config
     return anchor_positions(loader.flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
 
@@ -38,7 +38,7 @@ def fit_gates(
     split: VideoSplit | None,
     report: Callable[[int, int], None],
 ) -> None:
-    """Fits the gates to frames from all over the dataset. Each rank prepares its share, and all get the same gates."""
+    """Fits the head's k-means centres of training scenes and objects to sample frames; all ranks get the same."""
     config, flow = loader.config, loader.flow
     ids = gate_frames(loader)
     scenes, objects, scenery, means = (
@@ -94,7 +94,7 @@ def _fit_object_gates(
     num_videos: int,
     split: VideoSplit | None,
 ) -> None:
-    """Fits the probes' prototypes to `samples`: each frame's object and background patches, padded with zeros."""
+    """Fits each linear probe's k-means centres to `samples`: zero-padded object and background patch features."""
     if head.probe is None:
         return
     if not head.probe.weight.any():  # the weights of an initial model rest on its own centre

@@ -36,7 +36,7 @@ MAX_FRAMES = 128
 
 @dataclass(frozen=True, slots=True)
 class _Compared:
-    """One held-out frame with its masks."""
+    """One validation frame with its pseudo-label, and the masks that the built-in and the trained model predict."""
 
     frame_id: int
     video: str
@@ -53,7 +53,7 @@ class HeldOutVideos:
     """Evaluates the model on the validation videos of a split, whose frames get pseudo-labels on first use."""
 
     def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
-        """Takes the training's own `loader`, and the whole dataset, including held-out videos, as `flow`."""
+        """Sets up reading of validation frames; `loader` is the training's, and `flow` includes held-out videos."""
         self._split, self._loader = split, loader
         self._latest: list[_Compared] = []
         if split.holds_out:

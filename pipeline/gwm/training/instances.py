@@ -46,7 +46,7 @@ NO_OBJECTS = (
 
 
 class Sample(NamedTuple):
-    """One frame or composite, as the head is trained on it."""
+    """One training example for the instance head: an image's backbone features, and its box and objectness targets."""
 
     maps: Tensor
     """The backbone's features [i, j, C] in float16."""
@@ -57,7 +57,7 @@ class InstanceTraining:
     """One rank's training of the instance head, from its newest checkpoint on."""
 
     def __init__(self, loader: BatchLoader, ranks: Ranks, report: Callable[[float], None]) -> None:
-        """`report` hears the share of the work that is done; half of a round is making its samples."""
+        """Builds the head and its optimiser, and resumes from any checkpoint; `report` is told the fraction done."""
         self._loader, self._share, self._report = loader, ranks.share, report
         self._config = config = loader.config
         self.num_steps = config.num_steps if config.instance_steps is None else config.instance_steps
@@ -112,7 +112,7 @@ class InstanceTraining:
             self._checkpoints.write(self.head, self._optimizer, self.state)
 
     def _round(self, number: int, num_steps: int) -> dict[int, list[Sample]]:
-        """Makes a round's samples, by their place in the batch; none if the first round has too few objects."""
+        """Computes features and targets of real and copy-paste images for `num_steps` steps, keyed by batch index."""
         size = self._config.batch_size
         ids, frames, cutouts = self._labelled_frames(number)
         if not frames or (number == 0 and sum(map(len, cutouts)) < MIN_CUTOUTS):
@@ -150,7 +150,7 @@ class InstanceTraining:
         return {place: [samples[index] for index in own if index % size == place] for place in places}
 
     def _labelled_frames(self, number: int) -> tuple[list[int], list[LabelledFrame], list[list[Cutout]]]:
-        """Returns a round's frames with their IDs, and their cut-outs by video. The ranks share the work."""
+        """Returns the frame ids, instance label maps and cut-out objects (by video) for one round of training."""
         loader, config = self._loader, self._config
         first = number * config.num_steps // self._num_rounds
         steps = min(config.num_steps - first, -(-ROUND_DRAWS // config.batch_size))

@@ -48,7 +48,7 @@ class Training:
 
     @property
     def trains_instances(self) -> bool:
-        """Whether an instance head is trained: for the default model with its probe, which knows the objects' look."""
+        """Whether to train an instance head: only with a frozen backbone, a linear probe and `instance_steps` not 0."""
         is_default = self.segmenter.object_probe is not None and self.segmenter.config.backbone.frozen
         return is_default and self.job.config.instance_steps != 0
 
@@ -93,7 +93,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
 def start_of(
     config: TrainConfig, existing: DatasetRecord | None, flow: FlowDataset
 ) -> Literal["new", "resumed", "extended", "finished"]:
-    """Decides how a training starts. It is extended if it asks for more steps than its output was started with."""
+    """Returns whether a training is new, resumed, already finished, or extended to more steps than it began with."""
     if existing is not None and _asks_for_more_steps(config, existing, flow):
         return "extended"
     if storage.exists(storage.join(config.output, CONFIG_FILE)):
@@ -157,7 +157,7 @@ def _reopen(job: Job[TrainConfig]) -> None:
 def training_job(
     config: TrainConfig, existing: DatasetRecord | None, *, has_network: bool
 ) -> Job[TrainConfig]:
-    """Resolves the job, with its architecture and the model that it starts from, if any; writes nothing."""
+    """Returns the training job with its architecture and any initial model resolved; writes nothing."""
     segmenter, initial_model = config.segmenter, config.initial_model
     if is_builtin(initial_model) and segmenter.architecture in ("auto", "residual"):
         # A residual head starts as the built-in model.
@@ -177,7 +177,7 @@ def training_job(
 
 
 def video_split(training: Training) -> VideoSplit | None:
-    """Returns the split into training and validation videos; None if the built-in model is not comparable."""
+    """Splits the videos into training and validation; None if comparing with the built-in model is not possible."""
     segmenter, job = training.segmenter, training.job
     is_comparable = segmenter.config.backbone.frozen and segmenter.general_probe() is not None
     if not (job.output.record.has_probe and is_comparable) or job.config.objective.is_published:

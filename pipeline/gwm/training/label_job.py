@@ -35,7 +35,7 @@ UNIT_FRAMES = 16
 
 @dataclass(slots=True, kw_only=True)
 class FramesToLabel(Timed):
-    """A unit of pseudo-labelling: frames of a few shards, with their cues and labels once these are computed."""
+    """A unit of work for pseudo-labelling: some frames, and once computed, their network inputs and pseudo-labels."""
 
     source: str
     flow: FlowDataset
@@ -54,13 +54,13 @@ class _Placement(ClusterPlacement):
 
 
 class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
-    """Computes backgrounds and the labeller's cues, on CPUs."""
+    """The CPU stage that estimates frames' backgrounds, and computes the pseudo-labelling network's input channels."""
 
     def __init__(self, config: TrainConfig, mask_size: tuple[int, int]) -> None:
         self._config, self._mask_size = config, mask_size
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
-        """Fills in the unit's `cues`, and yields the unit."""
+        """Computes the pseudo-labelling network's input (`cues`) for a group of frames, and yields the group."""
         labels, unit.cues = PseudoLabels(FrameReader(unit.flow), self._mask_size, torch.device("cpu")), {}
         for own, frame_id in unit.ids.items():
             if (frame := labels.reader.read(own)).has_flow.any():
@@ -70,7 +70,7 @@ class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
 
 
 class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
-    """Computes pseudo-labels with the backbone and the labeller, and their cues too if no earlier stage has."""
+    """The stage that runs the backbone and the pseudo-labelling network on frames, computing any missing inputs."""
 
     has_network = True
 
@@ -84,7 +84,7 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
         self._pass = BackbonePass(self._segmenter.to(device), self._config, self._input_size)
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
-        """Fills in the unit's `labels`, drops its cues, and yields the unit."""
+        """Computes pseudo-labels for a group of frames, frees the inputs (`cues`), and yields the group."""
         if unit.cues is None:
             (unit,) = ComputeCues(self._config, self._mask_size).work(unit)
         frames, device = iter((unit.cues or {}).items()), self._pass.device
@@ -99,7 +99,7 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
 
 
 def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
-    """Stores the missing labels of all frames that the training will read."""
+    """Computes and stores the missing pseudo-labels of all frames that the training will read."""
     config, flow = job.config, job.split.training_flow(job.flow) if job.split else job.flow
     with nameless_file(None) as file:
         loader = BatchLoader(flow, segmenter, SampleCache(file, max_bytes=0), config, stores_labels=True)
@@ -127,7 +127,7 @@ def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
 
 
 def units_of(reader: FrameReader, frame_ids: Iterable[int]) -> Iterator[FramesToLabel]:
-    """Groups frames by video and shard. No shard is in two units, so no background is computed twice."""
+    """Groups frames into units of work by video and flow file, so that no background is estimated twice."""
     flow, videos, ids = reader.flow, reader.flow.index.videos, np.array([*frame_ids], np.int64)
     shards = np.searchsorted(reader.first_ids, ids, side="right") - 1
     order, by_video = np.lexsort((ids, videos[shards])), np.argsort(videos, kind="stable")

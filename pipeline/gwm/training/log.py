@@ -99,7 +99,7 @@ class TrainingLog:
             self._phase = None
 
     def _follow(self, state: TrainingState) -> None:
-        """Takes the state that workers send at their start and end; logs any history that a killed driver missed."""
+        """Stores a worker's training state, and logs the metrics and fallback notices in it that are not logged yet."""
         self.state = state
         for values in state.history:
             self._log(values)

@@ -213,7 +213,7 @@ class Rank:
         return state
 
     def fit_gate(self) -> None:
-        """Before the first step, fits the gates of a default head."""
+        """Before the first step, fits the k-means centres by which the default head recognises its training scenes."""
         if (head := self.segmenter.residual_head) is not None and not self.state.step:
             fit_gates(
                 head,
@@ -347,7 +347,7 @@ class Rank:
             self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 
     def tell(self, event: dict[str, object]) -> None:
-        """Sends an event to the driver if this is rank 0."""
+        """Sends a progress or metrics event to the process that runs the command; only rank 0 sends anything."""
         self.told_s = time.monotonic()
         if self.share.rank == 0:
             self.job.events.put(event)
@@ -380,7 +380,7 @@ def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
 
 
 def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> None:
-    """Adds validation copies of the head's probe, if it has one; each is trained on a subset of the videos."""
+    """Adds copies of the head's linear probe, if any, for cross-validation; each trains on some of the videos."""
     head = segmenter.residual_head
     if split is not None and head is not None and head.probe is not None:
         head.validation_probes = head.probe.selected([0] * split.probe_weights.shape[1])

@@ -77,7 +77,7 @@ class PseudoLabels:
         return label
 
     def cues(self, frame_id: int, picture: Image, flows: np.ndarray) -> Cues:
-        """Returns the labeller's input cues for a frame. This needs no network, so any thread or machine can do it."""
+        """Estimates a frame's background; returns the pseudo-labelling network's input channels, computed on a CPU."""
         frame, shard = resize_image(picture, *self.size), self.reader.shard_of(frame_id)
         if self.reader.flow.is_sampled_at(shard):
             of_video, variation = self.of_sampled_clip(shard)
@@ -92,7 +92,7 @@ class PseudoLabels:
             return motion_cues(frame, background, variation, flows)
 
     def _of_sampled_clip(self, shard: int) -> tuple[list[NumberedFrame], Map]:
-        """Returns the background frames stored in a shard of single frames, and their `temporal_variation`."""
+        """Reads the frames that a flow file stores for background estimation; returns them and their variation map."""
         frames = [
             *map(self._decoded, self.reader.read_context(int(self.reader.first_ids[shard]), BACKGROUND))
         ]
@@ -102,7 +102,7 @@ class PseudoLabels:
         return self._without_bars(decode_image(stored.image), stored.frame_index)
 
     def _of_clip(self, shard: int) -> tuple[Image, Background, Map]:
-        """Returns the clip's middle frame, the background in that view, and the video's `temporal_variation`."""
+        """Returns a clip's middle frame, the background aligned to it, and the video's temporal variation map."""
         frames, variation = self.of_video(int(self.reader.flow.index.videos[shard]))
         own = self._pictures(np.array([shard]), CLIP_FRAMES)
         view = own[len(own) // 2]

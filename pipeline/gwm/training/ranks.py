@@ -1,4 +1,4 @@
-"""What the ranks of a training do together. `on_ray.py` implements it for several workers."""
+"""Communication between the processes (ranks) of data-parallel training; `on_ray.py` implements it for Ray."""
 
 from io import FileIO
 
@@ -36,7 +36,7 @@ class Ranks:
         return checkpoint, damaged
 
     def cache_file(self, own: FileIO) -> FileIO:
-        """Returns the file to use for the sample cache; a single process uses its `own`."""
+        """Returns the file that caches preprocessed training frames; a single process uses its `own`."""
         return own
 
     def preemption(self) -> object:

@@ -1,4 +1,4 @@
-"""Caches training samples on the local disk for the lifetime of the run's processes.
+"""Caches preprocessed training frames (image, features, flow, pseudo-label) on the local disk during a run.
 
 Features of the backbone are kept here and not in the flow shards, which would tie a dataset to one backbone. A frame
 takes 1.3 MB with the default network. A run that continues after a kill computes its frames again.
@@ -27,7 +27,7 @@ BLOCK_BYTES = 512
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One frame, ready for a batch."""
+    """One preprocessed training frame: its resized image, backbone features, optical flow and pseudo-label."""
 
     image: npt.NDArray[np.uint8]
     """The RGB image [3, h, w] at the segmenter's input size."""
@@ -41,12 +41,12 @@ class Sample:
     """The pseudo-label [H, W] on the mask grid, encoded as in `TrainBatch`."""
 
     def arrays(self) -> list[npt.NDArray[np.generic]]:
-        """Returns the sample's arrays as a flat list; `Sample.of` is the inverse."""
+        """Returns the frame's image, flow, flow flags, pseudo-label and feature maps as a flat list of arrays."""
         return [self.image, self.flow, self.has_flow, self.pseudo_label, *self.features]
 
     @staticmethod
     def of(arrays: list[npt.NDArray[np.generic]]) -> "Sample":
-        """Rebuilds a sample from the list that `arrays` returns."""
+        """Rebuilds a preprocessed training frame from the list that `arrays` returns."""
         image, flow, has_flow, pseudo_label, *features = arrays
         return Sample(image, features, flow, has_flow, pseudo_label)  # type: ignore[arg-type]
 
@@ -68,7 +68,7 @@ class SampleCache:
         """Guards the file position, which threads share because Windows has no `pread`."""
 
     def get(self, frame_id: int, make: Callable[[int], Sample]) -> Sample:
-        """Returns the cached sample, or computes it with `make` and caches it if there is room."""
+        """Returns a preprocessed frame from the cache, or computes it with `make` and caches it if there is room."""
         if self.holds(frame_id):
             arrays = [np.empty_like(array) for array in self.like]
             with self._lock:
@@ -86,7 +86,7 @@ class SampleCache:
         return sample
 
     def has_place(self, frame_id: int) -> bool:
-        """Returns whether this frame's slot lies within `max_bytes`; only meaningful after the first sample."""
+        """Returns whether this frame's slot in the cache file lies within `max_bytes`; valid after the first `get`."""
         return self._start(frame_id + 1) <= self.max_bytes
 
     def holds(self, frame_id: int) -> bool:

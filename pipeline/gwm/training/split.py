@@ -1,4 +1,4 @@
-"""Decides which videos validate a training, and which videos each validation probe is trained on.
+"""Splits videos into training and validation sets, also for the linear probes that are trained only to validate.
 
 With many videos, an eighth is held out of training. With few, the model needs them all: then only validation probes
 (`ResidualHead.validation_probes`) leave videos out, by cross-validation. In both cases, further probes see a quarter
@@ -23,7 +23,7 @@ SHARES = (0.25, 0.5, 1.0)
 
 @dataclass(frozen=True, slots=True)
 class VideoSplit:
-    """Folds of a flow dataset's videos. The arrays are indexed by the numbers in its `index.videos`."""
+    """The assignment of a dataset's videos to validation folds; arrays are indexed by the numbers in `index.videos`."""
 
     fold: npt.NDArray[np.int64]
     """The fold in which each video is validated; -1 for none."""
@@ -37,7 +37,7 @@ class VideoSplit:
         return flow.of_videos(self.fold < 0) if self.holds_out else flow
 
     def probes_of(self, video: int) -> list[int]:
-        """Returns the indices of the probes that are validated on a video, in the order of SHARES."""
+        """Returns the indices of the linear probes that leave this video out, one per training fraction in SHARES."""
         return [int(self.fold[video]) * len(SHARES) + place for place in range(len(SHARES))]
 
 
