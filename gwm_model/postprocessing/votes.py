@@ -30,7 +30,7 @@ CELL_PX = 8
 MIN_OBJECTNESS = 0.25
 """Cells with less do not vote."""
 MAX_VOTES, MAX_CANDIDATES = 2048, 100
-SAME_OBJECT, AGREEING = 0.37, 0.65
+SAME_OBJECT, AGREEING = 0.33, 0.65
 """Above the first IoU a vote is suppressed; above the second it is averaged into the box."""
 FULL_SUPPORT = 0.4
 """The cells of a true object vote alike. The confidence falls if they cover less than this share of its box."""
