@@ -479,8 +479,8 @@ class SegmentConfig:
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
-    """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256. A
-    rerun may change it, but videos that were already started keep their chunk size."""
+    """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256;
+    with `tiles`, it falls. A rerun may change it, but videos that were already started keep their chunk size."""
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""

@@ -29,6 +29,7 @@ from gwm_model.config import CONFIG_FILE, MIN_CONFIDENCE
 if TYPE_CHECKING:
     from gwm.extras.adapt.plan import LearningPlan
 
+DEFAULT_CHUNK_IMAGES = SegmentConfig(images="", output="").chunk_images
 LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
 
 
@@ -72,7 +73,8 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     model = _existing_model(config, inputs, has_served=begun is not None)
     if begun is None:
         _check_model_has_scores(config, model)
-    config = inputs.config = with_chosen_tiles(config, model, begun.record if begun else None)
+    config = with_chosen_tiles(config, model, begun.record if begun else None)
+    config = inputs.config = with_tiled_chunk_size(config)
     job = masks_job(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
@@ -104,13 +106,22 @@ def _check_model_has_scores(config: SegmentConfig, model: Model | None) -> None:
 
 def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
     """Raises the default chunk size for a large set of images, because the driver's overhead is per chunk."""
-    if config.chunk_images != SegmentConfig(images="", output="").chunk_images or config.tiles != 1:
+    if config.chunk_images != DEFAULT_CHUNK_IMAGES or config.tiles != 1:
         return config
     if begun := inputs.output:
         is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES
     else:
         is_large = inputs.has_only_images(MANY_IMAGES)
     return replace(config, chunk_images=LARGE_CHUNK_IMAGES) if is_large else config
+
+
+def with_tiled_chunk_size(config: SegmentConfig) -> SegmentConfig:
+    """Lowers the default chunk size for many tiles, so that a chunk on a CPU still takes minutes and not an hour."""
+    if config.chunk_images != DEFAULT_CHUNK_IMAGES:
+        return config
+    return replace(
+        config, chunk_images=min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // int(config.tiles) ** 2)
+    )
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:

@@ -139,9 +139,7 @@ class InstanceTraining:
 
         places = self._share.part(range(size))
         own = [index for index in range(num_real + each_place * size) if index % size in places]
-        samples = {
-            index: made(index) for index in own if index < num_real
-        }  # the loader has threads of its own
+        samples = {index: made(index) for index in own if index < num_real}  # the loader has its own threads
         others = own[len(samples) :]
         with one_thread_each(self._loader.device) as on_cores:
             for index, sample in zip(others, on_cores(made, others), strict=True):

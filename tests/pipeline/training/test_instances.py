@@ -129,7 +129,8 @@ def test_auto_chooses_the_tiles_once_for_an_output(
         assert main([*command, "write_objects=true", "min_confidence=0", "report.num_samples=0"]) == 0
         assert tried == expected
         assert "tiles=auto chose tiles=4" in capsys.readouterr().err
-    assert read_record(str(tmp_path / "masks")).number("tiles") == 4
+    record = read_record(str(tmp_path / "masks"))
+    assert (record.number("tiles"), record.number("chunk_images")) == (4, 16)
     rows = pq.read_table(tmp_path / "masks/shards").to_pylist()
     assert [len(row["object_confidences"]) for row in rows] == [len(row["object_boxes"]) for row in rows]
     assert len(rows) == 2
