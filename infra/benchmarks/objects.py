@@ -156,7 +156,7 @@ def actors(runs: Runs) -> None:
             "category_id": 1,
             "iscrowd": 0,
             "area": 1,
-            "bbox": cv2.boundingRect(mask.view(np.uint8)),
+            "bbox": [*cv2.boundingRect(mask.view(np.uint8))],
         }
         for id_, mask in enumerate(masks, 1)
     ]
