@@ -258,7 +258,7 @@ NAMES = {
         "ObjectFinder.see_frames": "gwm_model.released.wrappers:see_frames",
         "ObjectFinder.known": "ObjectFinder.cached_logits",
         "Seen": "NetworkOutput",
-        "WHOLE_PICTURE": "FULL_MASK",
+        "WHOLE_PICTURE": "gwm_model.inference.merge:FULL_MASK",
         "objects_among": "drop_full_masks",
         "usual_batch_size": "default_batch_size",
     },
