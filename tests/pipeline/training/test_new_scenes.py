@@ -210,7 +210,7 @@ def test_onnx_computes_the_trained_model_with_both_gates(trained: TrainConfig) -
     runtime = pytest.importorskip("onnxruntime")
     segmenter, ball = load_segmenter(trained.output), footage(24, 20, visit=range(24))[0][12]
     images = np.stack([segmenter.inputs().resize(each) for each in (ball, scenery(21))])
-    masks, _ = runtime.InferenceSession(export_onnx(segmenter)).run(None, {"images": images})
+    masks, *_ = runtime.InferenceSession(export_onnx(segmenter)).run(None, {"images": images})
     with torch.no_grad():
         np.testing.assert_allclose(masks, segmenter(torch.from_numpy(images)).softmax(1).numpy(), atol=1e-3)
 
