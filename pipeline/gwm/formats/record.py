@@ -70,6 +70,12 @@ class DatasetRecord:
     """False if the output was started by a version that read every field of tar samples and ignored X-Robots-Tag."""
     knows_layouts: bool = True
     """False if the output was started by a version that ignored clips in lists and read annotations as inputs."""
+    knows_recordings: bool = True
+    """False if the output was started by a version that took clips, copies and resolutions of one video for several."""
+    samples_keyframes: bool = True
+    """False if the flow was started by a version that sampled frames without regard to keyframes."""
+    steps_follow_batch: bool = True
+    """False if training was started by a version whose default number of steps ignored the batch size."""
     listing: str = ""
     """For a model trained from images or videos: a digest of the names and sizes of the first run's inputs."""
     has_old_frames: bool = False
@@ -141,8 +147,14 @@ def encode_record(
         "names": "stem" if "names" in values else "full",
         "samples": True,
         "layouts": True,
+        "recordings": True,
     }
-    content |= {"probe": True} if kind == "model" else {"frames_as_shown": True, "times_as_shown": True}
+    if kind == "model":
+        content |= {"probe": True, "steps_follow_batch": True}
+    else:
+        content |= {"frames_as_shown": True, "times_as_shown": True}
+    if kind == "flow":
+        content |= {"keyframes": True}
     if kind == "masks":
         content |= {
             "method": MASK_METHOD,
@@ -175,6 +187,9 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         has_probe="probe" in found,
         has_samples="samples" in found,
         knows_layouts="layouts" in found,
+        knows_recordings="recordings" in found,
+        samples_keyframes="keyframes" in found,
+        steps_follow_batch="steps_follow_batch" in found,
         listing=str(found.get("listing", "")),
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),
