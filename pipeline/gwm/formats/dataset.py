@@ -231,6 +231,15 @@ class Dataset:
         is_ours = values["video"] >= 0
         return ShardIndex(listed.units[is_ours], values[is_ours], [*sources])
 
+    def video_contents(self) -> dict[str, bytes | None]:
+        """Returns the `ShardEntry.content` of each video that has a shard, by name, as `recordings_of` takes it."""
+        contents: dict[str, bytes | None] = {}
+        for rows in self.rows():
+            places = {name: place for place, name in enumerate(rows["source"].to_pylist())}
+            new = np.array([place for name, place in places.items() if name not in contents], np.int64)
+            contents |= {e.source: e.content for e in manifest.entries_of(rows.take(new)) if e.is_video}
+        return contents
+
     def remove(self, inputs: Mapping[str, Collection[int] | None], known: Ledger | None = None) -> None:
         """Removes inputs from the output. `inputs` maps units to the hashes of image names, or to None for all.
 

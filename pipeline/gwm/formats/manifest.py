@@ -86,6 +86,14 @@ class ShardEntry:
         return next((name for name in names if self.keys.startswith(name_digest(name))), self.source)
 
     @property
+    def content(self) -> bytes | None:
+        """A value that identical copies of this unit's video share: size and checksum. None without a checksum."""
+        if not self.video_units or not any(found := self.versions[: VERSION["checksum"].itemsize]):
+            return None
+        in_archive = self.source[len(self.input_name) :]
+        return self.keys[KEY["name"].itemsize :] + found + in_archive.encode()
+
+    @property
     def is_done(self) -> bool:
         """Whether the unit of work produced a Parquet shard, rather than failing."""
         return self.num_bytes > 0
