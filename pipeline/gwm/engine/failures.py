@@ -8,6 +8,7 @@ fails, its unit is postponed, and the executor retries it.
 import re
 import sys
 import warnings
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from gwm.common.errors import GwmError, causes_of, missing_package
@@ -67,8 +68,9 @@ def set_data_context(context: "DataContext", no_progress_timeout_s: float) -> No
     # Every row is a block, for a row is a unit of work: planned clips go to different workers, one by one.
     context.target_max_block_size = 1
     # The driver looks ten times a second; a planning task that may be two rows ahead of it makes twenty a second.
-    # Ray has no public setting for this. A test checks that the private one still exists.
-    context._max_num_blocks_in_streaming_gen_buffer = ROWS_AHEAD
+    # Ray has no public setting for this. With a Ray that lacks the private one, planning is only slower.
+    with suppress(AttributeError):
+        context._max_num_blocks_in_streaming_gen_buffer = ROWS_AHEAD
     # A stage that hangs is an error that names it.
     context.execution_no_progress_timeout_s = no_progress_timeout_s
     # The commands print their own progress and one sentence for an error; Ray's log files keep the rest.

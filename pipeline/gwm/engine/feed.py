@@ -4,6 +4,9 @@ Ray's own backpressure counts bytes in the object store. Planned units are small
 plan a whole job at once. It also keeps statistics of every block until a dataset ends. So the listing is written to a
 file in pages (batches of units), a read task emits pages up to a limit that advances with the results, and a long job
 is split into several datasets.
+
+A page is one task of the first stage. Inputs share pages, because most are planned in less time than a task takes to
+start. Any other unit has its own, so that such units spread over all workers.
 """
 
 import pickle
@@ -26,7 +29,7 @@ from ray.data.block import Block, BlockMetadata
 from ray.data.datasource import ReadTask
 
 from gwm.common.errors import GwmError
-from gwm.resume.units import Input
+from gwm.resume.units import Ended, Input
 
 MAX_PAGE_INPUTS = 64
 PAGE_BYTES = 2**28
@@ -119,7 +122,7 @@ class Feed:
         temporary.replace(self._limit_file)
 
     def write_pages(self, units: Iterable[Any]) -> None:
-        """Writes units of work to a file in pages (batches) of 1, 1, 2, 4, ..., cut at PAGE_BYTES or PAGE_S.
+        """Writes units of work to a file: inputs in pages (batches) of 1, 1, 2, 4, ..., cut at PAGE_BYTES or PAGE_S.
 
         The last entry is None, or the exception that ended the listing. A long listing pauses until the first result,
         or it would slow down the start of the workers.
@@ -143,7 +146,7 @@ class Feed:
                     if self._is_over.is_set():
                         return
                     page.append(unit)
-                    number, num_bytes = number + 1, num_bytes + _video_bytes(unit)
+                    number, num_bytes = number + 1, num_bytes + _page_bytes(unit)
                     is_full = len(page) >= min(MAX_PAGE_INPUTS, number / 2) or num_bytes >= PAGE_BYTES
                     if is_full or time.monotonic() - written_s >= PAGE_S:
                         write(page)
@@ -157,8 +160,10 @@ class Feed:
                 write(error if isinstance(error, GwmError) else RuntimeError(said))
 
 
-def _video_bytes(unit: object) -> int:
-    """Returns the size of an input's video, or 0 if it has none. A video of unknown size fills a page."""
+def _page_bytes(unit: object) -> int:
+    """Returns how much of a page a unit takes: a video its size, and all of it if that is unknown or it is no input."""
+    if not isinstance(unit, Input | Ended):
+        return PAGE_BYTES
     if not isinstance(unit, Input) or not unit.is_video:
         return 0
     size = unit.sources[0].size_bytes

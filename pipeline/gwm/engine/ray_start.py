@@ -52,7 +52,8 @@ class _Job(JobConfig):
 
     def _serialize(self) -> str:
         own = {str(Path(folder).absolute()) for folder in sys.path}
-        self._py_driver_sys_path = [folder for folder in self._py_driver_sys_path if folder in own]
+        with contextlib.suppress(AttributeError):  # the name is private, so another Ray may lack it
+            self._py_driver_sys_path = [folder for folder in self._py_driver_sys_path if folder in own]
         return super()._serialize()
 
 
@@ -191,11 +192,12 @@ def _start_local() -> None:
 
 
 def _short_folder() -> dict[str, Any]:
-    """Returns ray.init arguments that move the sockets, but not spilled data, out of a too long TMPDIR, as on Slurm."""
+    """Moves Ray's sockets out of a too long TMPDIR, as on Slurm. Returns ray.init arguments that keep spills there."""
     folder = tempfile.gettempdir()
     if len(os.fsencode(folder)) <= LONGEST_TMPDIR or "RAY_TMPDIR" in os.environ:
         return {}
-    return {"_temp_dir": "/tmp/ray", "object_spilling_directory": folder}  # noqa: S108
+    os.environ["RAY_TMPDIR"] = "/tmp"  # noqa: S108
+    return {"object_spilling_directory": folder}
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ import socket
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import wraps
 from threading import Event
@@ -19,8 +19,7 @@ from typing import Any, ClassVar
 
 import ray
 import ray.data
-from ray.data import ActorPoolStrategy, TaskPoolStrategy
-from ray.data._internal.block_batching.iter_batches import BatchIterator
+from ray.data import ActorPoolStrategy
 
 from gwm.common import local_ray
 from gwm.common.placement import StagePlacement, TaskPlacement, WorkerPlacement
@@ -73,10 +72,6 @@ def run_on_ray(
         has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
         for first in datasets:
             dataset = first
-            if feed is not None and stages[0][0].has_network:  # a pool takes one unit at a time
-                dataset = dataset.flat_map(
-                    split_page, compute=TaskPoolStrategy(size=1), num_cpus=0, **task_options()
-                )
             for stage, place in stages:
                 dataset = _on_ray(stage, dataset, place, faulty_devices, relay)
             for row in dataset.iter_rows():
@@ -93,18 +88,17 @@ def _without_iteration_metrics() -> Iterator[None]:
     """Keeps Ray's iterator from sending its statistics to the dashboard before a dataset has ended.
 
     It would pickle those of every block so far, every five seconds: a third of a core after 7,000 units, and more with
-    each one. The metrics of the stages are not affected. Ray has no public setting for this, so a test checks it.
+    each one. The metrics of the stages are not affected. Ray has no public setting for this. With a Ray that lacks the
+    private one, the job is only slower.
     """
-    interval_s, BatchIterator.UPDATE_METRICS_INTERVAL_S = BatchIterator.UPDATE_METRICS_INTERVAL_S, math.inf
-    try:
+    with ExitStack() as stack:
+        with suppress(ImportError, AttributeError):
+            from ray.data._internal.block_batching.iter_batches import BatchIterator
+
+            name = "UPDATE_METRICS_INTERVAL_S"
+            stack.callback(setattr, BatchIterator, name, getattr(BatchIterator, name))
+            setattr(BatchIterator, name, math.inf)
         yield
-    finally:
-        BatchIterator.UPDATE_METRICS_INTERVAL_S = interval_s
-
-
-def split_page(row: Row) -> list[Row]:
-    """Splits a Ray Data row that holds a batch of units of work into one row for each unit."""
-    return [_row(unit, row) for unit in pickle.loads(row["units"])]  # noqa: S301
 
 
 def _saying_what_is_missing(
@@ -313,10 +307,9 @@ class _NetworkWorker(DeviceWorker):
 
     def __call__(self, row: Row) -> Row:
         waited_s = 0.0 if self._idle_since_s is None else time.monotonic() - self._idle_since_s
-        (unit,) = pickle.loads(row["units"])  # noqa: S301
         with self._relay.sending() as has_sent:
-            made = self.do(unit)
-        if isinstance(timed := unit_of(made) or made, Timed):
+            made = [self.do(unit) for unit in pickle.loads(row["units"])]  # noqa: S301
+        if isinstance(timed := unit_of(made[-1]) or made[-1], Timed):
             timed.seconds[WAITING] = timed.seconds.get(WAITING, 0.0) + waited_s
         self._idle_since_s = time.monotonic()
         return _row(made, row, has_reported=has_sent())

@@ -1,6 +1,7 @@
 """Stages on Ray: inputs arrive while they are still being listed, and errors as they were raised."""
 
 import pickle
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -24,7 +25,7 @@ from gwm.common.placement import ClusterPlacement, SegmentPlacement, StagePlacem
 from gwm.config import SegmentConfig
 from gwm.engine import feed, ray_start
 from gwm.engine.executor import Executor
-from gwm.engine.failures import unwrap
+from gwm.engine.failures import set_data_context, unwrap
 from gwm.engine.feed import Feed
 from gwm.engine.progress_relay import SECONDS_BETWEEN_REPORTS
 from gwm.engine.ray_start import start_ray
@@ -207,6 +208,7 @@ def test_planning_stays_near_the_results_and_a_long_job_is_several_datasets(
         "MIN_INPUTS_AHEAD": 4,
         "MIN_UNITS_AHEAD": 16,
         "RESULTS_OF_A_DATASET": 30,
+        "_page_bytes": lambda _: 0,  # the numbers share pages, as inputs do
     }.items():
         monkeypatch.setattr(feed, name, value)
     datasets, read = [], ray.data.read_datasource
@@ -244,9 +246,17 @@ class PassesInPool(Passes):
 
 
 def test_a_pool_may_be_the_first_stage_of_a_stream() -> None:
-    """A stream arrives in pages of several units, as the frames to label do."""
+    """As it is for the frames to label on CPUs. Counts of finished work share a page with the next unit."""
     stages = [(PassesInPool(), StagePlacement(num_cpus=0.25, num_actors=1))]
-    assert sorted(run_on_ray(stages, iter(range(12)), {})) == [*range(12)]
+    count = Outcome(status="skipped")
+    made = [*run_on_ray(stages, iter([*range(11), count, 11]), {})]
+    assert (made.count(count), sorted(each for each in made if each != count)) == (1, [*range(12)])
+
+
+def test_each_unit_of_a_stream_gets_its_own_task() -> None:
+    """Or one core would compute the cues of 64 units in turn, while the others and the GPUs wait."""
+    done = dict(Executor(on_ray=True).run([DoneBy()], iter(range(12))))
+    assert (sorted(done), len({*done.values()})) == ([*range(12)], 12)
 
 
 class Refuses(Stage[int, int]):
@@ -469,6 +479,25 @@ def test_a_network_without_a_placement_entry_is_a_mistake() -> None:
 
 def test_ray_data_still_has_the_private_setting_that_lets_planning_run_ahead() -> None:
     assert "_max_num_blocks_in_streaming_gen_buffer" in vars(ray.data.DataContext())
+
+
+@pytest.mark.parametrize("module", [None, SimpleNamespace(), SimpleNamespace(BatchIterator=object)])
+def test_a_job_runs_without_the_private_names_of_ray(module: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The iterator's module, its class or its setting is gone, and the context refuses private settings."""
+
+    class Context(SimpleNamespace):
+        def __setattr__(self, name: str, value: object) -> None:
+            if name.startswith("_"):
+                raise AttributeError(name)
+            super().__setattr__(name, value)
+
+    context: Any = Context(execution_options=SimpleNamespace())
+    set_data_context(context, 60.0)
+    assert context.raise_original_map_exception
+    monkeypatch.setitem(sys.modules, BatchIterator.__module__, module)
+    monkeypatch.setattr("gwm.engine.workers", None)
+    monkeypatch.delitem(sys.modules, "gwm.engine.workers")  # so the executor imports it anew
+    assert [*Executor(on_ray=True).run([Passes()], [7])] == [7]
 
 
 def test_the_statistics_of_all_blocks_are_not_sent_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,13 +15,21 @@ def test_sockets_of_ray_fit_into_a_path_where_tmpdir_is_long(
     name: str, is_kept: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = f"/scratch/{name}"
-    monkeypatch.delenv("RAY_TMPDIR", raising=False)
     monkeypatch.setattr(tempfile, "tempdir", folder)
-    chosen = ray_start._short_folder()
+    with mock.patch.dict(os.environ, clear=True):
+        chosen, of_ray = ray_start._short_folder(), os.environ.get("RAY_TMPDIR", folder)
     socket = "session_2026-12-21_07-30-00_123456_1234567/sockets/plasma_store"
-    assert len(str(Path(chosen.get("_temp_dir", f"{folder}/ray"), socket))) <= 107
+    assert len(str(Path(of_ray, "ray", socket))) <= 107
     assert chosen.get("object_spilling_directory", folder) == folder
-    assert ("_temp_dir" not in chosen) == is_kept
+    assert (of_ray == folder) == is_kept
+    assert not any(name.startswith("_") for name in chosen)
+
+
+def test_a_ray_without_the_private_search_path_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray_start.JobConfig, "_serialize", lambda _: "as it is")
+    job = ray_start._Job()
+    del job._py_driver_sys_path
+    assert job._serialize() == "as it is"
 
 
 @pytest.mark.parametrize(
