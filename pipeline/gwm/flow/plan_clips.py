@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any
 
 from gwm.common.errors import UnitError
@@ -24,6 +24,7 @@ from gwm.engine.planning import (
     spread,
 )
 from gwm.engine.stage import Stage
+from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import input_key, input_versions
 from gwm.inputs.checksums import checksum
@@ -31,7 +32,7 @@ from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import all_frames
-from gwm.media.runs import keyframes_before
+from gwm.media.runs import Numbers, keyframes_before
 from gwm.media.video import fitted_size
 from gwm.resume.budget import passes
 from gwm.resume.units import Clip, Input, SampledClip, Unit
@@ -39,7 +40,7 @@ from gwm.roi import RegionsOfInterest
 from gwm_model.images import anchor_positions
 
 BACKGROUND_FRAMES = 12
-"""Number of frames from all over its video that a sampled clip stores, without flow, to estimate backgrounds."""
+"""The most frames from all over its video that a sampled clip stores, without flow, to estimate backgrounds."""
 NEARBY_FRAMES = 4
 """Distance in frames, to each side of a sampled frame, at which gwm checks for motion and takes background frames."""
 
@@ -128,9 +129,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             }
 
         if decode.spread_frames is not None:
-            background = anchor_positions(len(kept), BACKGROUND_FRAMES)
-            in_order = (own for clips in passes(len(kept), decode) for own in spread(clips))
-            for number, own in enumerate(islice(in_order, decode.max_clips)):
+            for number, (own, background) in enumerate(islice(self._samples(index, kept), decode.max_clips)):
                 around = (at for each in own for at in context_of(each, len(kept), gaps))
                 listed = sorted({*around, *background})
                 sample: dict[str, Any] = {
@@ -147,6 +146,16 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
             yield Clip(
                 start=start, stop=stop, owned=start - first, **fields([*range(first, last)], start, stop)
             )
+
+    def _samples(self, index: VideoIndex, kept: Numbers) -> Iterator[tuple[list[int], list[int]]]:
+        """Yields, for each clip of single frames, their positions and those of its background frames."""
+        decode, gaps = self._config.decode, self._config.estimate_flow.gaps
+        clips = (own for some in passes(len(kept), decode) for own in spread(some))
+        if not self._output.record.samples_keyframes:
+            return zip(clips, repeat(anchor_positions(len(kept), BACKGROUND_FRAMES)))
+        gops = Gops(keyframes_before(index)[kept])
+        moved = gops.sampled(clips, decode.spread_frames or 1, lead=max(NEARBY_FRAMES, -min(gaps)))
+        return ((own, gops.background(BACKGROUND_FRAMES, len(own))) for own in moved)
 
 
 def context_of(position: int, num_frames: int, gaps: Sequence[int]) -> list[int]:

@@ -1,5 +1,6 @@
 """Reads videos in two steps: `probe` indexes the frames, and `decode_frames` decodes only the requested ones."""
 
+import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -175,10 +176,11 @@ def decode_frames(
     frames = list(zip(*sizes, strict=True))
     counted = (column or repeat(None) for column in (seek_dts, seek_bytes, checksums))
     places = [*map(Place, pts, seek_pts, *counted)]
+    following = [*seek_pts[1:], -math.inf if keep_open else math.inf]
     with errors_of(url), ExitStack() as cleanup:
         cleanup.callback(close_video)
         video = _open_video(url, version, timed, num_threads, pts, sizes_px)
-        missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i])]
+        missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i], following[i])]
         if keep_open:
             video.hold(pts, frames, missing)
             cleanup.pop_all()
@@ -221,7 +223,7 @@ class _Video:
         last = set(range(max(0, len(pts) - HELD_FRAMES), len(pts))) - set(missing)
         self._held = {pts[i]: [size.copy() for size in frames[i]] for i in last}
 
-    def read(self, place: Place, frame: Sizes) -> bool:
+    def read(self, place: Place, frame: Sizes, next_seek_pts: float) -> bool:
         """Decodes the frame at `place` into the arrays in `frame`, one per output size. Returns whether it exists."""
         if place.pts in self._held:
             for size, held in zip(frame, self._held[place.pts], strict=True):
@@ -232,7 +234,7 @@ class _Video:
             page = self._reader.alone(place.seek_bytes or 0, place.pts)
             decoded: VideoFrame | None = VideoFrame.from_ndarray(decode_photograph(url, page))
         else:
-            decoded = self._reader.find(place)
+            decoded = self._reader.find(place, next_seek_pts)
             if decoded is not None and (decoded.width, decoded.height) != self._reader.first_size_px:
                 _resized.add(url)
         if decoded is None:

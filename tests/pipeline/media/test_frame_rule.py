@@ -8,10 +8,12 @@ import pytest
 
 from gwm.engine import planning
 from gwm.flow.decode_clip import DecodeClip
+from gwm.inputs.kinds import Source
 from gwm.masks import load_chunk
 from gwm.masks.chunks import Chunk
 from gwm.media import frames, video
 from gwm.media.ffmpeg.pixels import upright
+from gwm.media.runs import keyframes_before
 from gwm.resume.units import Clip
 from tests.numbered_videos import STEP_MS, as_decoded, encoded, number_in, plain_decode, shifted
 
@@ -114,4 +116,9 @@ def test_each_unit_has_the_frames_of_a_plain_decode(fault, seed, stages, segment
     for clip in reversed(clips):
         check(clip.frame_index, next(decode(clip)).frames)
         assert (np.diff(clip.pts_s) > 0).all()
+
+    source = Source(url=str(path), name=path.name, kind="video")
+    index = video.probe(source)
+    few = sorted({*keyframes_before(index).tolist(), draw.randrange(len(shown))})  # as a budget takes them
+    check(few, frames.all_frames(source, index).pick(few).read(32, 64, config.decode))
     video.close_video()

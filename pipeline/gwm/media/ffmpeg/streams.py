@@ -5,6 +5,7 @@ tell this without decoding (`listed_frames`). Any other stream is decoded once (
 """
 
 import errno
+import math
 import re
 import zlib
 from array import array
@@ -337,10 +338,16 @@ class Reader:
         ticks = float(self._stream.average_rate or 0) * float(self._stream.time_base or 0) if timed else 1.0
         self._far = far_frames / ticks if ticks else 0.0
 
-    def find(self, place: Place) -> VideoFrame | None:
-        """Returns the frame at `place`, or None if it cannot be decoded."""
+    def find(self, place: Place, next_seek_pts: float = -math.inf) -> VideoFrame | None:
+        """Returns the frame at `place`, or None if it cannot be decoded.
+
+        `next_seek_pts` is the keyframe of the next call. If that is far, a wanted keyframe is decoded alone, without
+        the later packets that a decoder reads before it gives out a frame.
+        """
         if self._may_jump and self._next and place.seek_pts - self._next[0] > self._far:
-            self._jump(place)
+            is_alone = place.pts == place.seek_pts and next_seek_pts - place.pts > self._far
+            if not (is_alone and self._timed and self._decode_alone(place)):
+                self._jump(place)
         frame = self._advance(place.pts)
         if self._has_jumped and (frame is None or not (self._timed or checksum(frame) == place.checksum)):
             self._may_jump = False
@@ -370,7 +377,12 @@ class Reader:
             self._next = next(self._frames, None)
         return self._next[1] if self._next and self._next[0] == pts else None
 
-    def _jump(self, place: Place) -> None:
+    def _decode_alone(self, place: Place) -> bool:
+        """Decodes only a keyframe's packet; returns whether that is a whole frame. A field may have its own packet."""
+        self._jump(place, num_packets=1)
+        return self._next is not None and not self._next[1].interlaced_frame
+
+    def _jump(self, place: Place, num_packets: int | None = None) -> None:
         """Seeks to a frame's keyframe. If seeking fails, it skips packets from the start without decoding them."""
         seek, stream = self._container.seek, self._stream
         seeks: list[Callable[[], None]]
@@ -384,7 +396,7 @@ class Reader:
             seeks = [partial(seek, place.seek_dts, stream=stream)]
         seeks.append(self._rewind)
         packets = next(filter(None, (self._from_keyframe(each, place) for each in seeks)), ())
-        frames = decoded(packets, self._stream)
+        frames = decoded(islice(packets, num_packets), self._stream)
         self._has_jumped = True
         if self._timed:
             self._go_on(_while_intact(frames, place.seek_pts), 0)
