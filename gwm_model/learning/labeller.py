@@ -50,7 +50,8 @@ def load_labeller(device: torch.device | str, file: Path) -> SmallUNet:
     with torch.random.fork_rng([]):  # its first weights draw no numbers from a seeded training
         network = SmallUNet(NUM_CUES, 2)
     network.load_state_dict(load_file(file))
-    return network.eval().requires_grad_(False).to(device)
+    network.eval().fuse()
+    return network.requires_grad_(False).to(device, memory_format=torch.channels_last)  # type: ignore[call-overload,no-any-return]
 
 
 def camera_flow(flow: Flow) -> Flow:
@@ -167,7 +168,7 @@ def _logits(given: np.ndarray, is_known: Bool[np.ndarray, "h w"], device: torch.
 
     The first expects resting objects in the background, so it is ignored where the frame equals that, as on a table.
     """
-    maps = torch.from_numpy(given)[None].to(device)
+    maps = torch.from_numpy(given)[None].to(device).contiguous(memory_format=torch.channels_last)
     first, outdoors = (
         load_labeller(device, file)(maps)[0].cpu().numpy() for file in (WEIGHTS_FILE, OUTDOORS_FILE)
     )

@@ -61,14 +61,6 @@ class TrainBatch:
         fields = self.images, self.flow, *self.features, self.pseudo_labels, self.probe_weights
         return [each for each in fields if each is not None]
 
-    def frame(self, row: int) -> "TrainBatch":
-        """Returns one frame of the batch, as a batch of size 1."""
-        own = slice(row, row + 1)
-        labels = None if self.pseudo_labels is None else self.pseudo_labels[own]
-        return TrainBatch(
-            self.images[own], [each[own] for each in self.features], self.flow[own], 0.0, labels
-        )
-
     def to(self, device: torch.device | str) -> "TrainBatch":
         """Moves the batch to a device; uint8 and float16 data is converted to float32 only after the transfer."""
         images = self.images.to(device)

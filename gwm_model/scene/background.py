@@ -35,6 +35,11 @@ DISTANT, LEAST_LIKENESS = 0.25, 0.4
 FEWEST_VACATED, LEAST_PIECE_PX, SHARPER = 2, 16, 2.0
 """Evidence that a resting object has left: least frames, least area, and how much sharper its outline is with it."""
 MOST_STIRRING = 0.05
+MOST_SHIFT = 0.01
+"""A camera has kept its view if no corner of the frame has moved by more than this share of the longer side."""
+MOST_MOVED, FEWEST_SHARED = 0.25, 5
+"""Frames share a background if at most this share of them shows another view. In the median of fewer frames than the
+second number, the frame that is to be labelled must count too."""
 
 
 class NumberedFrame(NamedTuple):
@@ -92,6 +97,25 @@ class Background:
                 aligned.append((warped(frame, homography), _covered(size, homography), time))
         return cls.of(*map(np.stack, zip(*aligned, strict=True)))
 
+    @classmethod
+    def of_static_camera(cls, view: NumberedFrame, others: Sequence[NumberedFrame]) -> Self | None:
+        """Estimates the background for all frames that keep this view; None if too many `others` do not keep it.
+
+        A single frame is no evidence: where `alignment` finds no camera motion, it may only have failed to.
+        """
+        if 1 + len(others) < FEWEST_SHARED:
+            return None
+        size, num_moved = view.picture.shape[:2], 0
+        aligned = [(view.picture, np.ones(size, np.bool_), view.time)]
+        for frame, time in others:
+            homography = alignment(frame, view.picture)
+            num_moved += not keeps_view(homography, size)
+            if num_moved > MOST_MOVED * len(others):
+                return None
+            if homography is not None:
+                aligned.append((warped(frame, homography), _covered(size, homography), time))
+        return cls.of(*map(np.stack, zip(*aligned, strict=True)))
+
     def renewing(self, earlier: Picture) -> Picture:
         """Updates an earlier background of this view with static changes, such as a chair that was moved.
 
@@ -130,7 +154,7 @@ def brightening(
 def temporal_variation(frames: UInt8[np.ndarray, "N h w 3"]) -> Map:
     """Returns each pixel's mean deviation from its temporal median, without alignment; it is low on burnt-in logos."""
     grey = np.stack([_grey(frame) for frame in frames]).astype(np.int16)
-    return np.asarray(abs(grey - np.sort(grey, 0)[len(grey) // 2]).mean(0, np.float32))
+    return np.asarray(abs(grey - _sorted(grey.copy())[len(grey) // 2]).mean(0, np.float32))
 
 
 def alignment(frame: Picture, view: Picture) -> Homography | None:
@@ -143,6 +167,14 @@ def alignment(frame: Picture, view: Picture) -> Homography | None:
             best, best_error = homography, error
     unrelated = _error(cv2.flip(source, 1), target, identity)
     return best if best_error < CLEAR_GAIN * unrelated or best_error < NOISE_LEVELS else None
+
+
+def keeps_view(homography: Homography | None, size: Sequence[int]) -> bool:
+    """Whether an `alignment` of frames with this height and width shows a camera that at most trembles."""
+    if homography is None:
+        return False
+    corners = np.array([[(x, y) for x in (0, size[1]) for y in (0, size[0])]], np.float64)
+    return bool(abs(cv2.perspectiveTransform(corners, homography) - corners).max() <= MOST_SHIFT * max(size))
 
 
 def warped(image: np.ndarray, homography: Homography) -> np.ndarray:
@@ -192,9 +224,10 @@ def vacated(
     differs = cv2.blur(change, (3, 3)) > 2 * NOISE_LEVELS + 3 * noise
     region = cv2.morphologyEx(differs.astype(np.uint8), cv2.MORPH_CLOSE, np.ones((5, 5), np.uint8))
     count, pieces = cv2.connectedComponents(cv2.dilate(region, np.ones((5, 5), np.uint8)))
-    normal = _gradient(cv2.blur(region.astype(np.float32), (3, 3)))
+    normal = np.stack(_gradient(cv2.blur(region.astype(np.float32), (3, 3))))
+    edge = np.nonzero(normal.any(0))
     with_it, without = (
-        np.bincount(pieces.ravel(), largest(abs((_gradient(each) * normal[..., None]).sum(0))).ravel(), count)
+        np.bincount(pieces[edge], largest(abs(_across(each, normal, edge))), count)
         for each in (median, frame)
     )
     has_left = (with_it > SHARPER * without) & (
@@ -203,8 +236,16 @@ def vacated(
     return np.asarray(has_left[pieces] & is_seen)
 
 
-def _gradient(image: np.ndarray) -> np.ndarray:
-    return np.stack([cv2.Sobel(image, cv2.CV_32F, *order) for order in ((1, 0), (0, 1))])
+def _gradient(image: np.ndarray) -> list[np.ndarray]:
+    return [cv2.Sobel(image, cv2.CV_32F, *order) for order in ((1, 0), (0, 1))]
+
+
+def _across(image: np.ndarray, normal: np.ndarray, at: tuple[np.ndarray, ...]) -> np.ndarray:
+    """Returns each channel's derivative along `normal`, at some pixels."""
+    along_x, along_y = (
+        each[at] * own[at][:, None] for each, own in zip(_gradient(image), normal, strict=True)
+    )
+    return np.asarray(along_x + along_y)
 
 
 def _candidates(source: Grey, target: Grey) -> Iterator[Homography]:
@@ -268,6 +309,14 @@ def _grey(picture: Picture) -> Grey:
 
 def _quantile(values: np.ndarray, is_seen: np.ndarray, share: float) -> np.ndarray:
     """Returns a quantile of the `is_seen` values along the first axis; NumPy's `nanquantile` is far slower."""
-    ordered = np.sort(np.where(is_seen, values, np.int16(2**14)), 0)
+    ordered = _sorted(np.where(is_seen, values, np.int16(2**14)))
     rank = np.rint(share * (is_seen.sum(0) - 1)).clip(0).astype(np.intp)
     return np.asarray(np.take_along_axis(ordered, rank[None], 0)[0])
+
+
+def _sorted(values: np.ndarray) -> np.ndarray:
+    """Sorts a few large maps in place along the first axis, by swapping neighbours; `np.sort` is far slower at that."""
+    for turn in range(len(values)):
+        for first, second in zip(values[turn % 2 :: 2], values[turn % 2 + 1 :: 2], strict=False):
+            first[:], second[:] = np.minimum(first, second), np.maximum(first, second)
+    return values

@@ -1,16 +1,22 @@
-"""Pseudo-labels a second on the code path of a GPU, with one core and with two.
+"""Pseudo-labels a second on the code path of a GPU, with one core and with two; or the CPU time of a whole label.
 
     python infra/benchmarks/labels.py FLOW
+    python infra/benchmarks/labels.py FLOW --against CHECKOUT
 
-The networks, which a GPU would run, are replaced by stand-ins that take no time. Two processes that work apart show
-what the machine's second core can give at all.
+In the first form, the networks, which a GPU would run, are replaced by stand-ins that take no time. Two processes that
+work apart show what the machine's second core can give at all.
+
+The second form labels all frames in one thread, with this version of gwm and with another one. It
+counts the background, the cues and the labeller.
 """
 
+import argparse
 import os
 import subprocess
 import sys
 import time
 from itertools import islice
+from pathlib import Path
 from unittest import mock
 
 import cv2
@@ -19,16 +25,40 @@ import torch
 
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import TrainConfig
-from gwm.formats.flow_reader import open_flow_dataset
+from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.model import fresh_segmenter
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader, Share, without_bars
+from gwm.training.pseudo_labels import PseudoLabels
 from gwm.training.sample_cache import SampleCache, nameless_file
-from gwm_model.learning.labeller import FrameLabel
+from gwm_model.learning.labeller import NO_OPINION, FrameLabel
 from gwm_model.learning.training import TrainBatch
 
 NUM_BATCHES, NUM_ROUNDS = 8, 3
 CORES = (["0"], ["0,1"], ["0", "1"])
 """For each case, the cores of each of its processes."""
+MASK_SIZE = 72, 128
+
+
+def cpu_ms(flow: str) -> float:
+    """The CPU time of one pseudo-label, in milliseconds."""
+    set_up_torch(1)
+    cv2.setNumThreads(1)
+    reader, config = FrameReader(open_flow_dataset(flow)), TrainConfig(flow=flow, output="unused")
+    labels, seconds = PseudoLabels(reader, MASK_SIZE, torch.device("cpu")), []
+    prior = np.full(MASK_SIZE, NO_OPINION, np.float32)
+    for frame_id in range(reader.flow.num_frames):
+        if (frame := reader.read(frame_id)).has_flow.any():
+            given, began = without_bars(frame, config), time.process_time()
+            labels.label(frame_id, *given, prior)
+            seconds.append(time.process_time() - began)
+    return 1000 * float(np.mean(seconds))
+
+
+def cpu_ms_of(checkout: Path, flow: str) -> float:
+    """`cpu_ms` with the version of gwm in that folder."""
+    paths = os.pathsep.join(map(str, (checkout, checkout / "pipeline")))
+    command = [sys.executable, __file__, flow, "--cpu"]
+    return float(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": paths}))
 
 
 def frames_per_s(flow: str) -> float:
@@ -69,7 +99,10 @@ def summed_rate(flow: str, *cores: str) -> float:
     """The sum over processes that run at once, each on these cores."""
     runs = [
         subprocess.Popen(
-            [sys.executable, __file__, flow, own], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, __file__, flow, "--cores", own],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for own in cores
     ]
@@ -81,11 +114,22 @@ def summed_rate(flow: str, *cores: str) -> float:
 
 
 if __name__ == "__main__":
-    if sys.argv[2:]:
-        os.sched_setaffinity(0, map(int, sys.argv[2].split(",")))
-        print(frames_per_s(sys.argv[1]))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("flow")
+    parser.add_argument("--against", type=Path, help="a checkout of another version")
+    parser.add_argument("--cpu", action="store_true", help="print only this version's milliseconds")
+    parser.add_argument("--cores", help="print only the rate on these cores")
+    given = parser.parse_args()
+    if given.cpu:
+        print(cpu_ms(given.flow))
+    elif given.against:
+        own, other = cpu_ms(given.flow), cpu_ms_of(given.against, given.flow)
+        print(f"{own:.0f} ms a label, against {other:.0f} ms: {own / other:.2f} times")
+    elif given.cores:
+        os.sched_setaffinity(0, map(int, given.cores.split(",")))
+        print(frames_per_s(given.flow))
     else:
-        rounds = [[summed_rate(sys.argv[1], *cores) for cores in CORES] for _ in range(NUM_ROUNDS)]
+        rounds = [[summed_rate(given.flow, *cores) for cores in CORES] for _ in range(NUM_ROUNDS)]
         for name, (one, two, apart) in (*enumerate(rounds, 1), ("median", np.median(rounds, 0).tolist())):
             ratios = f"({two / one:.2f} times); two processes {apart / one:.2f} times"
             print(f"{name}: one core {one:.2f}, two {two:.2f} {ratios}")

@@ -2,8 +2,9 @@
 
 import json
 import logging
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from io import BytesIO
@@ -30,7 +31,9 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.names import sequence_name
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
+from gwm.inputs.kinds import is_web
 from gwm.inputs.patterns import expand_braces, has_glob, split_glob
+from gwm.inputs.recordings import recording_of, recordings_of
 from gwm.io import config_paths, storage
 from gwm_model.images import decode_image
 
@@ -48,11 +51,17 @@ MIN_STEPS, MAX_STEPS = 800, 20_000
 """Bounds of the default step count. Small datasets need the minimum; above the paper's 20,000, nothing was measured."""
 MIN_STEPS_WITH_PROBE = 300
 """The lower minimum step count for the default head, whose linear probe has converged by then."""
+STEP_FRAMES = 8
+"""The batch size for which these numbers of steps were chosen."""
 
 
-def steps_for(num_frames: int, *, has_probe: bool = False) -> int:
-    """Returns the default number of training steps: one per frame, within fixed bounds."""
-    return min(max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_frames), MAX_STEPS)
+def steps_for(num_frames: int, *, has_probe: bool = False, batch_size: int = STEP_FRAMES) -> int:
+    """Returns the default number of training steps: one per frame within fixed bounds, and fewer for larger batches.
+
+    The minimum holds for any batch size, because it is the number of updates that the heads need to converge.
+    """
+    num_steps = math.ceil(min(num_frames, MAX_STEPS) * STEP_FRAMES / batch_size)
+    return max(MIN_STEPS_WITH_PROBE if has_probe else MIN_STEPS, num_steps)
 
 
 def fraction_read(num_frames: int, num_steps: int, batch_size: int) -> float:
@@ -81,6 +90,8 @@ class FlowDataset:
     """The underlying dataset, or the first one if several are joined."""
     by_prefix: Mapping[str, Dataset] = field(default_factory=dict)
     """If several datasets are joined: each dataset, by the prefix that is added to its source names."""
+    recordings: Mapping[str, str] = field(default_factory=dict)
+    """The recording's name for each video that shares it with another; set by `with_recordings`."""
     index: ShardIndex = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -108,13 +119,42 @@ class FlowDataset:
 
     def origin(self, shard: int) -> tuple[Dataset, str]:
         """The dataset that holds a shard, and the name of the shard's video there."""
-        source = self.shards[shard].source
+        return self._origin_of(self.shards[shard].source)
+
+    def _origin_of(self, source: str) -> tuple[Dataset, str]:
         prefix = max(filter(source.startswith, self.by_prefix), key=len, default="")
         return self.by_prefix.get(prefix, self.dataset), source.removeprefix(prefix)
 
     def of_shards(self, places: npt.NDArray[np.int64]) -> "FlowDataset":
         """Returns the subset with the shards at these ascending indices."""
-        return replace(self, shards=ShardIndex.of(self.shards[place] for place in places.tolist()))
+        shards = ShardIndex.of(self.shards[place] for place in places.tolist())
+        return replace(self, shards=shards, recordings={})
+
+    def with_recordings(self) -> "FlowDataset":
+        """Returns this dataset, knowing which videos are clips, copies or resolutions of one recording."""
+        known, names = {each.url: each.video_contents() for each in self.datasets}, self.index.video_names
+        paths, contents = dict[str, str](), dict[str, Hashable]()
+        for source in (names[video] for video in np.unique(self.index.videos).tolist()):
+            dataset, name = self._origin_of(source)
+            # In two datasets, equal names mean one video only below the same root.
+            is_below = self.by_prefix and not is_web(root := dataset.record.root or dataset.url)
+            paths[source] = path = storage.join(root, name) if is_below else name
+            contents[path] = known[dataset.url].get(name)
+        found, groups = recordings_of(contents), defaultdict[str, list[str]](list)
+        for source, path in paths.items():
+            groups[found[path]].append(source)
+        shared = ((recording_of(min(group)), group) for group in groups.values() if len(group) > 1)
+        return replace(self, recordings={source: name for name, group in shared for source in group})
+
+    def recording_ids(self) -> npt.NDArray[np.int64]:
+        """Returns, by video ID, the lowest ID among the videos of the same recording."""
+        first = dict[str, int]()
+        names = (self.recordings.get(name, name) for name in self.index.video_names)
+        return np.array([first.setdefault(name, video) for video, name in enumerate(names)], np.int64)
+
+    def num_recordings(self) -> int:
+        """Returns the number of videos, in which those of one recording count once."""
+        return len(np.unique(self.recording_ids()[self.index.videos]))
 
     def of_videos(self, is_taken: npt.NDArray[np.bool_]) -> "FlowDataset":
         """Returns the subset with some videos. `is_taken` is indexed by the IDs in `index.videos`, which are kept."""

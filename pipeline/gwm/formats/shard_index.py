@@ -151,6 +151,11 @@ class ShardIndex(Sequence[ShardEntry]):
         """The ID of each shard's source video."""
         return self._values["video"]
 
+    @property
+    def video_names(self) -> list[str]:
+        """The name of each video, by its ID. A subset of an index keeps the names of all videos."""
+        return [*self._sources.to_pylist()]
+
     @staticmethod
     def of(entries: Iterable[ShardEntry]) -> "ShardIndex":
         """Builds a compact index from the shards' manifest rows, keeping their order."""

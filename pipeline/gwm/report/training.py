@@ -215,7 +215,7 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
     else:
         notes.append(
             "No video could be held out. The default model needs two videos with motion for that, and MaskFormer on "
-            "the default backbone needs 64."
+            "the default backbone needs 64. Clips, copies and resolutions of one video count as one."
         )
     if validation is None:
         notes.append(

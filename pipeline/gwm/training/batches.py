@@ -150,9 +150,10 @@ class BatchLoader:
         return frames
 
     def _read(self, frame_id: int) -> Frame:
-        """Reads a frame. When training on a GPU, also precomputes the pseudo-labelling network's input for it."""
+        """Reads a frame and any stored label. If it has none, computes the labeller's input ahead for a GPU."""
         frame, labels = self.reader.read(frame_id), self.pseudo_labels
-        if self.device.type != "cpu" and self._gets_label(frame, frame_id) and frame_id not in labels.store:
+        lacks_label = self._gets_label(frame, frame_id) and labels.store.get(frame_id) is None
+        if lacks_label and self.device.type != "cpu":
             self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
         return frame
 

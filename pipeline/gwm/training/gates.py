@@ -74,7 +74,7 @@ def fit_gates(
         (objects, scenery),
         means.mean(0),
         loader.videos_of(ids),
-        len(np.unique(flow.index.videos)),
+        flow.num_recordings(),
         split,
     )
     report(len(ids), len(ids))
@@ -108,4 +108,6 @@ def _fit_object_gates(
     if head.validation_probes is not None and split is not None:
         head.validation_probes.centre.copy_(head.probe.centre)
         for number, is_seen in enumerate(split.probe_weights.T > 0):
-            head.validation_probes.learn_prototypes(number, *patches_of(is_seen[videos]), int(is_seen.sum()))
+            head.validation_probes.learn_prototypes(
+                number, *patches_of(is_seen[videos]), split.probe_videos[number]
+            )

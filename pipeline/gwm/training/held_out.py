@@ -21,7 +21,7 @@ from gwm.media.pictures import covered_shares, encode_jpeg, overlay
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.sample_cache import SampleCache
 from gwm.training.split import SHARES, VideoSplit
-from gwm.training.validation import object_masks
+from gwm.training.validation import in_batches, object_masks, regions_of
 from gwm_model.images import anchor_positions
 from gwm_model.learning.motion_agreement import LEAST_AREA
 from gwm_model.learning.pseudo_labels import SURE
@@ -49,6 +49,12 @@ class _Compared:
     object_score: float | None
 
 
+def compared_frames(loader: BatchLoader) -> list[int]:
+    """Returns the ids of the evenly spread frames on which the models are compared."""
+    config = loader.config
+    return anchor_positions(loader.flow.num_frames, min(MAX_FRAMES, config.num_steps * config.batch_size))
+
+
 class HeldOutVideos:
     """Evaluates the model on the validation videos of a split, whose frames get pseudo-labels on first use."""
 
@@ -63,19 +69,14 @@ class HeldOutVideos:
             )
 
     @cached_property
-    def _frames(self) -> dict[int, TrainBatch]:
-        """The validation frames in which something moves, by frame id."""
-        loader, size = self._loader, self._loader.config.batch_size
-        ids = anchor_positions(loader.flow.num_frames, min(MAX_FRAMES, loader.config.num_steps * size))
+    def _batches(self) -> list[tuple[list[int], TrainBatch]]:
+        """The ids and batches of the validation frames; the frames of a batch are of one fold."""
+        loader, ids = self._loader, np.array(compared_frames(self._loader))
         if self._split.holds_out:
-            loader.held_out = frozenset(ids)  # so they get pseudo-labels with any head
-        frames = {}
-        for start in range(0, len(ids), size):
-            batch = loader.batch(ids[start : start + size], 0, Share())
-            for row, frame_id in enumerate(ids[start : start + size]):
-                if (cast("Tensor", batch.pseudo_labels)[row] > SURE / 2).float().mean() > LEAST_AREA:
-                    frames[frame_id] = batch.frame(row)
-        return frames
+            loader.held_out = frozenset(ids.tolist())  # so they get pseudo-labels with any head
+        folds = self._split.fold[loader.videos_of(ids.tolist())]
+        of_folds = (ids[folds == fold].tolist() for fold in np.unique(folds))
+        return [(some, loader.batch(some, 0, Share())) for own in of_folds for some in in_batches(own)]
 
     def compare(self) -> Comparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""
@@ -83,12 +84,13 @@ class HeldOutVideos:
         videos = defaultdict[str, list[list[float]]](list)
         for frame in frames:
             masks = frame.builtin, frame.trained, *frame.by_share
-            videos[frame.video].append([iou(mask, frame.label, both_empty=0) for mask in masks])
+            recording = self._loader.flow.recordings.get(frame.video, frame.video)
+            videos[recording].append([iou(mask, frame.label, both_empty=0) for mask in masks])
         if not videos:
             return None
         means = {name: np.mean(rows, 0).round(4).tolist() for name, rows in sorted(videos.items())}
         builtin, trained, *by_share = np.mean([*means.values()], 0).round(4).tolist()
-        num_videos = (self._split.probe_weights > 0).sum(0).reshape(-1, len(SHARES)).T.tolist()
+        num_videos = np.reshape(self._split.probe_videos, (-1, len(SHARES))).T.tolist()
         return Comparison(
             builtin=builtin,
             trained=trained,
@@ -113,32 +115,42 @@ class HeldOutVideos:
             yield HeldOutFrame(frame.video, self._loader.reader.read_image(frame.frame_id)[1], [*drawn])
 
     def _compared(self) -> list[_Compared]:
-        frames, segmenter = self._frames, self._loader.segmenter
+        batches, segmenter = self._batches, self._loader.segmenter
         was_training = segmenter.training
         segmenter.eval()
-        compared = [self._compare_frame(frame_id, batch) for frame_id, batch in frames.items()]
+        compared = [frame for ids, batch in batches for frame in self._compare_batch(ids, batch)]
         segmenter.train(was_training)
-        return compared
+        return sorted(compared, key=lambda frame: frame.frame_id)
 
     @torch.no_grad()
-    def _compare_frame(self, frame_id: int, frame: TrainBatch) -> _Compared:
-        loader, segmenter, batch = self._loader, self._loader.segmenter, frame.to(self._loader.device)
-        head, maps = segmenter.residual_head, joined(batch.features)
-        label = cast("Tensor", frame.pseudo_labels)[0] > SURE / 2
+    def _compare_batch(self, ids: list[int], frames: TrainBatch) -> list[_Compared]:
+        """Returns the masks of those frames of a batch in which something moves."""
+        loader, segmenter, batch = self._loader, self._loader.segmenter, frames.to(self._loader.device)
+        head, maps, deepest = segmenter.residual_head, joined(batch.features), batch.features[-1]
+        labels = cast("Tensor", frames.pseudo_labels) > SURE / 2
         prior = cast("LinearProbe", loader.general_probe).linear(maps)
-        by_share, score = [], None
+        builtin = (F.interpolate(prior, labels.shape[1:], mode="bicubic")[:, 0] > 0).cpu()
+        by_share, scores = builtin[:, None][:, :0], [None] * len(ids)
         if head is not None and head.validation_probes is not None:
-            own = self._split.probes_of(int(loader.videos_of([frame_id])[0]))
-            probes, deepest = head.validation_probes.selected(own), batch.features[-1]
-            by_share = [*(enlarged(prior + probes.in_new_scenes(probes(maps), deepest))[0] > 0).cpu()]
-            score = float(head.validation_probes.selected(own[-1:]).object_score(deepest))
-        return _Compared(
-            frame_id=frame_id,
-            video=loader.flow.sources([frame_id])[0],
-            image=frame.images[0],
-            label=label,
-            builtin=(F.interpolate(prior, label.shape, mode="bicubic")[0, 0] > 0).cpu(),
-            trained=object_masks(segmenter, [batch])[0].cpu() if self._split.holds_out else by_share[-1],
-            by_share=by_share,
-            object_score=score,
-        )
+            probes = head.validation_probes.selected(self._split.probes_of(int(loader.videos_of(ids)[0])))
+            by_share = (enlarged(prior + probes.in_new_scenes(probes(maps), deepest)) > 0).cpu()
+            scores = probes.object_score(deepest)[:, -1].tolist()
+        if self._split.holds_out:
+            stills = zip(*(each.split(1) for each in regions_of(segmenter, batch)), strict=True)
+            trained = torch.cat([object_masks(segmenter, *still) for still in stills]).cpu()
+        else:
+            trained = by_share[:, -1]
+        return [
+            _Compared(
+                frame_id=frame_id,
+                video=loader.flow.sources([frame_id])[0],
+                image=frames.images[row],
+                label=labels[row],
+                builtin=builtin[row],
+                trained=trained[row],
+                by_share=[*by_share[row]],
+                object_score=scores[row],
+            )
+            for row, frame_id in enumerate(ids)
+            if labels[row].float().mean() > LEAST_AREA
+        ]

@@ -16,6 +16,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
+from gwm.config import TrainConfig
 from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
 from gwm.io import storage
 from gwm.training.batches import BatchLoader, Share
@@ -53,6 +54,24 @@ class Sample(NamedTuple):
     targets: Tensor
 
 
+def _num_steps(config: TrainConfig) -> int:
+    return config.num_steps if config.instance_steps is None else config.instance_steps
+
+
+def num_rounds(config: TrainConfig) -> int:
+    """Returns the number of rounds in which the instance head is trained."""
+    return max(1, _num_steps(config) * config.batch_size // ROUND_DRAWS)
+
+
+def round_frames(loader: BatchLoader, number: int) -> list[int]:
+    """Returns the ids of the frames from which one round cuts its objects."""
+    config = loader.config
+    first = number * config.num_steps // num_rounds(config)
+    steps = min(config.num_steps - first, -(-ROUND_DRAWS // config.batch_size))
+    drawn = chain.from_iterable(islice(loader.frame_ids(config.batch_size, first), steps))
+    return [*dict.fromkeys(drawn)][:ROUND_FRAMES]
+
+
 class InstanceTraining:
     """One rank's training of the instance head, from its newest checkpoint on."""
 
@@ -60,8 +79,7 @@ class InstanceTraining:
         """Builds the head and its optimiser, and resumes from any checkpoint; `report` is told the fraction done."""
         self._loader, self._share, self._report = loader, ranks.share, report
         self._config = config = loader.config
-        self.num_steps = config.num_steps if config.instance_steps is None else config.instance_steps
-        self._num_rounds = max(1, self.num_steps * config.batch_size // ROUND_DRAWS)
+        self.num_steps, self._num_rounds = _num_steps(config), num_rounds(config)
         with torch.random.fork_rng([]):
             torch.manual_seed(config.seed)
             self.head = InstanceHead(sum(loader.segmenter.backbone.channels))  # type: ignore[union-attr]
@@ -149,11 +167,7 @@ class InstanceTraining:
 
     def _labelled_frames(self, number: int) -> tuple[list[int], list[LabelledFrame], list[list[Cutout]]]:
         """Returns the frame ids, instance label maps and cut-out objects (by video) for one round of training."""
-        loader, config = self._loader, self._config
-        first = number * config.num_steps // self._num_rounds
-        steps = min(config.num_steps - first, -(-ROUND_DRAWS // config.batch_size))
-        drawn = chain.from_iterable(islice(loader.frame_ids(config.batch_size, first), steps))
-        ids, found = [*dict.fromkeys(drawn)][:ROUND_FRAMES], {}
+        loader, ids, found = self._loader, round_frames(self._loader, number), {}
         for frame_id in self._share.part(ids):
             self._report(number / self._num_rounds)
             batch = loader.batch([frame_id], 0, Share())

@@ -12,6 +12,7 @@ from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
 from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
 from gwm.formats.flow_reader import (
+    STEP_FRAMES,
     FlowDataset,
     flow_of_training,
     fraction_read,
@@ -80,7 +81,8 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
 
     if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
-    num_steps = config.num_steps or steps_for(flow.num_frames, has_probe=segmenter.object_probe is not None)
+    has_probe = segmenter.object_probe is not None
+    num_steps = config.num_steps or _steps(config, flow, existing, has_probe=has_probe)
     config = replace(job.config, num_steps=num_steps)
     if job.model is not None:
         config = replace(config, segmenter=segmenter.config)
@@ -127,7 +129,12 @@ def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord |
             and config.objective.suits_residual_head
             and segmenter.backbone.name == BackboneConfig().name
         )
-    return steps_for(flow.num_frames, has_probe=is_residual and (begun is None or begun.has_probe))
+    return _steps(config, flow, begun, has_probe=is_residual and (begun is None or begun.has_probe))
+
+
+def _steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None, *, has_probe: bool) -> int:
+    batch_size = config.batch_size if begun is None or begun.steps_follow_batch else STEP_FRAMES
+    return steps_for(flow.num_frames, has_probe=has_probe, batch_size=batch_size)
 
 
 def _asks_for_more_steps(config: TrainConfig, begun: DatasetRecord, flow: FlowDataset) -> bool:
@@ -199,7 +206,9 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
         if running.is_main:
             run.logger.log_dataset(flow.dataset.url, flow.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
-        split = video_split(training) if running.is_main else None
+        if job.output.record.knows_recordings:
+            flow = flow.with_recordings()
+        split = video_split(replace(training, flow=flow)) if running.is_main else None
         work = TrainJob(
             config=job.config,
             segmenter=training.segmenter,

@@ -3,26 +3,32 @@
 This costs a second backbone pass, which is cheap on a GPU. Without Ray, labels are made while training.
 """
 
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
-from gwm.common.console import Progress
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.config import TrainConfig
 from gwm.engine.executor import Executor
+from gwm.engine.resources import num_cpus_at
 from gwm.engine.stage import Stage
+from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, step_of
 from gwm.formats.flow_reader import FlowDataset, FrameReader
+from gwm.io import storage
 from gwm.resume.units import Timed
 from gwm.training.batches import BackbonePass, BatchLoader, without_bars
 from gwm.training.gates import gate_frames
+from gwm.training.held_out import compared_frames
+from gwm.training.instances import num_rounds, round_frames
 from gwm.training.label_store import encode_label
-from gwm.training.loop import TrainJob, set_up_training
-from gwm.training.pseudo_labels import Cues, PseudoLabels
+from gwm.training.loop import TrainJob, pictured_frames, set_up_training
+from gwm.training.pseudo_labels import Cues, PseudoLabels, background_shards
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.validation import Validation
 from gwm_model.images import Image
@@ -31,6 +37,8 @@ from gwm_model.networks.segmenter import Segmenter
 
 UNIT_FRAMES = 16
 """Minimum frames in a unit, which always ends at a shard boundary; one frame's cues take 2 MB."""
+CORES_OF_A_GPU = 64
+"""The stage takes one of the training's GPUs for this many cores of the cluster, as the cores do most of the work."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -42,6 +50,8 @@ class FramesToLabel(Timed):
     """The part of the flow dataset that is needed to read these frames and compute their backgrounds."""
     ids: dict[int, int]
     """Each frame's id in the training, by its id in `flow`."""
+    background_shards: dict[int, npt.NDArray[np.int64]]
+    """For each video in `flow` that has consecutive frames, the shards from which its background is estimated."""
     cues: dict[int, tuple[Image, Cues]] | None = None
     labels: dict[int, bytes] = field(default_factory=dict)
     """Encoded pseudo-labels, keyed like `cues` by the frame's id in the training; frames without flow have none."""
@@ -61,9 +71,10 @@ class ComputeCues(Stage[FramesToLabel, FramesToLabel]):
 
     def work(self, unit: FramesToLabel) -> Iterator[FramesToLabel]:
         """Computes the pseudo-labelling network's input (`cues`) for a group of frames, and yields the group."""
-        labels, unit.cues = PseudoLabels(FrameReader(unit.flow), self._mask_size, torch.device("cpu")), {}
+        reader, unit.cues = FrameReader(unit.flow), {}
+        labels = PseudoLabels(reader, self._mask_size, torch.device("cpu"), shards=unit.background_shards)
         for own, frame_id in unit.ids.items():
-            if (frame := labels.reader.read(own)).has_flow.any():
+            if (frame := reader.read(own)).has_flow.any():
                 picture, flows = without_bars(frame, self._config)
                 unit.cues[frame_id] = picture, labels.cues(own, picture, flows)
         yield unit
@@ -103,27 +114,47 @@ def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
     config, flow = job.config, job.split.training_flow(job.flow) if job.split else job.flow
     with nameless_file(None) as file:
         loader = BatchLoader(flow, segmenter, SampleCache(file, max_bytes=0), config, stores_labels=True)
-    Validation(loader)  # which chooses the frames that are held out
-    drawn = chain.from_iterable(islice(loader.frame_ids(config.batch_size, 0), config.num_steps))
-    store, left = loader.pseudo_labels.store, {*gate_frames(loader), *loader.held_out, *drawn}
-    left -= {frame_id for frame_id in left if frame_id in store}
+    store = loader.pseudo_labels.store
+    left = {frame_id for frame_id in frames_to_read(job, loader) if frame_id not in store}
     if not left:
         return
-    num_gpus, last = config.placement.train_worker.num_gpus, LabelFrames(loader)
+    num_gpus, last, total = config.placement.train_worker.num_gpus, LabelFrames(loader), len(left)
     workers = StagePlacement(
-        num_cpus=1.0, num_gpus=num_gpus, num_actors=config.num_workers if num_gpus else None
+        num_cpus=1.0, num_gpus=num_gpus, num_actors=num_gpu_workers(config) if num_gpus else None
     )
     stages: list[Stage[Any, Any]] = [ComputeCues(config, loader.mask_size), last] if num_gpus else [last]
     executor = Executor(_Placement(compute_cues=TaskPlacement(), label_frames=workers), on_ray=True)
+    job.events.put({"prepared": 0, "total": total})
     try:
-        with Progress("pseudo-labels", unit="frames", total=len(left)) as progress:
-            for unit in executor.run(stages, lambda: units_of(loader.reader, sorted(left))):
-                for frame_id, label in unit.labels.items():
-                    store.add(frame_id, label)
-                left.difference_update(unit.ids.values())
-                progress.advance(len(unit.ids))
+        for unit in executor.run(stages, lambda: units_of(loader.reader, sorted(left))):
+            for frame_id, label in unit.labels.items():
+                store.add(frame_id, label)
+            left.difference_update(unit.ids.values())
+            job.events.put({"prepared": total - len(left), "total": total})
     finally:
         store.write()
+
+
+def num_gpu_workers(config: TrainConfig) -> int:
+    """Returns how many of the training's GPU workers the label stage takes."""
+    return min(config.num_workers, max(1, math.ceil(num_cpus_at(config.placement) / CORES_OF_A_GPU)))
+
+
+def frames_to_read(job: TrainJob, loader: BatchLoader) -> set[int]:
+    """Returns the ids of all frames that the ranks will read from the newest checkpoint on."""
+    config = job.config
+    checkpoint, _ = Checkpoints(storage.join(config.output, CHECKPOINTS)).newest()
+    step = step_of(checkpoint.name) if checkpoint else 0
+    Validation(loader)  # which chooses the frames that are held out
+    drawn = islice(loader.frame_ids(config.batch_size, step), max(0, config.num_steps - step))
+    ids = {*loader.held_out, *pictured_frames(loader), *chain.from_iterable(drawn)}
+    if step == 0:
+        ids.update(gate_frames(loader))
+    if job.split and not job.split.holds_out:
+        ids.update(compared_frames(loader))
+    for number in range(num_rounds(config) if job.trains_instances else 0):
+        ids.update(round_frames(loader, number))
+    return ids
 
 
 def units_of(reader: FrameReader, frame_ids: Iterable[int]) -> Iterator[FramesToLabel]:
@@ -131,19 +162,25 @@ def units_of(reader: FrameReader, frame_ids: Iterable[int]) -> Iterator[FramesTo
     flow, videos, ids = reader.flow, reader.flow.index.videos, np.array([*frame_ids], np.int64)
     shards = np.searchsorted(reader.first_ids, ids, side="right") - 1
     order, by_video = np.lexsort((ids, videos[shards])), np.argsort(videos, kind="stable")
-    ids, shards, ordered, start = ids[order], shards[order], videos[by_video], 0
+    ids, shards, start = ids[order], shards[order], 0
+    starts = np.searchsorted(videos[by_video], np.arange(videos.max() + 2))
 
-    def needed(shard: int) -> np.ndarray:
-        if flow.is_sampled_at(shard):
-            return np.array([shard])
-        return by_video[slice(*np.searchsorted(ordered, [videos[shard], videos[shard] + 1]))]
+    def of_its_video(shard: int) -> npt.NDArray[np.int64]:
+        return background_shards(by_video[starts[videos[shard]] : starts[videos[shard] + 1]])
 
     for stop in (*(1 + np.flatnonzero(np.diff(shards))).tolist(), len(ids)):
         if stop - start >= UNIT_FRAMES or stop == len(ids) > start:
             own, at = ids[start:stop], shards[start:stop]
-            places = np.unique(np.concatenate([*map(needed, np.unique(at).tolist())]))
-            part = flow.of_shards(places)
+            others = [
+                of_its_video(shard) for shard in np.unique(at).tolist() if not flow.is_sampled_at(shard)
+            ]
+            places = np.unique(np.concatenate([at, *others]))
+            part, others = flow.of_shards(places), [np.searchsorted(places, each) for each in others]
             in_part = part.first_ids()[np.searchsorted(places, at)] + own - reader.first_ids[at]
-            ids_of = dict(zip(in_part.tolist(), own.tolist(), strict=True))
-            yield FramesToLabel(source=flow.shards[int(at[0])].source, flow=part, ids=ids_of)
+            yield FramesToLabel(
+                source=flow.shards[int(at[0])].source,
+                flow=part,
+                ids=dict(zip(in_part.tolist(), own.tolist(), strict=True)),
+                background_shards={int(part.index.videos[each[0]]): each for each in others},
+            )
             start = stop

@@ -1,6 +1,7 @@
 """Logs the events of training workers on the driver: progress, MLflow metrics, preview images and warnings."""
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from statistics import median_low
@@ -72,7 +73,6 @@ class TrainingLog:
             self._show_phase("pseudo-labels", "frames", event["prepared"], event["total"])
         elif "instances" in event:
             self._show_phase("instance head", "per cent", event["instances"], 100)
-            self.progress.advance(0)  # `gwm status` sees that the training is alive
         elif "reached" in event:
             if event["reached"] > self.logged_step:
                 self.progress.reach(event["reached"])
@@ -94,6 +94,8 @@ class TrainingLog:
         """Shows the progress of the work before the segmenter's first step, or after its last."""
         self._phase = self._phase or self.nested.enter_context(Progress(name, unit=unit, total=total))
         self._phase.reach(done)
+        key = re.sub(r"\W", "_", name)
+        self.progress.advance(0, **{key: done, f"{key}_total": total})  # `gwm status` reads progress.json
         if done == total:
             self.nested.close()
             self._phase = None

@@ -51,15 +51,20 @@ NUM_PICTURES = 6
 HEIGHT_PX = 120
 
 
+def pictured_frames(loader: BatchLoader) -> list[int]:
+    """Returns the ids of the frames that a training's preview shows."""
+    return [int(each) for each in np.linspace(0, loader.flow.num_frames - 1, NUM_PICTURES)]
+
+
 @torch.no_grad()
 def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
     """Returns a preview JPEG with the image, flow and predicted regions of a few fixed frames, one row for each."""
     was_training = segmenter.training
     segmenter.eval()
     rows = []
-    for frame_id in np.linspace(0, loader.flow.num_frames - 1, NUM_PICTURES).astype(int):
-        frame = loader.reader.read(int(frame_id))
-        batch = loader.batch([int(frame_id)], 0, Share()).to(loader.device)  # its features are in the cache
+    for frame_id in pictured_frames(loader):
+        frame = loader.reader.read(frame_id)
+        batch = loader.batch([frame_id], 0, Share()).to(loader.device)  # its features are in the cache
         logits = segmenter.logits(batch.features, batch.images) if batch.features else segmenter(batch.images)
         regions = logits.softmax(1)[0].cpu().numpy()
         pictures = [frame.image, colour_flow(frame.flow[0]), colour_regions(regions)]
@@ -72,7 +77,8 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
 
 APPEARANCE_FRAMES = 64
 """Number of frames to which the feature whitening (`Appearance`) is fitted."""
-VALIDATE_EVERY_LOGS = 5
+VALIDATE_EVERY_LOGS, MAX_VALIDATIONS = 5, 20
+"""Rank 0 validates while the others wait, so a long training validates less often."""
 LOOK_EVERY_STEPS = 10
 """Steps between checks for a preemption notice; each check synchronises the ranks."""
 METRICS_FILE = "metrics.json"
@@ -317,9 +323,7 @@ class Rank:
             self.tell({"reached": state.step})
         if state.step % config.log_every_steps == 0 or last:
             values = mean_of_good(state.recent)
-            if self.share.rank == 0 and (
-                state.step % (VALIDATE_EVERY_LOGS * config.log_every_steps) == 0 or last
-            ):
+            if self.share.rank == 0 and (state.step % steps_between_validations(config) == 0 or last):
                 values |= self.validate()
             state.history.append(
                 {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
@@ -371,6 +375,12 @@ def set_up_training(place: WorkerPlacement) -> None:
     set_up_torch(torch_threads(place), torch_device(place))
     # Saturated masks have denormal gradients, which a CPU computes very slowly.
     torch.set_flush_denormal(True)
+
+
+def steps_between_validations(config: TrainConfig) -> int:
+    """Returns the number of steps from one validation to the next, which is a multiple of `log_every_steps`."""
+    num_logs = math.ceil(config.num_steps / config.log_every_steps)
+    return config.log_every_steps * max(VALIDATE_EVERY_LOGS, math.ceil(num_logs / MAX_VALIDATIONS))
 
 
 def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:

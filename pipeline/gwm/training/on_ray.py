@@ -9,6 +9,7 @@ from functools import partial
 from io import FileIO
 from threading import Event as Flag
 from threading import Thread
+from typing import Any, cast
 
 import ray
 import ray.train
@@ -81,8 +82,17 @@ class RayRanks(Ranks):
         return self._is_asked.is_set()
 
     def wrap(self, module: Module) -> Module:
-        """Wraps the module in DistributedDataParallel if there are several ranks."""
-        return prepare_model(module) if self.share.world_size > 1 else module
+        """Wraps the module in DistributedDataParallel if there are several ranks; steps exchange only gradients.
+
+        Buffers are either constant, and a hundred times as large as the gradients, or statistics that rank 0 writes.
+        """
+        if self.share.world_size == 1:
+            return module
+        wrapped: Any = prepare_model(module)
+        wrapped.broadcast_buffers = (
+            False  # the constructor's argument has other names in other versions of torch
+        )
+        return cast("Module", wrapped)
 
     def broadcast(self, name: str | None) -> str | None:
         """Returns rank 0's value of `name`; every rank must call this."""
@@ -181,4 +191,5 @@ def news(events: ClusterMailbox, fit: Future[None]) -> Iterator[Event]:
     while not fit.done():
         wait([fit], timeout=SECONDS_BETWEEN_LOOKS)
         yield from events.take()
+    yield from events.take()  # training may have ended while the driver handled the last events
     fit.result()

@@ -2,7 +2,8 @@
 
 With many videos, an eighth is held out of training. With few, the model needs them all: then only validation probes
 (`ResidualHead.validation_probes`) leave videos out, by cross-validation. In both cases, further probes see a quarter
-and a half of the remaining videos, which shows whether more videos would help.
+and a half of the remaining videos, which shows whether more videos would help. The videos of one recording
+(`FlowDataset.recordings`) count as one, and stay together.
 """
 
 import math
@@ -29,6 +30,8 @@ class VideoSplit:
     """The fold in which each video is validated; -1 for none."""
     probe_weights: npt.NDArray[np.float32]
     """Loss weights [videos, folds * len(SHARES)]: 0 where a probe skips the video; each averages 1 over frames."""
+    probe_videos: tuple[int, ...]
+    """The number of videos on which each probe is trained."""
     holds_out: bool
     """Whether validation videos are also excluded from training the model, and not only from the probes."""
 
@@ -43,11 +46,12 @@ class VideoSplit:
 
 def split_videos(flow: FlowDataset) -> VideoSplit | None:
     """Splits a dataset's videos into validation folds, deterministically; returns None for a single video."""
-    numbers = flow.index.videos
+    recordings = flow.recording_ids()
+    numbers = recordings[flow.index.videos]
     videos = np.random.default_rng(0).permutation(numbers[np.sort(np.unique(numbers, return_index=True)[1])])
     if len(videos) < 2:
         return None
-    holds_out, frames = len(videos) >= MANY_VIDEOS, np.bincount(numbers, flow.index.num_rows)
+    holds_out, frames = len(videos) >= MANY_VIDEOS, np.bincount(numbers, flow.index.num_rows, len(recordings))
     fold = np.full(len(frames), -1)
     if holds_out:
         fold[videos[: min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(videos)))]] = 0
@@ -61,4 +65,6 @@ def split_videos(flow: FlowDataset) -> VideoSplit | None:
         for share in SHARES:
             is_seen = np.isin(np.arange(len(frames)), others[: math.ceil(share * len(others))])
             weights.append(is_seen * frames.sum() / frames[is_seen].sum())
-    return VideoSplit(fold, np.stack(weights, 1).astype(np.float32), holds_out)
+    probe_weights = np.stack(weights, 1).astype(np.float32)
+    counts = tuple(np.count_nonzero(probe_weights, 0).tolist())
+    return VideoSplit(fold[recordings], probe_weights[recordings], counts, holds_out)

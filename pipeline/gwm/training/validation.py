@@ -1,10 +1,13 @@
 """Checks a segmenter's masks against the motion in its training videos; `held_out.py` checks other videos."""
 
 from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cached_property
 from statistics import mean
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from gwm.formats.validation import judged
 from gwm.training.batches import BatchLoader, Share
@@ -16,6 +19,8 @@ from gwm_model.networks.segmenter import Segmenter
 
 MOST_HELD_OUT, ONE_IN = 64, 8
 """Most frames held out for validation, and the limit on their share of the dataset (one in ONE_IN)."""
+BATCH_FRAMES = 16
+"""Validation passes this many frames through the network at once."""
 
 
 class Validation:
@@ -26,45 +31,60 @@ class Validation:
         if not loader.config.objective.is_published:
             count = num_frames if loader.flow.is_sampled else num_frames // ONE_IN
             loader.held_out = frozenset(anchor_positions(num_frames, min(MOST_HELD_OUT, count)))
-        self._videos = defaultdict[str, list[TrainBatch]](list)
 
+    @cached_property
+    def _batches(self) -> list[TrainBatch]:
+        return [self.loader.batch(ids, 0, Share()) for ids in in_batches(sorted(self.loader.held_out))]
+
+    @torch.no_grad()
     def run(self) -> dict[str, Any]:
         """Returns the summary's `motion_agreement`, `video_agreements`, `disagreeing_videos` and `warning`, if any."""
         loader, segmenter = self.loader, self.loader.segmenter
-        if not self._videos:
-            for frame_id in sorted(loader.held_out):
-                self._videos[loader.flow.sources([frame_id])[0]].append(loader.batch([frame_id], 0, Share()))
+        if not self._batches:
+            return {}
         was_training = segmenter.training
         segmenter.eval()
-        scores = {video: mean(own) for video, frames in self._videos.items() if (own := self._scores(frames))}
+        outputs = (regions_of(segmenter, each.to(loader.device)) for each in self._batches)
+        regions, features = map(torch.cat, zip(*outputs, strict=True))
+        rows = defaultdict[str, list[int]](list)
+        for row, frame_id in enumerate(sorted(loader.held_out)):
+            rows[loader.flow.sources([frame_id])[0]].append(row)
+        scores = {
+            video: self._scores(object_masks(segmenter, regions[own], features[own]), own)
+            for video, own in rows.items()
+        }
         segmenter.train(was_training)
-        return summarised(scores, is_residual=segmenter.residual_head is not None) if self._videos else {}
+        means = {video: mean(own) for video, own in scores.items() if own}
+        return summarised(means, is_residual=segmenter.residual_head is not None)
 
-    @torch.no_grad()
-    def _scores(self, frames: list[TrainBatch]) -> list[float]:
+    def _scores(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
         """Returns the motion agreement of each of one video's frames, skipping frames in which nothing moves."""
-        segmenter, batches = self.loader.segmenter, [each.to(self.loader.device) for each in frames]
-        masks = object_masks(segmenter, batches)
-        scores = (
-            motion_agreement(
-                mask, each.flow[0], None if each.pseudo_labels is None else each.pseudo_labels[0]
+        scores = []
+        for mask, row in zip(masks, rows, strict=True):
+            batch, place = self._batches[row // BATCH_FRAMES], row % BATCH_FRAMES
+            label = (
+                None if batch.pseudo_labels is None else batch.pseudo_labels[place].to(mask.device).float()
             )
-            for mask, each in zip(masks, batches, strict=True)
-        )
+            scores.append(motion_agreement(mask, batch.flow[place].to(mask.device).float(), label))
         return [score for score in scores if score is not None]
 
 
-@torch.no_grad()
-def object_masks(segmenter: Segmenter, batches: list[TrainBatch]) -> torch.Tensor:
-    """Returns the predicted object masks [N, h, w] for frames of one video, without postprocessing."""
-    outputs = [
-        (segmenter.logits(each.features, each.images), each.features)
-        if each.features
-        else segmenter.forward_resized(each.images)
-        for each in batches
-    ]
-    regions = torch.cat([logits for logits, _ in outputs]).softmax(1)
-    features = torch.cat([maps[segmenter.compared_map] for _, maps in outputs])
+def in_batches(frame_ids: list[int]) -> Iterator[list[int]]:
+    """Yields the frames in lists of BATCH_FRAMES."""
+    return (frame_ids[start : start + BATCH_FRAMES] for start in range(0, len(frame_ids), BATCH_FRAMES))
+
+
+def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]:
+    """Returns a batch's region probabilities [N, K, h, w], and the feature maps by which regions are compared."""
+    if batch.features:
+        logits, maps = segmenter.logits(batch.features, batch.images), batch.features
+    else:
+        logits, maps = segmenter.forward_resized(batch.images)
+    return logits.softmax(1), maps[segmenter.compared_map]
+
+
+def object_masks(segmenter: Segmenter, regions: Tensor, features: Tensor) -> Tensor:
+    """Returns the object masks [N, h, w] for the `regions_of` frames of one video, without postprocessing."""
     return ObjectFinder(segmenter=segmenter).decide(regions, features).probability(regions, features) > 0.5
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -117,13 +116,9 @@ def test_the_label_stages_compute_each_background_once_and_give_the_ranks_their_
     videos = str(Path(on_cpu.flow).with_name("videos"))
     stages.run(prepared := stages.config(videos=videos, decode={"clip_frames": 4, "max_clips": 1, **decode}))
     config = replace(on_cpu, flow=prepared.output, output=str(stages.folder / "model"))
-    flow, segmenter, counted, around = (
-        open_flow_dataset(config.flow),
-        load_segmenter(on_cpu.output),
-        [],
-        Background.around,
-    )
-    monkeypatch.setattr(Background, "around", lambda *given: counted.append(0) or around(*given))
+    flow, segmenter = open_flow_dataset(config.flow), load_segmenter(on_cpu.output)
+    counted = Mock(wraps=Background.of)
+    monkeypatch.setattr(Background, "of", counted)
 
     def labels(**named: bool) -> list[np.ndarray]:
         with nameless_file(None) as file:
@@ -133,19 +128,20 @@ def test_the_label_stages_compute_each_background_once_and_give_the_ranks_their_
                 loader.batch(ids, 0, Share(rank=rank, world_size=2)).pseudo_labels.numpy() for rank in (0, 1)
             ]
 
-    expected, alone = labels(), len(counted)
-    assert alone == (flow.num_frames if decode else len(flow.shards))
-    counted.clear()
+    expected, alone = labels(), counted.call_count
+    assert alone == (1 + flow.num_frames // 2 if decode else len(flow.shards))  # one of the cameras is fixed
+    counted.reset_mock()
     monkeypatch.setattr(label_job, "UNIT_FRAMES", 1)
     monkeypatch.setattr(label_job, "Executor", lambda placement, **_: Executor(placement))
-    job = TrainJob(config=config, flow=flow, events=Listener(print))
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patch.setattr(label_job.Progress, "advance", Mock(side_effect=KeyboardInterrupt))
+    events = Mock(side_effect=[None, KeyboardInterrupt, None, None])
+    job = TrainJob(config=config, flow=flow, events=Listener(events))
+    with pytest.raises(KeyboardInterrupt):
         label_job.compute_labels(job, segmenter)
-    assert 0 < len(counted) < alone
+    assert 0 < counted.call_count < alone
     label_job.compute_labels(job, segmenter)
+    events.assert_called_with({"prepared": flow.num_frames // 2, "total": flow.num_frames // 2})
     assert np.array_equal(labels(stores_labels=True), expected)
-    assert len(counted) == alone
+    assert counted.call_count == alone
 
 
 def test_the_two_label_stages_of_a_gpu_cluster_give_the_labels_of_one_stage(
@@ -164,12 +160,11 @@ def test_the_two_label_stages_of_a_gpu_cluster_give_the_labels_of_one_stage(
                 assert all(bool(unit.cues) == (type(stage) is label_job.ComputeCues) for unit in units)
             return units
 
-    def labels(num_gpus: int) -> dict[int, bytes]:
+    def labels(num_gpus: int) -> dict[str, bytes]:
         place = TrainPlacement(train_worker=WorkerPlacement(num_gpus=num_gpus))
         config = replace(on_cpu, output=str(tmp_path / str(num_gpus)), placement=place, num_steps=1)
         label_job.compute_labels(TrainJob(config=config, flow=flow, events=Listener(print)), segmenter)
-        files = pq.read_table(Path(config.output, label_store.FOLDER))
-        return {row["frame_id"]: row["label"] for row in files.to_pylist()}
+        return {file.name: file.read_bytes() for file in Path(config.output, label_store.FOLDER).iterdir()}
 
     monkeypatch.setattr(label_job, "Executor", OnCpus)
     assert labels(num_gpus=1) == labels(num_gpus=0) != {}

@@ -1,11 +1,15 @@
 """What the driver makes of the workers' events."""
 
+import json
+from concurrent.futures import Future
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError
+from gwm.engine import progress as published
 from gwm.formats.checkpoints import TrainingState
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training.log import TrainingLog
@@ -65,3 +69,23 @@ def test_each_step_and_each_sentence_is_recorded_once(
     log.take({"state": TrainingState(step=3, stopped="Too many.")})
     with pytest.raises(GwmError, match="Too many"):
         log.check_finished()
+
+
+def test_labelling_shows_in_the_progress_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(published, "SECONDS_BETWEEN_FILES", 0.0)
+    with published.JobProgress("train", str(tmp_path), unit="steps", total=5) as progress:
+        log = TrainingLog(str(tmp_path), Recorder(), progress)
+        with log.nested:
+            log.take({"prepared": 16, "total": 40})
+            written = json.loads((tmp_path / "progress.json").read_text())
+    assert (written["done"], written["shown"]) == (0, {"pseudo_labels": 16, "pseudo_labels_total": 40})
+
+
+def test_events_that_arrive_while_the_driver_is_busy_with_an_earlier_one_are_not_lost() -> None:
+    from gwm.training.on_ray import news  # it imports Ray
+
+    fit = Future[None]()
+    events = news(Mock(take=Mock(side_effect=[[{"picture": b""}], [{"state": "last"}]])), fit)
+    assert next(events) == {"picture": b""}
+    fit.set_result(None)
+    assert [*events] == [{"state": "last"}]
