@@ -31,7 +31,8 @@ RUN python -c "import sys, tomllib; project = tomllib.load(open('pyproject.toml'
 
 FROM dependencies AS cpu-dependencies
 ARG TORCH_CPU=https://download.pytorch.org/whl/cpu
-RUN pip install --no-cache-dir --constraint constraints.txt --index-url ${TORCH_CPU} torch torchvision
+# PyTorch's index lacks the tested versions of torch's own dependencies, so the next step takes them from PyPI.
+RUN pip install --no-cache-dir --no-deps --constraint constraints.txt --index-url ${TORCH_CPU} torch torchvision
 RUN pip install --no-cache-dir --constraint constraints.txt --requirement requirements.txt
 
 FROM dependencies AS gpu-dependencies

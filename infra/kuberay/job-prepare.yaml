@@ -1,4 +1,5 @@
-# Videos -> flow shards: eight GPUs estimate flow, the CPU machines decode and write.
+# Videos -> flow shards: one GPU estimates flow, while the CPU machines decode and write.
+# One is enough for a frame budget (infra/speed.md). For all frames of many videos, raise num_actors: two share a GPU.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-prepare.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-prepare
 apiVersion: ray.io/v1
@@ -11,10 +12,10 @@ metadata:
   annotations:
     kueue.x-k8s.io/elastic-job: "true"  # Kueue admits a cluster that grows
 spec:
-  # The cluster starts without workers. These options request all its GPUs at once, instead of one after the other.
+  # The cluster starts without workers. These options make the job wait for a GPU.
   entrypoint: >-
     gwm prepare videos=s3://gwm/videos output=s3://gwm/flow max_frames=160000
-    placement.estimate_flow.num_gpus=0.5 placement.estimate_flow.num_actors=16
+    placement.estimate_flow.num_gpus=0.5 placement.estimate_flow.num_actors=2
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 600
   backoffLimit: 2  # a lost head is a new cluster, which resumes the job

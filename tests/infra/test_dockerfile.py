@@ -5,8 +5,10 @@ import shlex
 import subprocess
 import sys
 import tomllib
+import zipfile
 from pathlib import Path
 
+import pytest
 import yaml
 
 PROJECT = Path(__file__).parents[2]
@@ -49,6 +51,33 @@ def test_every_dependency_is_installed_in_its_tested_version(tmp_path: Path) -> 
     list_them = [sys.executable, "-c", shlex.split(listing)[2]]
     done = subprocess.run(list_them, capture_output=True, text=True, check=True, cwd=tmp_path)
     assert done.stdout.splitlines() == tomllib.loads(project)["project"]["dependencies"]
+
+
+def write_wheel(folder: Path, name: str, version: str, needs: str = "") -> None:
+    info = f"{name}-{version}.dist-info"
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{info}/METADATA", metadata + (needs and f"Requires-Dist: {needs}\n"))
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["docker/Dockerfile", "guides/installing.md"])
+def test_torch_is_installed_from_an_index_that_lacks_the_tested_setuptools(file: str, tmp_path: Path) -> None:
+    """PyTorch's index has an older setuptools than the constraints, and torch depends on it."""
+    constraints = PROJECT / "infra/constraints.txt"
+    pinned = dict(re.findall(r"^(\S+)==(\S+)", constraints.read_text(), re.MULTILINE))
+    write_wheel(tmp_path, "torch", pinned["torch"], "setuptools>=77.0.3")
+    write_wheel(tmp_path, "torchvision", pinned["torchvision"], "torch")
+    write_wheel(tmp_path, "setuptools", "78.1.0")
+    (line,) = re.findall(r"pip (install .*--index-url.*)", (PROJECT / "infra" / file).read_text())
+    line = re.sub(r"--index-url \S+", "--dry-run --ignore-installed --no-index --find-links .", line)
+    words = [str(constraints) if word.endswith("constraints.txt") else word for word in line.split()]
+    pip = [sys.executable, "-m", "pip", *words]
+    own = {"PIP_CONFIG_FILE": "/dev/null"}  # so that only these wheels are found
+    done = subprocess.run(pip, capture_output=True, text=True, check=False, cwd=tmp_path, env=own)
+    assert f"Would install torch-{pinned['torch']} torchvision" in done.stdout, done.stderr
 
 
 def test_the_images_of_all_files_are_the_ones_that_are_built() -> None:

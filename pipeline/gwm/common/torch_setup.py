@@ -49,12 +49,14 @@ def _skip_last_collection() -> None:
 
 @contextmanager
 def keeping_torch_settings() -> Iterator[None]:
-    """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and TF32."""
+    """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and CUDA's flags."""
     import torch
 
     num_threads = torch.get_num_threads()
     flushes = not (torch.tensor(1e-30, dtype=torch.float32, device="cpu") * 1e-10).item()
     uses_tf32 = torch.backends.cudnn.conv.fp32_precision == "tf32"  # type: ignore[attr-defined]
+    multiplies_in_tf32 = torch.backends.cuda.matmul.fp32_precision == "tf32"
+    uses_cudnn_attention = torch.backends.cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
     gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)  # type: ignore[no-untyped-call]
     try:
         with torch.random.fork_rng(gpus):
@@ -64,6 +66,9 @@ def keeping_torch_settings() -> Iterator[None]:
         torch.set_flush_denormal(flushes)
         if uses_tf32:
             torch.backends.cudnn.allow_tf32 = True
+        if multiplies_in_tf32:
+            torch.backends.cuda.matmul.allow_tf32 = True
+        torch.backends.cuda.enable_cudnn_sdp(uses_cudnn_attention)
 
 
 @cache
@@ -127,7 +132,10 @@ def set_up_torch(num_threads: int, device: str = "cpu") -> None:
         )
     torch.set_num_threads(num_threads)
     if device == "cuda":
-        torch.backends.cudnn.allow_tf32 = False  # or convolutions in "float32" keep 10 of its 23 bits
+        # With TF32, convolutions and products in "float32" keep 10 of its 23 bits.
+        torch.backends.cudnn.allow_tf32 = torch.backends.cuda.matmul.allow_tf32 = False
+        # On H100 and H200, cuDNN would plan the attention anew for each batch size and shape of image.
+        torch.backends.cuda.enable_cudnn_sdp(False)
     survive_fork(device)
     keep_memory()
 

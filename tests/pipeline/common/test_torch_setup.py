@@ -52,11 +52,19 @@ torch.optim.AdamW([torch.zeros(1)]).step()
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
 
 
-def test_float32_on_a_gpu_is_not_tf32_while_gwm_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gpu_uses_neither_tf32_nor_the_attention_of_cudnn_while_gwm_works(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def flags() -> list[bool]:
+        cuda = torch.backends.cuda
+        return [torch.backends.cudnn.allow_tf32, cuda.matmul.allow_tf32, cuda.cudnn_sdp_enabled()]
+
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     monkeypatch.setattr("gwm_model.cores.survive_fork", lambda _: None)
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
+    monkeypatch.setattr(torch.backends.cuda.matmul, "allow_tf32", True)
+    torch.backends.cuda.enable_cudnn_sdp(True)
     with torch_setup.keeping_torch_settings():
         torch_setup.set_up_torch(1, "cuda")
-        assert not torch.backends.cudnn.allow_tf32
-    assert torch.backends.cudnn.allow_tf32
+        assert flags() == [False] * 3
+    assert flags() == [True] * 3
