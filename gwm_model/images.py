@@ -1,4 +1,4 @@
-"""Preprocessing: an image is downscaled to 854 px, at which its mask is refined, and resized for the network.
+"""Preprocessing: resizes images for the network, and to 854 px for postprocessing. `stills.py` builds on it.
 
 This module needs NumPy and OpenCV alone, because `gwm segment` uses it in processes that decode images without torch.
 """
@@ -42,20 +42,29 @@ class InputSize:
 
     def for_image(self, height_px: int, width_px: int) -> tuple[int, int]:
         """Returns the network's input height and width for an image of this size."""
-        shape = min(max(height_px / width_px, 1 / LONGEST_SHAPE), LONGEST_SHAPE)
+        return self.for_shape(height_px / width_px)
+
+    def for_shape(self, shape: float) -> tuple[int, int]:
+        """Returns the network's input height and width for this ratio of an image's height to its width."""
+        shape = min(max(shape, 1 / LONGEST_SHAPE), LONGEST_SHAPE)
         stretch = (shape * self.size[1] / self.size[0]) ** 0.5
         own = scaled_size((self.size[0] * stretch, self.size[1] / stretch), 1.0, self.multiple_px)
         return self.size if own == scaled_size(self.size, 1.0, self.multiple_px) else own
 
     def downscaled_side_px(self, tiles: int) -> int:
         """The longest side to which an image is downscaled, so that none of its tiles has to be enlarged again."""
-        needed = 1.25 * max(self.size) * (tiles - TILE_OVERLAP * (tiles - 1))  # with room for panoramas
+        needed = 1.25 * max(self.size) * tile_zoom(tiles)  # with room for panoramas
         return DOWNSCALED_SIDE_PX if tiles == 1 else max(DOWNSCALED_SIDE_PX, round(needed))
 
     def resize(self, image: Downscaled) -> npt.NDArray[np.uint8]:
         """Resizes an image to the network's input size; returns it as [3, h, w]."""
         pixels = as_pixels(image)
         return resize_image(pixels, *self.for_image(*pixels.shape[:2])).transpose(2, 0, 1)
+
+
+def tile_zoom(tiles: int) -> float:
+    """Returns how many times as long an image's side is as that of one of its `tiles` x `tiles` overlapping tiles."""
+    return tiles - TILE_OVERLAP * (tiles - 1)
 
 
 def scaled_size(size: tuple[float, float], scale: float, multiple_px: int) -> tuple[int, int]:
@@ -121,12 +130,12 @@ def downscaled_size(height_px: int, width_px: int, side_px: int = DOWNSCALED_SID
     return max(1, round(height_px * scale)), max(1, round(width_px * scale))
 
 
-def encode_downscaled(image: Image, side_px: int = DOWNSCALED_SIDE_PX) -> bytes:
-    """Downscales an image and encodes it as JPEG, the form in which it is sent between processes.
+def encode_downscaled(image: Image) -> bytes:
+    """Downscales a video frame and encodes it as JPEG, so that a worker can hold hundreds of them.
 
-    The compression changes single pixels along a mask's edges, so every caller uses it: equal images get equal masks.
+    The compression changes single pixels along a mask's edges, so every caller uses it: equal frames get equal masks.
     """
-    return encode_image(resize_image(image, *downscaled_size(len(image), image.shape[1], side_px)))
+    return encode_image(resize_image(image, *downscaled_size(len(image), image.shape[1])))
 
 
 def anchor_positions(num_frames: int, anchor_frames: int) -> list[int]:

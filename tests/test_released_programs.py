@@ -75,7 +75,7 @@ def test_former_calls_give_todays_results() -> None:
 
     from gwm_model.images import decode_image, encode_guide
 
-    finder = load_object_finder(RELEASES["ff6732b"] / "model")
+    finder = replace(load_object_finder(RELEASES["ff6732b"] / "model"), stills_as_frames=True)
     image = read_image(TESTS / "released/photos/duck.jpg")
     guide = decode_image(encode_guide(np.ascontiguousarray(image.permute(1, 2, 0))))
     ((_, batch),) = finder.alike([guide])

@@ -18,6 +18,8 @@ MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
 CROP_SCALE = 0.7
 """Input scale for crops of still images, which do as well with half of the patches; video crops use full scale."""
+CROP_SHAPES = (1.0,)
+"""Crops of still images are stretched to squares, so that they all share batches."""
 LARGEST_CROP, LARGEST_BEFORE_DECODER = 0.5, 0.3
 """Largest fraction of the image that a crop may cover to be worth its time; lower for stills with the mask refiner."""
 FIRST_PASS_WEIGHT = 0.55

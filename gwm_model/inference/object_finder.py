@@ -1,6 +1,6 @@
 """The network half of inference: `ObjectFinder.predict`, which commands, servers, the API and training all call.
 
-1. The image, without letterboxing and resized with its aspect ratio, passes the segmenter: K regions, and features.
+1. The image, without letterboxing and resized to about its aspect ratio, passes the segmenter: K regions, and features.
 2. The regions are merged into two sides, and one of them is the object (`merge.py`).
 3. Parts that only move with the object are dropped (`stray_parts.py`).
 4. A crop around a small object passes the segmenter a second time (`crop_refinement.py`).
@@ -29,20 +29,18 @@ from gwm_model.cores import on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
-    DOWNSCALED_SIDE_PX,
     Downscaled,
     Image,
     InputSize,
     as_pixels,
     batches_by_key,
     digest_of,
-    downscaled_size,
     encode_downscaled,
-    resize_image,
     scaled_size,
 )
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
+    CROP_SHAPES,
     LARGEST_BEFORE_DECODER,
     LARGEST_CROP,
     refine_by_crops,
@@ -57,7 +55,7 @@ from gwm_model.inference.merge import (
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
 from gwm_model.inference.tiles import with_tiles
 from gwm_model.inference.transfer import outputs_on_cpu
-from gwm_model.inference.uncrop import uncropped
+from gwm_model.inference.uncrop import uncropped, without_bars
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
@@ -68,6 +66,7 @@ from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
 from gwm_model.postprocessing.votes import View
+from gwm_model.stills import Downscaler, input_size, shrink_quickly
 
 Resized = UInt8[np.ndarray, "3 h w"]
 """An image at the network's input size."""
@@ -99,7 +98,9 @@ class ObjectFinder:
     min_confidence: float = MIN_CONFIDENCE
     """Objects with a lower confidence are left out."""
     tiles: int = 1
-    """Still images are also seen in so many tiles along each side. They must then be downscaled to `side_px`."""
+    """Still images are also seen in so many tiles along each side. `downscaler` then keeps them larger."""
+    stills_as_frames: bool = False
+    """Whether still images pass through a JPEG and keep their exact shapes, as they did in older outputs."""
 
     def __post_init__(self) -> None:
         supervision, config = self.segmenter.supervision, self.segmenter.config
@@ -120,7 +121,7 @@ class ObjectFinder:
         """Runs the network on images of any shapes, and returns their probabilities on the CPU.
 
         Args:
-            images: the downscaled images. Beside `resized`, they are read only to be cropped.
+            images: downscaled frames, or stills from `downscaler`. Beside `resized`, they are read only for crops.
             resized: the images at their input size, if another process has prepared them.
             decision: for frames of one shot, the result of `decide`; None for still images.
             flow: the optical flow of these frames, by which their probabilities are refined.
@@ -134,12 +135,13 @@ class ObjectFinder:
         if self.tiles > 1 and decision is None:
             return self._predict_tiled(images, features, within)
         if resized is None:
-            resized = [*map(self.inputs.resize, images)]
+            resized = [self.resize(each, still=decision is None) for each in images]
         contents = [*map(self.content_of, resized)]
         if any(content != WHOLE for content in contents):
-            images, resized, flow = self._without_bars(
-                images, resized, flow, contents, still=decision is None
-            )
+            # Video frames may lack `images` if no step reads them.
+            images = images if decision is None or self.refine.needs_image else ()
+            resize = partial(self.resize, still=decision is None)
+            images, resized, flow = without_bars(images, resized, flow, contents, resize)
         outputs = self._predict_coarse(resized, decision, flow, features)
         probabilities = [output.probability for output in outputs]
         is_refined = self.refine.uses_decoder(still=decision is None)
@@ -164,7 +166,7 @@ class ObjectFinder:
     ) -> list[NetworkOutput]:
         """Runs `predict` on still images and on overlapping tiles of each; returns one merged output per image."""
         plain = replace(self, tiles=1, with_instances=True)
-        small = [resize_image(each, *downscaled_size(*each.shape[:2])) for each in map(as_pixels, images)]
+        small = [*map(plain.downscaler, map(as_pixels, images))]
         # Tiles need no crop, and beside an instance head no refined mask.
         method = "none" if self.segmenter.finds_instances else self.refine.method
         closer = replace(
@@ -174,35 +176,21 @@ class ObjectFinder:
         return [with_tiles(output, image, self.tiles, closer.predict) for output, image in outputs]
 
     @property
-    def side_px(self) -> int:
-        """The longest side to which still images are downscaled before `predict`."""
-        return self.inputs.downscaled_side_px(self.tiles)
+    def downscaler(self) -> Downscaler:
+        """Shrinks still images to the size at which `predict` and `postprocess` need them."""
+        return Downscaler.of(self.inputs, self.refine, self.tiles, as_frames=self.stills_as_frames)
+
+    def resize(self, image: Downscaled, *, still: bool, shapes: Sequence[float] | None = None) -> Resized:
+        """Resizes an image to the network's input: a frame in its own shape, a still image in one of a few `shapes`."""
+        if not still or self.stills_as_frames:
+            return self.inputs.resize(image)
+        pixels = as_pixels(image)
+        size = input_size(self.inputs, pixels.shape[0], pixels.shape[1], shapes)
+        return shrink_quickly(pixels, *size).transpose(2, 0, 1)
 
     def content_of(self, resized: Resized) -> Content:
         """Returns the part of an image inside its letterboxing, or all of it if `refine.remove_bars` is off."""
         return find_content(resized.transpose(1, 2, 0)) if self.refine.remove_bars else WHOLE
-
-    def _without_bars(
-        self,
-        images: Sequence[Downscaled],
-        resized: Sequence[Resized],
-        flow: FrameFlow | None,
-        contents: Sequence[Content],
-        *,
-        still: bool,
-    ) -> tuple[Sequence[Downscaled], Sequence[Resized], FrameFlow | None]:
-        """Crops letterboxing from the arguments of `predict`. Video frames may lack `images` if no step reads them."""
-        has_images = len(images) and (still or self.refine.needs_image)
-        images = [*images] if has_images else [each.transpose(1, 2, 0) for each in resized]
-        resized, flow = [*resized], flow and (flow[0].copy(), flow[1])
-        for index, content in enumerate(contents):
-            if content != WHOLE:
-                images[index] = content.crop(as_pixels(images[index]))
-                resized[index] = self.inputs.resize(images[index])
-                if flow is not None:
-                    own = torch.from_numpy(content.crop_maps(flow[0][index]))
-                    flow[0][index] = F.interpolate(own.float(), flow[0].shape[3:]).numpy()
-        return images, resized, flow
 
     def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
         """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
@@ -225,9 +213,8 @@ class ObjectFinder:
             FloatingPointError: the network's output is not finite.
         """
         survive_fork(self.device.type)
-        (prediction,) = self.segment(
-            _downscaled(image[None], self.side_px), [(image.shape[1], image.shape[2])]
-        )
+        _check(image[None])
+        (prediction,) = self.segment([self.downscaler(_pixels(image))], [(image.shape[1], image.shape[2])])
         return torch.from_numpy(prediction.mask)
 
     def find_in_video(
@@ -240,7 +227,8 @@ class ObjectFinder:
         the edges. Raises as `find`.
         """
         survive_fork(self.device.type)
-        images, masks = _downscaled(frames), []
+        _check(frames)
+        images, masks = [encode_downscaled(_pixels(frame)) for frame in frames], []
         size_px = frames.shape[2], frames.shape[3]
         resized = [self.inputs.resize(_pixels(frame)) for frame in frames]
         shots = [(slice(None), VideoDecision.second_region(self.device))]
@@ -320,9 +308,8 @@ class ObjectFinder:
     def _predict_crops(self, decision: VideoDecision | None, crops: Sequence[Image]) -> list[Tensor]:
         factor = CROP_SCALE if decision is None else 1.0
         closer = replace(self, input_scales=[factor * scale for scale in self.input_scales], cached_logits={})
-        outputs = closer._predict_coarse(
-            [*map(closer.inputs.resize, crops)], decision, None, "none", with_score=False
-        )
+        resized = [closer.resize(each, still=decision is None, shapes=CROP_SHAPES) for each in crops]
+        outputs = closer._predict_coarse(resized, decision, None, "none", with_score=False)
         return [output.probability for output in outputs]
 
     def _cached(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:
@@ -487,8 +474,6 @@ def _pixels(image: UInt8[Tensor, "3 H W"]) -> Image:
     return np.ascontiguousarray(image.permute(1, 2, 0).cpu().numpy())
 
 
-def _downscaled(images: UInt8[Tensor, "B 3 H W"], side_px: int = DOWNSCALED_SIDE_PX) -> list[bytes]:
-    """Checks images, and downscales them as `gwm segment` does."""
+def _check(images: UInt8[Tensor, "B 3 H W"]) -> None:
     if images.dtype != torch.uint8 or images.ndim != 4 or images.shape[1] != 3:
         raise ValueError(f"images are uint8 RGB [3, H, W], not {images.dtype} {list(images.shape[1:])}.")
-    return [encode_downscaled(_pixels(image), side_px) for image in images]

@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 import torch
 
-from gwm_model.images import TILE_OVERLAP, Downscaled, Image, as_pixels
+from gwm_model.images import Downscaled, Image, as_pixels, tile_zoom
 from gwm_model.networks.object_probe import IMAGE_GATE
 from gwm_model.postprocessing.postprocess import NetworkOutput
 from gwm_model.postprocessing.votes import Window, pixels_of
@@ -15,7 +15,7 @@ from gwm_model.postprocessing.votes import Window, pixels_of
 
 def tile_windows(tiles: int) -> list[Window]:
     """The windows of `tiles` x `tiles` overlapping tiles, row by row."""
-    side = 1 / (tiles - TILE_OVERLAP * (tiles - 1))
+    side = 1 / tile_zoom(tiles)
     starts, stops = np.linspace(0, 1 - side, tiles).tolist(), np.linspace(side, 1, tiles).tolist()
     spans = [*zip(starts, stops, strict=True)]
     return [(left, top, right, bottom) for top, bottom in spans for left, right in spans]
@@ -41,7 +41,7 @@ def with_tiles(
         views = [output.views[0]._replace(window=window, is_tile=True) for window, output in outputs]
         return replace(whole, views=(*whole.views, *views), tiles=tiles)
 
-    scale = tiles - TILE_OVERLAP * (tiles - 1)
+    scale = tile_zoom(tiles)
     probability = cv2.resize(whole.probability.numpy(), None, fx=scale, fy=scale)
     for window, output in outputs:
         if output.object_score is None or output.object_score >= IMAGE_GATE[0]:

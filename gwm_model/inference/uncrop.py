@@ -1,14 +1,38 @@
-"""Undoes the crop that removed an image's letterbox bars, by padding the predicted maps to cover the whole image."""
+"""Crops letterbox bars off the network's inputs, and afterwards pads the predicted maps to cover the whole image."""
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import numpy as np
 import torch
 from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content
+from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.inference.video_decision import FrameFlow
 from gwm_model.postprocessing.postprocess import NetworkOutput
+
+
+def without_bars(
+    images: Sequence[Downscaled],
+    resized: Sequence[np.ndarray],
+    flow: FrameFlow | None,
+    contents: Sequence[Content],
+    resize: Callable[[Image], np.ndarray],
+) -> tuple[Sequence[Downscaled], Sequence[np.ndarray], FrameFlow | None]:
+    """Crops the arguments of `ObjectFinder.predict` to their contents; without `images`, it crops `resized`."""
+    images = [*images] or [each.transpose(1, 2, 0) for each in resized]
+    resized, flow = [*resized], flow and (flow[0].copy(), flow[1])
+    for index, content in enumerate(contents):
+        if content != WHOLE:
+            images[index] = cropped = content.crop(as_pixels(images[index]))
+            resized[index] = resize(cropped)
+            if flow is not None:
+                own = torch.from_numpy(content.crop_maps(flow[0][index]))
+                flow[0][index] = F.interpolate(own.float(), flow[0].shape[3:]).numpy()
+    return images, resized, flow
 
 
 def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:

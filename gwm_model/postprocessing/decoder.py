@@ -14,6 +14,7 @@ head and probe.
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 
 import numpy as np
@@ -63,7 +64,12 @@ class Decoder(nn.Module):
     ) -> Float[Tensor, "B H W"]:
         """Returns the refined probability at the images' size; it is above one half exactly in the refined mask."""
         images = pixels.float().contiguous() / 255
-        guided = enlarged(images, coarse, config)
+        return self.refined(images, coarse, enlarged(images, coarse, config), config)
+
+    def refined(
+        self, images: Images, coarse: Float[Tensor, "B h w"], guided: Plane, config: RefineConfig
+    ) -> Float[Tensor, "B H W"]:
+        """Runs the steps after the guided filter, whose result is `guided`."""
         lead = _smoothed(self.logits(images, coarse, guided)) if config.runs("colour_cut") else 8 * guided - 4
         mask = without_minor_pieces(lead > 0, guided, config)
         # Nearer to one half along the edges, so that these are no stairs when they are enlarged.
@@ -85,9 +91,8 @@ class Decoder(nn.Module):
         self, maps: Float[Tensor, "B 5 H W"], coarse: Float[Tensor, "B h w"]
     ) -> Float[Tensor, "B 2 H W"]:
         """Runs the U-Net at half size; returns its corrections to the mask logits and to the colour term's weight."""
-        half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in maps.shape[2:]]
-        images, logits, odds = torch.split(F.interpolate(maps, half, mode="bilinear"), [3, 1, 1], 1)
-        prior = F.interpolate(coarse[:, None], images.shape[2:], mode="bilinear")
+        images, logits, odds = torch.split(_halved(maps, maps), [3, 1, 1], 1)
+        prior = _halved(coarse[:, None], maps)
         cues = torch.cat(
             [4 * images - 2, logits / 2, odds / 3, 4 * prior - 2, (1.5 * logits + odds / 1.5).tanh()], 1
         )
@@ -137,10 +142,18 @@ def decoded(
     def forward(indices: Tensor) -> dict[int, Tensor]:
         some = indices.tolist()
         pixels = torch.from_numpy(np.stack([images[index] for index in some])).to(device)
-        probabilities = decoder(pixels, torch.stack([coarse[index] for index in some]), config)
+        scaled, priors, guided = pixels.float().contiguous() / 255, [], []
+        # Only these first steps depend on the coarse grid, which is finer where a crop has refined it.
+        for _, places in groupby(range(len(some)), lambda place: coarse[some[place]].shape):
+            alike = [*places]
+            own = torch.stack([coarse[some[place]] for place in alike])
+            priors.append(_halved(own[:, None], scaled)[:, 0])
+            guided.append(enlarged(scaled[alike[0] : alike[-1] + 1], own, config))
+        probabilities = decoder.refined(scaled, torch.cat(priors), torch.cat(guided), config)
         return dict(zip(some, probabilities, strict=True))
 
-    shapes = {index: (image.shape, coarse[index].shape) for index, image in enumerate(images)}
+    by_grid = sorted(range(len(images)), key=lambda index: coarse[index].shape)
+    shapes = {index: images[index].shape for index in by_grid}
     batches = [torch.tensor(some, device="cpu") for some in batches_by_key(shapes, batch_size)]
     made = dict[int, Tensor]()
     for halves in on_device(device, lambda batch: [*in_halves(batch, forward)], batches):
@@ -152,6 +165,12 @@ def decoded(
 def enlarged(images: Images, coarse: Float[Tensor, "B h w"], config: RefineConfig = ALL_STEPS) -> Plane:
     """Upsamples the probability to the images' size with the guided filter, clamped away from 0 and 1."""
     return guided_upsample(coarse[:, None], images, config).clamp(1e-3, 1 - 1e-3)
+
+
+def _halved(maps: Float[Tensor, "B C h w"], images: Tensor) -> Float[Tensor, "B C i j"]:
+    """Resizes maps to the size at which the U-Net sees these images."""
+    half = [torch.sym_max(side // 2, LEAST_SIDE_PX) for side in images.shape[2:]]
+    return F.interpolate(maps, half, mode="bilinear")
 
 
 def _smoothed(logits: Plane) -> Plane:

@@ -10,7 +10,7 @@ from jaxtyping import Bool
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import area, intersections, size
-from gwm_model.postprocessing.components import around
+from gwm_model.postprocessing.components import around, iou
 from gwm_model.postprocessing.votes import Candidate, View, Window, candidates_of, pixels_of
 
 MAX_OBJECTS = 1000
@@ -122,7 +122,7 @@ def _continues(part: Candidate, other: Candidate) -> bool:
     masks, _ = _on_one_grid(part, other)
     common = np.isfinite(masks).all(0)
     one, another = masks[:, common] > 0.5
-    return bool(np.count_nonzero(one & another) > 0.5 * np.count_nonzero(one | another))
+    return iou(one, another, both_empty=0) > 0.5
 
 
 def _union(part: Candidate, other: Candidate) -> Candidate:

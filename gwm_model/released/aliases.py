@@ -333,7 +333,7 @@ NAMES = {
         "read_known": "read_cached_logits",
         "write_known": "write_cached_logits",
     },
-    "gwm.extras.serve.finder": {"with_guide": "with_downscaled"},
+    "gwm.extras.serve.finder": {"with_guide": "gwm.released:with_downscaled"},
     "gwm.media.images": {
         "present": "gwm.inputs.files:present",
         **_moved("gwm.inputs.image_files", "are_unlike look_at_image"),

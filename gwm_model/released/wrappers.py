@@ -36,7 +36,7 @@ def see_frames(
 
 def alike(self: Any, images: Sequence[Image]) -> Iterator[tuple[list[int], Tensor]]:
     """Yields input indices and resized batches."""
-    resized = dict(enumerate(map(self.inputs.resize, images)))
+    resized = {index: self.resize(each, still=True) for index, each in enumerate(images)}
     for indices in batches_by_key({index: each.shape for index, each in resized.items()}, self.batch_size):
         yield indices, torch.from_numpy(np.stack([resized[index] for index in indices]))
 

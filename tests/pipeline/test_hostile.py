@@ -23,7 +23,6 @@ from gwm.formats.dataset import Dataset
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.images import read_image
 from gwm.resume.units import Failure
-from gwm_model.images import decode_image
 from tests.few_workers import WORDS
 
 SEED = 20240607
@@ -239,7 +238,7 @@ def test_every_image_is_loaded_or_says_why_not(
             if error:
                 check_reason(error)
             else:
-                assert decode_image(next(loaded)).size
+                assert next(loaded).size
     check_ends(images, ends)
 
 

@@ -13,6 +13,7 @@ These files never change.
 """
 
 import json
+import shutil
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
@@ -164,15 +165,13 @@ def test_masks_with_soft_borders_go_on_and_are_those_of_today(
     assert after == before
     assert verify(output) == []
 
-    run(
-        "segment",
-        inputs,
-        str(tmp_path),
-        *options,
-        "precision=float32",
-        "refine.method=guided_filter",
-        code=PARTIAL,
-    )
+    again = "segment", inputs, str(tmp_path), *options, "precision=float32", "refine.method=guided_filter"
+    run(*again, code=PARTIAL)
+    record = json.loads((tmp_path / "dataset.json").read_text())
+    del record["few_shapes"]  # so that still images are prepared as they were then
+    (tmp_path / "dataset.json").write_text(json.dumps(record))
+    shutil.rmtree(tmp_path / "shards")
+    run(*again, code=PARTIAL)
     today = rows_of(str(tmp_path))
     for key, row in before.items():
         if row.error is None:

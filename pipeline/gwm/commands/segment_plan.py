@@ -64,7 +64,6 @@ class SegmentPlan:
 def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> SegmentPlan:
     """Validates the config and the inputs, and returns the plan. Raises GwmError if the command cannot work."""
     inputs = JobInputs(config) if inputs is None else inputs
-    config = inputs.config = with_chunk_size(config, inputs)
     check_refinement(config.refine)
     kept_types, roi = inputs.kept_types(), RegionsOfInterest.given(config.decode)
     roi.check(inputs, config.decode, config.output)
@@ -74,7 +73,7 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     if begun is None:
         _check_model_has_scores(config, model)
     config = with_chosen_tiles(config, model, begun.record if begun else None)
-    config = inputs.config = with_tiled_chunk_size(config)
+    config = inputs.config = with_chunk_size(config, inputs)
     job = masks_job(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
@@ -105,23 +104,21 @@ def _check_model_has_scores(config: SegmentConfig, model: Model | None) -> None:
 
 
 def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
-    """Raises the default chunk size for a large set of images, because the driver's overhead is per chunk."""
-    if config.chunk_images != DEFAULT_CHUNK_IMAGES or config.tiles != 1:
+    """Adjusts the default chunk size to the job.
+
+    It rises for a large set of images, because the driver's overhead is per chunk. It falls for many tiles, so that a
+    chunk on a CPU still takes minutes and not an hour.
+    """
+    if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
+    if config.tiles != 1:
+        size = min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // int(config.tiles) ** 2)
+        return replace(config, chunk_images=size)
     if begun := inputs.output:
         is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES
     else:
         is_large = inputs.has_only_images(MANY_IMAGES)
     return replace(config, chunk_images=LARGE_CHUNK_IMAGES) if is_large else config
-
-
-def with_tiled_chunk_size(config: SegmentConfig) -> SegmentConfig:
-    """Lowers the default chunk size for many tiles, so that a chunk on a CPU still takes minutes and not an hour."""
-    if config.chunk_images != DEFAULT_CHUNK_IMAGES:
-        return config
-    return replace(
-        config, chunk_images=min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // int(config.tiles) ** 2)
-    )
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:

@@ -64,6 +64,8 @@ class DatasetRecord:
     """Whether masks have the columns `pts_s` and `box`. Outputs started without them stay without."""
     has_object_scores: bool = True
     """Whether masks have the column `object_score`. Outputs started without it stay without."""
+    stills_as_frames: bool = False
+    """Whether the masks were started by a version that prepared still images for the network as it does frames."""
     has_probe: bool = True
     """False if training was started by a version whose default head had no probe, and that held out no videos."""
     has_samples: bool = True
@@ -162,6 +164,7 @@ def encode_record(
             "keys": True,
             "times": True,
             "object_scores": True,
+            "few_shapes": True,
         }
         content |= {"kept_types": [*kept_types]} if kept_types else {}
     return (json.dumps(content, indent=1, sort_keys=True) + "\n").encode()
@@ -184,6 +187,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         has_keys=bool(found.get("keys", is_other)),
         has_times=bool(found.get("times", is_other)),
         has_object_scores=bool(found.get("object_scores", is_other)),
+        stills_as_frames=not found.get("few_shapes", is_other),
         has_probe="probe" in found,
         has_samples="samples" in found,
         knows_layouts="layouts" in found,

@@ -1,5 +1,6 @@
 """Resolves `tiles=auto`: chooses into how many tiles to split images for inference, by trials on a few of them."""
 
+import math
 from dataclasses import replace
 from itertools import islice
 
@@ -11,7 +12,7 @@ from gwm.inputs.sources import find_images, unpacked
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.images import TILE_OVERLAP, anchor_positions
+from gwm_model.images import anchor_positions, tile_zoom
 
 LISTED, SAMPLED = 1024, 6
 """The sample has the second number of images, spread over the first number of inputs."""
@@ -33,7 +34,7 @@ def with_chosen_tiles(
     elif model is None or not model.finds_instances:
         tiles, reason = (
             1,
-            "to choose another number takes a model with an instance head, which gwm train makes",
+            "only a model with an instance head, as from gwm train, can compare several numbers",
         )
     else:
         tiles, reason = _tried_on_sample(config, model)
@@ -55,16 +56,17 @@ def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
     """Segments a few images with ever more tiles until few more objects appear; returns the best count, and why."""
     sample, found, best = _sample(config), dict[int, float](), 1
     plain = replace(config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None)
+    most_zoom = math.inf
     with Progress("choosing tiles", unit="trials") as progress:
         for tiles in CHOICES:
-            loaded = load_stills(sample, config.decode, side_px=model.inputs.downscaled_side_px(tiles))
+            if tile_zoom(tiles) > most_zoom:
+                break
+            finder = open_object_finder(replace(plain, tiles=tiles), model, "cpu")
+            loaded = load_stills(sample, config.decode, finder.downscaler)
             if not (sizes_px := loaded.readable(loaded.sizes_px)):
                 return 1, "there is no readable still image among the first inputs"
             usual = sorted(sizes_px, key=max)[len(sizes_px) // 2]
-            seen_px = max(model.inputs.for_image(*usual)) * (tiles - TILE_OVERLAP * (tiles - 1))
-            if tiles > 1 and seen_px > MAX_ENLARGEMENT * max(usual):
-                break
-            finder = open_object_finder(replace(plain, tiles=tiles), model, "cpu")
+            most_zoom = MAX_ENLARGEMENT * max(usual) / max(model.inputs.for_image(*usual))
             images = zip(loaded.pictures, sizes_px, strict=True)
             sums = [finder.segment([image], [size])[0].confidences.sum() for image, size in images]
             found[tiles] = float(sum(sums)) / len(sums)

@@ -22,6 +22,7 @@ from gwm.media.images import Mask
 from gwm.media.video import Frames
 from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
+from gwm_model.images import Downscaled, Image
 
 T = TypeVar("T")
 
@@ -117,12 +118,12 @@ class LoadedImages:
     """Height and width of every image, after rotation by its EXIF orientation."""
     errors: Sequence[str]
     """Each image's error message, or an empty string if it is readable."""
-    pictures: Sequence[bytes] = ()
-    """The readable images, downscaled, as JPEGs."""
-    decoded: Sequence[npt.NDArray[np.uint8]] = ()
-    """The pixels of `pictures`, if they were decoded for a GPU's crop refinement."""
-    resized: Sequence[npt.NDArray[np.uint8]] | None = None
-    """Still images at the network's input size, each [3, h, w], if they were resized for a GPU."""
+    pictures: Sequence[Downscaled] = ()
+    """The readable images, downscaled: the pixels of still images, and the JPEGs of video frames."""
+    decoded: Sequence[Image] = ()
+    """The pixels of video frames, if they were decoded for a GPU's crop refinement."""
+    for_alpha: Sequence[Image] = ()
+    """With `write_alpha`, the still images at the size of their soft edges."""
     shots: Sequence[int] = ()
     """The index of each frame's shot; empty if the model needs no anchor frames."""
     anchors: Frames | None = None

@@ -31,7 +31,7 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
-from gwm_model.images import Downscaled, as_pixels
+from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
@@ -53,7 +53,11 @@ def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectF
     set_up_torch(num_threads, device)
     if config.precision == "auto" and not output.record.auto_int8:
         config = replace(config, precision=precision_on(device, "auto"))
-    finder = replace(open_object_finder(config, model, device), with_instances=config.write_objects)
+    finder = replace(
+        open_object_finder(config, model, device),
+        with_instances=config.write_objects,
+        stills_as_frames=output.record.stills_as_frames,
+    )
     if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
         finder = replace(finder, cached_logits=read_cached_logits(model.url))
     return finder
@@ -82,11 +86,13 @@ class ModelNetwork:
         is_read = (
             not is_refined
             or config.write_segments
-            or config.write_alpha
+            or (config.write_alpha and not loaded.for_alpha)
             or any(each.views for each in outputs)
         )
         pictures = loaded.pictures if is_read else []
-        kept = LoadedImages(sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures)
+        kept = LoadedImages(
+            sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
+        )
         return PredictedChunk(chunk, kept, as_regions(outputs, with_masks=config.write_segments))
 
     def _count(self, num_passes: int) -> None:
@@ -97,7 +103,7 @@ class ModelNetwork:
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
         if not isinstance(chunk, VideoChunk):
-            return self._finder.predict(images, loaded.resized, within=watched)
+            return self._finder.predict(images, within=watched)
         outputs = list[NetworkOutput]()
         for own, decision in self._decisions(chunk, loaded):
             flow = loaded.flow and loaded.flow.pick(own)
@@ -157,7 +163,15 @@ def postprocess_chunk(
             outputs[place] = _emptied(outputs[place])
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
     with_objects = config.write_objects and not chunk.is_video  # videos are tracked once all masks exist
-    columns = object_masks(outputs, sizes_px, loaded.pictures, config, watched, with_objects=with_objects)
+    columns = object_masks(
+        outputs,
+        sizes_px,
+        loaded.pictures,
+        config,
+        watched,
+        with_objects=with_objects,
+        for_alpha=loaded.for_alpha,
+    )
     return MaskedChunk(chunk, rows_of(chunk, loaded, columns))
 
 
@@ -174,10 +188,12 @@ def object_masks(
     watched: Sequence[Mask | None] = (),
     *,
     with_objects: bool = False,
+    for_alpha: Sequence[Image] = (),
 ) -> Iterator[dict[str, Any]]:
     """Postprocesses the neural network's outputs on all cores; yields each image's mask as Parquet column values.
 
-    `images` may be empty if no step needs them. Each mask is confined to its region of interest in `watched`.
+    `images` may be empty if no step needs them. Each mask is confined to its region of interest in `watched`. Soft
+    edges follow the images in `for_alpha`, or else those in `images`.
     """
     device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
 
@@ -194,6 +210,7 @@ def object_masks(
             min_confidence=config.min_confidence,
         )
         columns = mask_columns(prediction) | (instance_columns(prediction) if with_objects else {})
+        image = for_alpha[index] if for_alpha else image
         if config.write_alpha and image is not None:
             small = cv2.resize(prediction.probability, image.shape[1::-1], interpolation=cv2.INTER_AREA) > 0.5
             steps = np.rint(soft_edges(image, small) * (OPACITIES - 1))

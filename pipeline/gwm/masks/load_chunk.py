@@ -24,7 +24,8 @@ from gwm.media.frames import FrameList
 from gwm.media.images import downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
-from gwm_model.images import DOWNSCALED_SIDE_PX, Image, InputSize, decode_image, downscaled_size, encode_image
+from gwm_model.images import Image, InputSize, as_pixels, downscaled_size, encode_image
+from gwm_model.stills import Downscaler
 
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
@@ -47,8 +48,11 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
         """Decodes a chunk's images or video frames, and yields the chunk with their pixels."""
         loaded = self._loader.load(unit)
-        if self._config.placement.segment_images.num_gpus and (unit.is_video or self._config.tiles == 1):
-            loaded = self._loader.for_gpu(loaded)
+        is_cropped = unit.is_video and self._config.refine.runs("crop_refinement")
+        if (
+            is_cropped and self._config.placement.segment_images.num_gpus
+        ):  # its worker would take 3 ms a frame
+            loaded = replace(loaded, decoded=[*map(as_pixels, loaded.pictures)])
         yield LoadedChunk(unit, loaded)
 
 
@@ -102,26 +106,22 @@ class ChunkLoader:
             self._ahead.close()
             self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        side_px = self._model.inputs.downscaled_side_px(int(self._config.tiles))
+        config, as_frames = self._config, self._job.output.record.stills_as_frames
+        downscaler = Downscaler.of(self._model.inputs, config.refine, int(config.tiles), as_frames=as_frames)
         loaded = load_stills(
-            chunk.files, self._config.decode, self.num_threads, self._ahead, checksums, side_px
+            chunk.files,
+            config.decode,
+            downscaler,
+            self.num_threads,
+            ahead=self._ahead,
+            checksums=checksums,
+            with_alpha=config.write_alpha and not as_frames,
         )
         if checksums:
             chunk.versions = input_versions(
                 (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
             )
         return loaded
-
-    def for_gpu(self, loaded: LoadedImages) -> LoadedImages:
-        """Decodes and resizes images ahead of the GPU's worker, which would spend 3 to 5 ms on each JPEG."""
-        decoded, resized = [*map(decode_image, loaded.pictures)], None
-        if loaded.images is None:
-            resized = [np.ascontiguousarray(self._model.inputs.resize(each)) for each in decoded]
-        refine = self._config.refine  # before the decoder, few photographs are cropped: their JPEGs do
-        crops = refine.runs("crop_refinement") and not (
-            loaded.images is None and refine.uses_decoder(still=True)
-        )
-        return replace(loaded, resized=resized, decoded=decoded if crops else ())
 
     def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:
         chunks: dict[int, LoadedImages | UnitError] = {}
@@ -153,15 +153,17 @@ class ChunkLoader:
 def load_stills(
     files: FrameList,
     limits: DecodeLimits,
+    downscaler: Downscaler,
     num_threads: int = 1,
+    *,
     ahead: Downloads | None = None,
     checksums: dict[str, int] | None = None,
-    side_px: int = DOWNSCALED_SIDE_PX,
+    with_alpha: bool = False,
 ) -> LoadedImages:
-    """Reads and downscales still images; an unreadable image gets an entry in `errors`.
+    """Reads and downscales still images, one at a time; an unreadable image gets an entry in `errors`.
 
     Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
-    prefetched. `checksums` is filled with each file's checksum, by URL.
+    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`.
     """
     downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
@@ -177,14 +179,19 @@ def load_stills(
         limits,
         downscale_fetched,
         files.urls,
+        [downscaler, Downscaler()] if with_alpha else [downscaler],
         limits.skip_noai is not False,  # for addresses in the rows of Parquet files
-        side_px,
         num_threads=num_threads,
         fetch=fetch,
         release=downloads.release,
         num_ahead=num_ahead,
     )
-    return _collected(read)[0]
+    loaded, found = _collected(read)
+    return replace(
+        loaded,
+        pictures=[each[0] for (each,) in found],
+        for_alpha=[each[1] for (each,) in found if with_alpha],
+    )
 
 
 def _on_web(urls: Sequence[str]) -> list[str]:
@@ -214,9 +221,9 @@ def load_frames(
         read = each_sandboxed(
             limits, read_downscaled_and_resized, files.urls, *input_px, num_threads=num_threads
         )
-        loaded, frames = _collected(read)
-        loaded.images = np.stack(frames) if frames else np.empty((0, 3, *input_px), np.uint8)
-        return loaded
+        loaded, found = _collected(read)
+        images = np.stack([each[1] for each in found]) if found else np.empty((0, 3, *input_px), np.uint8)
+        return replace(loaded, images=images, pictures=[each[0] for each in found])
     sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
     errors = [""] * len(files)
     if files.kind == "video":
@@ -240,21 +247,21 @@ def load_frames(
     )
 
 
-def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[Image]]:
-    """Gathers the results of reading files: each an error, or the JPEG, the size and maybe the resized image."""
-    sizes, errors = list[tuple[int, int]](), list[str]()
-    pictures, images = list[bytes](), list[Image]()
+def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[tuple[Any, ...]]]:
+    """Gathers the sizes and errors of files that were read; the size is the second value of each file's result.
+
+    It also returns the other values of each readable file.
+    """
+    sizes, errors, found = list[tuple[int, int]](), list[str](), list[tuple[Any, ...]]()
     for result in results:
         if isinstance(result, UnitError):
             sizes.append((0, 0))
             errors.append(printable(without_secrets(str(result))))
-            continue
-        picture, size, *image = result
-        sizes.append(size)
-        errors.append("")
-        pictures.append(picture)
-        images += image
-    return LoadedImages(sizes_px=sizes, errors=errors, pictures=pictures), images
+        else:
+            sizes.append(result[1])
+            errors.append("")
+            found.append((result[0], *result[2:]))
+    return LoadedImages(sizes_px=sizes, errors=errors), found
 
 
 def _add_shots(

@@ -5,8 +5,9 @@ Grey, CMYK, 16-bit and palette images become sRGB on a plain background. An anim
 
 import io
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
+from functools import cache, partial
 
 import cv2
 import numpy as np
@@ -32,17 +33,17 @@ from gwm_model.decoding import (
     swapped,
 )
 from gwm_model.images import (
-    DOWNSCALED_SIDE_PX,
     Image,
-    downscaled_size,
     encode_downscaled,
     encode_image,
     resize_image,
 )
 from gwm_model.originals import Original, in_srgb, open_header
+from gwm_model.stills import Downscaler
 
 Mask = npt.NDArray[np.bool_]
-
+Size = tuple[int, int]
+"""An image's height and width in pixels."""
 
 REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.IMREAD_REDUCED_COLOR_8}
 HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
@@ -64,12 +65,27 @@ def read_original(url: str) -> Original:
     return _original(url, image_bytes(url))
 
 
-def open_single(image: str | bytes, side_px: int = DOWNSCALED_SIDE_PX) -> tuple[Original, Image, bytes]:
-    """Decodes one standalone URL or bytes. Returns the image as stored, as displayed, and as a downscaled JPEG."""
-    name, encoded = ("the image", image) if isinstance(image, bytes) else (image, image_bytes(image))
-    original, small = _original(name, encoded, is_single=True), _downscaled_large_jpeg(name, encoded, side_px)
+def open_single(image: str | bytes, downscaler: Downscaler | None) -> tuple[Original, Image, Image]:
+    """Decodes one standalone URL or bytes. Returns the image as stored, as displayed, and downscaled for inference."""
+    name, encoded = _named(image)
+    original = _original(name, encoded, is_single=True)
     pixels = original.shown()
-    return original, pixels, encode_downscaled(pixels, side_px) if small is None else small[0]
+    if downscaler is None:
+        return original, pixels, pixels
+    (downscaled,), _ = _downscale(name, encoded, [downscaler], lambda: pixels)
+    return original, pixels, downscaled
+
+
+def downscale_single(image: str | bytes, downscaler: Downscaler, name: str = "") -> tuple[Image, Size]:
+    """Decodes one standalone URL or bytes only for inference. Returns it downscaled, and its height and width."""
+    own_name, encoded = _named(image)
+    whole = partial(decode_photograph, name or own_name, encoded, is_single=True)
+    (downscaled,), size_px = _downscale(name or own_name, encoded, [downscaler], whole)
+    return downscaled, size_px
+
+
+def _named(image: str | bytes) -> tuple[str, bytes]:
+    return ("the image", image) if isinstance(image, bytes) else (image, image_bytes(image))
 
 
 def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple[int, int]]:
@@ -77,15 +93,19 @@ def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple
     return _resized(read_image(url), height_px, width_px)
 
 
-def read_downscaled(url: str) -> tuple[bytes, tuple[int, int]]:
+def read_downscaled(url: str) -> tuple[bytes, Size]:
     """The downscaled image as a JPEG, and the original height and width; UnitError if it cannot be read."""
-    return decode_downscaled(url, image_bytes(url))
+    (downscaled,), size_px = downscale_fetched((url, None), [Downscaler()])
+    return encode_image(downscaled), size_px
 
 
 def downscale_fetched(
-    image: tuple[str, bytes | UnitError | None], skip_noai: bool = False, side_px: int = DOWNSCALED_SIDE_PX
-) -> tuple[bytes, tuple[int, int]]:
-    """Like `read_downscaled`, for a (URL, prefetched bytes or error) pair. With None, the URL is read here."""
+    image: tuple[str, bytes | UnitError | None], downscalers: Sequence[Downscaler], skip_noai: bool = False
+) -> tuple[list[Image], Size]:
+    """Decodes a (URL, prefetched bytes or error) pair; returns each downscaler's result, and the original size.
+
+    With None in place of the bytes, the URL is read here.
+    """
     url, content = image
     if isinstance(content, UnitError):
         raise content
@@ -94,40 +114,48 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    return decode_downscaled(url, encoded, side_px=side_px)
+    return _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
 
 
-def decode_downscaled(
-    name: str, encoded: bytes, *, is_single: bool = False, side_px: int = DOWNSCALED_SIDE_PX
-) -> tuple[bytes, tuple[int, int]]:
-    """Decodes a file's bytes to the downscaled image as a JPEG, and the original height and width."""
-    small = _downscaled_large_jpeg(name, encoded, side_px)
-    if small is not None:
-        return small
-    image = decode_photograph(name, encoded, is_single=is_single)
-    return encode_downscaled(image, side_px), (image.shape[0], image.shape[1])
+class _OtherSizeError(Exception):
+    """A JPEG was decoded to another size than its header gave, as when only its XMP data says that it is turned."""
 
 
-def _downscaled_large_jpeg(
-    name: str, encoded: bytes, side_px: int = DOWNSCALED_SIDE_PX
-) -> tuple[bytes, tuple[int, int]] | None:
-    """Decodes a large JPEG at a half, a quarter or an eighth of its size, in a third of the time; None for others."""
+def _downscale(
+    name: str, encoded: bytes, downscalers: Sequence[Downscaler], decode_whole: Callable[[], Image]
+) -> tuple[list[Image], Size]:
+    """Downscales a file. A JPEG is decoded at a half, a quarter or an eighth of its size, if that is large enough."""
+    whole = cache(decode_whole)
+    if (stated := _size_of_jpeg(encoded)) is not None:
+        height_px, width_px = stated
+
+        def read(least: Size) -> Image:
+            room = min(height_px // least[0], width_px // least[1])
+            factor = max((each for each in REDUCED if each <= room), default=1)
+            image = whole() if factor == 1 else swapped(decode_within_limits(name, encoded, REDUCED[factor]))
+            if image.shape[:2] != (-(-height_px // factor), -(-width_px // factor)):
+                raise _OtherSizeError
+            return image
+
+        with suppress(_OtherSizeError):
+            return [each.read(read, stated) for each in downscalers], stated
+    return [each(whole()) for each in downscalers], (whole().shape[0], whole().shape[1])
+
+
+def _size_of_jpeg(encoded: bytes) -> Size | None:
+    """Returns the upright height and width of a JPEG within the limits; None for any other file."""
     if encoded.startswith(JPEG_MARK):
         with suppress(Exception):  # of a header that cannot be read; the image itself may well be
             (height_px, width_px), _ = stated_size(encoded[:HEADER_BYTES])
-            factors = [factor for factor in REDUCED if max(height_px, width_px) >= factor * side_px]
-            if factors and height_px * width_px <= max_pixels_here():
-                small = swapped(decode_within_limits(name, encoded, REDUCED[factors[-1]]))
-                if small.shape[:2] == (-(-height_px // factors[-1]), -(-width_px // factors[-1])):
-                    downscaled = resize_image(small, *downscaled_size(height_px, width_px, side_px))
-                    return encode_image(downscaled), (height_px, width_px)
+            if 0 < height_px * width_px <= max_pixels_here():
+                return height_px, width_px
     return None
 
 
 def read_downscaled_and_resized(
     url: str, height_px: int, width_px: int
 ) -> tuple[bytes, tuple[int, int], Image]:
-    """Like `read_downscaled`, and the image [3, height_px, width_px] from the same reading of the file."""
+    """Reads a frame's file; returns it as a downscaled JPEG, its size, and resized to [3, height_px, width_px]."""
     image = read_image(url)
     resized, size = _resized(image, height_px, width_px)
     return encode_downscaled(image), size, resized

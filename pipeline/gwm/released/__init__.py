@@ -54,11 +54,11 @@ from gwm.masks.chunks import (
 )
 from gwm.masks.job import with_fast_path, with_recorded_values
 from gwm.masks.routing import ModelPredictor
-from gwm.media.images import _downscaled_large_jpeg, decode_photograph
+from gwm.media.images import decode_photograph
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Settled, Unit
 from gwm_model.config import ObjectiveConfig
-from gwm_model.images import Image, encode_downscaled
+from gwm_model.images import Image, decode_image, encode_downscaled
 from gwm_model.postprocessing.components import separate_objects
 from gwm_model.released.chunks import FORMER_DEFAULTS
 from gwm_model.released.labels import spread_labels
@@ -387,10 +387,15 @@ def read_image_and_downscaled(url: str) -> tuple[Image, bytes]:
 
 
 def decode_image_and_downscaled(name: str, encoded: bytes) -> tuple[Image, bytes]:
-    """Decodes a single image to its full size, and downscaled exactly as `decode_downscaled` does."""
+    """Decodes a single image to its full size, and downscaled as a JPEG."""
     image = decode_photograph(name, encoded, is_single=True)
-    small = _downscaled_large_jpeg(name, encoded)
-    return image, encode_downscaled(image) if small is None else small[0]
+    return image, encode_downscaled(image)
+
+
+def with_downscaled(image: Any) -> tuple[Image, Image]:
+    """Returns the pixels of any image that `gwm.load` takes, at full size and downscaled."""
+    pixels = import_module("gwm.extras.serve.finder").pixels_of(image)
+    return pixels, decode_image(encode_downscaled(pixels))
 
 
 def steps_needed(self: Any) -> int:

@@ -10,7 +10,6 @@ import torch
 from gwm_model import ObjectFinder
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
 from gwm_model.extras.export import export_onnx, export_program
-from gwm_model.images import encode_downscaled
 from gwm_model.inference.merge import drop_full_masks
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter
 from gwm_model.postprocessing.decoder import load_decoder
@@ -84,9 +83,7 @@ def test_the_built_in_model_gives_the_masks_of_the_command_in_onnx(test_data: Pa
     ]
     for is_upright in (False, True):
         photo = next(each for each in photos if (each.shape[0] > each.shape[1]) == is_upright)
-        _, (probability,) = session.run(
-            None, {"images": finder.inputs.resize(encode_downscaled(photo))[None]}
-        )
+        _, (probability,) = session.run(None, {"images": finder.resize(photo, still=True)[None]})
         mask = cv2.resize(probability, photo.shape[1::-1]) > 0.5
         wanted = finder.find(torch.from_numpy(photo).permute(2, 0, 1)).numpy()
         assert (mask & wanted).sum() > 0.99 * (mask | wanted).sum()

@@ -7,7 +7,7 @@ import torch
 from gwm.extras.demo.scenes import render_scene
 from gwm_model import ObjectFinder, choose_foreground, merge_regions
 from gwm_model.config import BackboneConfig, MergeConfig, RefineConfig, SegmenterConfig
-from gwm_model.images import anchor_positions, decode_image, digest_of, encode_downscaled
+from gwm_model.images import anchor_positions, digest_of
 from gwm_model.inference.merge import merge_by_border
 from gwm_model.networks.backbone import load_backbone
 from gwm_model.networks.heads import joined
@@ -81,9 +81,8 @@ def test_images_are_seen_at_each_scale(unet: Segmenter) -> None:
 
 
 def test_a_mask_is_made_step_by_step(unet: Segmenter) -> None:
-    """By hand: the network sees the image through its guide."""
     image = render_scene(1, num_frames=1, height_px=32, width_px=48).frames[0]
-    batch = torch.from_numpy(decode_image(encode_downscaled(image)).copy()).permute(2, 0, 1)[None]
+    batch = torch.from_numpy(image).permute(2, 0, 1)[None]
     with torch.no_grad():
         logits, features = unet.segment(batch)
     regions = logits.softmax(1)

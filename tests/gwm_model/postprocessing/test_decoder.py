@@ -44,6 +44,20 @@ def test_a_blurred_and_displaced_disc_becomes_the_disc():
     assert iou(mask_of(mask, blurred), mask) > 0.98
 
 
+def test_probabilities_on_different_grids_share_a_pass_of_the_network():
+    mask, blurred = disc(56, 84)
+    image, coarse = given(mask, blurred)
+    grids, passes = [coarse, torch.from_numpy(blurred), coarse.flip(1)], []
+    with load_decoder(coarse.device).network.register_forward_hook(
+        lambda *given: passes.append(len(given[2]))
+    ):
+        together = decoded([image] * 3, grids, DECODER, 3)
+    assert passes == [3]
+    for found, grid in zip(together, grids, strict=True):
+        alone = load_decoder()(torch.from_numpy(image)[None], grid[None], DECODER)[0]
+        torch.testing.assert_close(found, alone, atol=1e-3, rtol=0)
+
+
 @pytest.mark.parametrize("value", [0.0, 0.2, 1.0])
 def test_no_object_is_invented_and_none_lost(value):
     mask, _ = disc(56, 84)

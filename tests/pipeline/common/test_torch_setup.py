@@ -53,7 +53,7 @@ torch.optim.AdamW([torch.zeros(1)]).step()
 
 
 def test_a_gpu_uses_neither_tf32_nor_the_attention_of_cudnn_while_gwm_works(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     def flags() -> list[bool]:
         cuda = torch.backends.cuda
@@ -62,7 +62,8 @@ def test_a_gpu_uses_neither_tf32_nor_the_attention_of_cudnn_while_gwm_works(
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     monkeypatch.setattr("gwm_model.cores.survive_fork", lambda _: None)
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
-    monkeypatch.setattr(torch.backends.cuda.matmul, "allow_tf32", True)
+    request.addfinalizer(lambda: setattr(torch.backends.cuda.matmul, "allow_tf32", False))
+    torch.backends.cuda.matmul.allow_tf32 = True
     torch.backends.cuda.enable_cudnn_sdp(True)
     with torch_setup.keeping_torch_settings():
         torch_setup.set_up_torch(1, "cuda")

@@ -304,9 +304,10 @@ import resource, sys
 from gwm.config import DecodeLimits
 from gwm.media.frames import FrameList
 from gwm.masks.load_chunk import load_stills
+from gwm_model.stills import Downscaler
 resource.setrlimit(resource.RLIMIT_DATA, (2 * 2**30, resource.RLIM_INFINITY))
 urls = tuple(f"{sys.argv[1 + number % 4]}/a.jpg?{number}" for number in range(24))
-errors = load_stills(FrameList(kind="files", urls=urls), DecodeLimits(), num_threads=4).errors
+errors = load_stills(FrameList(kind="files", urls=urls), DecodeLimits(), Downscaler(), num_threads=4).errors
 assert all("is not an image" in error for error in errors), {*errors}
 """
 

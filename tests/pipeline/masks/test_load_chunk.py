@@ -10,7 +10,7 @@ from gwm.inputs import files
 from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.images import read_image
-from gwm_model.images import decode_image
+from gwm_model.config import RefineConfig
 from tests.fault_proxy import Faults, fault_proxy
 
 
@@ -27,17 +27,21 @@ def loaded_chunks(stages, config):
     return [chunk.loaded for chunk in stages.pass_on(config, LoadChunk)]
 
 
-def test_photographs_are_loaded_as_the_guides_of_their_masks(segment_stages, tmp_path):
+@pytest.mark.parametrize(
+    ("method", "shapes"),
+    [("auto", [(32, 48), (48, 32), (16, 80)]), ("guided_filter", [(64, 96), (33, 21), (214, 854)])],
+)
+def test_photographs_are_loaded_at_the_size_that_their_masks_need(method, shapes, segment_stages, tmp_path):
+    """With the mask refiner that is the network's input, so a chunk's memory is the same for images of any size."""
     folder = tmp_path / "videos"
     folder.mkdir()
     for name, shape in (("a", (64, 96)), ("b", (33, 21)), ("c", (500, 2000))):
         cv2.imwrite(str(folder / f"{name}.png"), np.full((*shape, 3), (10, 20, 30), np.uint8))
-    (loaded,) = loaded_chunks(segment_stages, segment_stages.config())
+    (loaded,) = loaded_chunks(segment_stages, segment_stages.config(refine=RefineConfig(method=method)))
     assert loaded.sizes_px == [(64, 96), (33, 21), (500, 2000)]
     assert loaded.errors == ["", "", ""]
-    guides = [decode_image(picture) for picture in loaded.pictures]
-    assert [guide.shape[:2] for guide in guides] == [(64, 96), (33, 21), (214, 854)]
-    assert all(np.abs(guide - [30.0, 20, 10]).max() < 3 for guide in guides)  # RGB
+    assert [each.shape[:2] for each in loaded.pictures] == shapes
+    assert all((each == [30, 20, 10]).all() for each in loaded.pictures)  # RGB
 
 
 def test_frames_keep_their_shape_and_shrink_by_an_area_average(segment_stages, tmp_path):
@@ -151,6 +155,6 @@ def test_photographs_on_s3_are_requested_together_and_load_as_those_of_a_folder(
         loaded = next(loader(planned)).loaded
     use_server(AWS_ENDPOINT_URL=s3_server)
     assert not together.broken
-    assert loaded.pictures == expected.pictures
+    np.testing.assert_equal(loaded.pictures, expected.pictures)
     assert loaded.sizes_px == [(10, 10), (11, 10), (12, 10), (13, 10), (0, 0), (80, 80)]
     assert loaded.errors[4] == expected.errors[4].replace(f"{tmp_path}/videos", f"{s3.url}/photographs")

@@ -14,6 +14,7 @@ from gwm.masks.load_chunk import LoadChunk
 from gwm.masks.segment_images import RefineMasks, SegmentImages
 from gwm_model import ObjectFinder, load_segmenter, read_image
 from gwm_model.config import RefineConfig
+from gwm_model.images import decode_image
 from tests.pipeline.conftest import pass_stages
 from tests.pretended_gpu import pretended_gpu
 
@@ -61,7 +62,7 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
     job, on_gpu = segment_stages.job(config), SegmentPlacement(segment_images=StagePlacement(num_gpus=1))
     _, load, network, refine, _ = stages_of(replace(job, config=replace(job.config, placement=on_gpu)))
     chunks = pass_stages([load], segment_stages.plan(config))
-    assert all(each.chunk.is_video or len(each.loaded.resized) == 2 for each in chunks)
+    assert all(each.chunk.is_video or len(each.loaded.pictures) == 2 for each in chunks)
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     with pretended_gpu() as waits:
         network.load("cuda", 1)
@@ -70,3 +71,18 @@ def test_a_gpu_worker_leaves_postprocessing_to_a_cpu_stage(
     assert sum(count for line, count in waits.items() if line.startswith("transfer.py")) == 3 * len(chunks)
     assert not [line for line in waits if line.startswith(("crop_refinement.py", "postprocess.py"))]
     assert [chunk.masks for chunk in pass_stages([refine], pickle.loads(pickle.dumps(chunks)))] == expected
+
+
+def test_soft_edges_and_regions_change_no_mask(segment_stages, tmp_path):
+    """Soft edges need a larger image than the network does."""
+    (tmp_path / "videos").mkdir()
+    scene = render_scene(0, num_frames=1, height_px=240, width_px=360).frames[0]
+    cv2.imwrite(str(tmp_path / "videos/a.jpg"), scene)
+    more = segment_stages.config(write_alpha=True, write_segments=True, output=str(tmp_path / "more"))
+    (plain,), (soft,) = (
+        segment_stages.pass_on(config, LoadChunk, SegmentImages)[0].masks
+        for config in (segment_stages.config(), more)
+    )
+    assert 0 < plain.area_fraction < 1
+    assert soft.mask_rle == plain.mask_rle
+    assert decode_image(soft.alpha_png).shape[:2] == (240, 360)

@@ -8,12 +8,14 @@ import cv2
 import numpy as np
 import PIL.Image
 import pytest
+from PIL import ImageCms
 from PIL.ExifTags import Base
 
 from gwm.common.errors import UnitError
 from gwm.masks.load_chunk import LoadChunk
-from gwm.media.images import encode_downscaled, read_downscaled, read_image
-from gwm_model.images import decode_image
+from gwm.media.images import downscale_fetched, encode_downscaled, read_downscaled, read_image
+from gwm_model.images import InputSize, decode_image
+from gwm_model.stills import Downscaler
 
 PHONE = (
     "c-m!A%P#{#82@I5wvq-Bn#Q4CAs!dKG?9odDk0+J51@9pI!U*kY!`J9srUn&+$1=QM{sd-!PU*d!A;`AMbZRa-^?!YnCx%9*YA7md;k#5IIALSavk"
@@ -69,7 +71,7 @@ def test_cameras_of_other_ranges_use_the_same_one_in_all_images(
     def brightness_of_images() -> list[float]:
         (chunk,) = segment_stages.pass_on(segment_stages.config(retry_quarantined=True), LoadChunk)
         assert chunk.loaded.errors == ["", ""]
-        return [float(decode_image(picture).mean()) for picture in chunk.loaded.pictures]
+        return [float(picture.mean()) for picture in chunk.loaded.pictures]
 
     dark, light = brightness_of_images()
     assert dark < 0.5 * light
@@ -113,6 +115,52 @@ def test_a_large_jpeg_is_decoded_small_and_gives_the_same_guide(
     expected = decode_image(encode_downscaled(image))
     assert decode_image(guide).shape == expected.shape
     assert np.abs(decode_image(guide).astype(int) - expected).mean() < 1
+
+
+FOR_NETWORK = Downscaler(inputs=InputSize((252, 448), 14), removes_bars=True)
+
+
+@pytest.mark.parametrize(
+    ("width_px", "downscaler", "decoded_px", "kept_px"),
+    [
+        (854, FOR_NETWORK, 854, 448),
+        (1920, FOR_NETWORK, 480, 448),
+        (3840, FOR_NETWORK, 480, 448),
+        (1920, Downscaler(), 960, 854),
+    ],
+)
+def test_a_jpeg_is_decoded_once_at_the_smallest_size_that_will_do(
+    width_px: int, downscaler: Downscaler, decoded_px: int, kept_px: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = cv2.resize(coloured(), (width_px, round(width_px * 9 / 16)))
+    encoded, widths, decode = cv2.imencode(".jpg", image[..., ::-1])[1].tobytes(), [], cv2.imdecode
+    monkeypatch.setattr(
+        cv2, "imdecode", lambda *given: widths.append((made := decode(*given)).shape[1]) or made
+    )
+    monkeypatch.delattr(cv2, "imencode")
+    (small,), size = downscale_fetched(("a.jpg", encoded), [downscaler])
+    assert (widths, small.shape[1], size) == ([decoded_px], kept_px, image.shape[:2])
+    assert cv2.absdiff(small, cv2.resize(image, small.shape[1::-1], interpolation=cv2.INTER_AREA)).mean() < 2
+
+
+def test_a_letterboxed_image_keeps_enough_pixels_for_its_content() -> None:
+    image = np.pad(cv2.resize(coloured(), (720, 1080)), ((0, 0), (600, 600), (0, 0)))
+    (small,), _ = downscale_fetched(("a.jpg", cv2.imencode(".jpg", image)[1].tobytes()), [FOR_NETWORK])
+    assert small.shape == (480, 854, 3)
+
+
+def test_a_reduced_jpeg_has_the_size_and_the_colours_of_the_whole_one(tmp_path: Path) -> None:
+    """Pillow honours an orientation in XMP data, and OpenCV does not."""
+    exif, path = PIL.Image.Exif(), tmp_path / "a.jpg"
+    exif[Base.Make] = "a camera"
+    srgb = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+    swapping = srgb.replace(b"rXYZ", b"....").replace(b"bXYZ", b"rXYZ").replace(b"....", b"bXYZ")
+    stored = cv2.resize(coloured(), (1800, 1200))
+    for xmp in (b"", b'<x tiff:Orientation="6"/>'):
+        PIL.Image.fromarray(stored).save(path, exif=exif, xmp=xmp, icc_profile=swapping)
+        (small,), size = downscale_fetched((str(path), None), [FOR_NETWORK])
+        assert size == read_image(str(path)).shape[:2] == (1200, 1800)
+        assert cv2.absdiff(small, FOR_NETWORK(np.ascontiguousarray(stored[..., ::-1]))).mean() < 3
 
 
 def coloured() -> np.ndarray:

@@ -191,7 +191,7 @@ def test_a_stack_that_was_fetched_as_a_photograph_does_not_lose_its_pages_silent
     first, second = (Image.fromarray(picture(number)) for number in range(2))
     first.save(videos / "stack.tif", save_all=True, append_images=[second])
     with pytest.raises(UnitError, match="is a TIFF stack"):
-        downscale_fetched(("https://example.org/stack.tif", (videos / "stack.tif").read_bytes()))
+        downscale_fetched(("https://example.org/stack.tif", (videos / "stack.tif").read_bytes()), [])
 
 
 def test_a_stack_of_16_bits_that_imagej_describes_once(videos):

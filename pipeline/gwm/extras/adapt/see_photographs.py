@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -18,10 +19,11 @@ from gwm.media.frames import FrameList
 from gwm_model.bars import find_content
 from gwm_model.config import MergeConfig, RefineConfig
 from gwm_model.extras.adapt.still_image_probe import PICTURE_PATCH_PX, initial_pseudo_labels
-from gwm_model.images import Image, decode_image, digest_of, resize_image
+from gwm_model.images import Image, as_pixels, digest_of, resize_image
 from gwm_model.inference.object_finder import ObjectFinder, Resized, default_batch_size
 from gwm_model.networks.heads import joined
 from gwm_model.postprocessing.postprocess import NetworkOutput
+from gwm_model.stills import Downscaler
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +68,7 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the model; pseudo-labels come from its first pass."""
-        set_up_torch(num_threads)
+        set_up_torch(num_threads, device)
         self._finder = ObjectFinder(
             segmenter=self._model.segmenter(device),
             merge=MergeConfig(drop_full_masks=False),
@@ -78,12 +80,16 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
     def work(self, unit: Photographs) -> Iterator[SeenPhotographs]:
         """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
         files = FrameList(kind="files", urls=tuple(unit.urls))
-        loaded = load_stills(files, self._config.decode, torch.get_num_threads())
-        images = [*map(decode_image, loaded.pictures)]
+        # As `gwm segment` prepares them by default, so that it recognises their cached logits.
+        downscaler, resize = (
+            Downscaler.of(self._finder.inputs, RefineConfig()),
+            partial(self._finder.resize, still=True),
+        )
+        loaded = load_stills(files, self._config.decode, downscaler, torch.get_num_threads())
         images = [
-            find_content(self._finder.inputs.resize(each).transpose(1, 2, 0)).crop(each) for each in images
+            find_content(resize(each).transpose(1, 2, 0)).crop(as_pixels(each)) for each in loaded.pictures
         ]
-        resized = [*map(self._finder.inputs.resize, images)]
+        resized = [*map(resize, images)]
         outputs = self._finder.predict(images, resized, features="all")
         described = zip(
             map(self._described, outputs, images, resized), loaded.readable(unit.urls), strict=True

@@ -119,7 +119,7 @@ class ScoreModel(ScoreSequence):
         if unit.is_video or files.kind != "files":
             loaded = load_frames(files, truth.shape, self._finder.inputs, limits)
         else:
-            loaded = load_stills(files, limits, side_px=self._finder.side_px)
+            loaded = load_stills(files, limits, self._finder.downscaler)
         if error := next(filter(None, loaded.errors), None):
             raise UnitError(error)
         return loaded

@@ -99,11 +99,11 @@ def _score_masks(
     for part in _batches(len(pairs), progress):
         images, truth_urls = zip(*pairs[part], strict=True)
         files = FrameList(kind="files", urls=images)
-        loaded = load_stills(files, LIMITS)
-        if error := next(filter(None, loaded.errors), None):
-            raise UnitError(error)
         truths = [read_truth(url, LIMITS) for url in truth_urls]
         for name, finder in finders.items():
+            loaded = load_stills(files, LIMITS, finder.downscaler)
+            if error := next(filter(None, loaded.errors), None):
+                raise UnitError(error)
             found = finder.segment(loaded.pictures, [truth.shape for truth, _ in truths])
             for place, (each, (truth, void)) in enumerate(zip(found, truths, strict=True)):
                 j[name].append(jaccard(each.mask & ~void, truth))

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, load, with_downscaled
+from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, downscaled_of, load
 from gwm.formats.masks import BOX, box_of, instance_columns, mask_columns, mask_schema
 from gwm_model.images import Image
 from gwm_model.postprocessing.postprocess import Prediction
@@ -114,10 +114,9 @@ class AddMasks:
         if isinstance(image, Mapping):
             image = image.get("bytes") or image.get("path")
         try:
-            pixels, downscaled = with_downscaled(image, self._find.limits, self._find.object_finder.side_px)
+            return downscaled_of(image, self._find.limits, self._find.object_finder.downscaler)
         except (UnreadableImageError, TypeError) as error:
             return printable(without_secrets(str(error)))
-        return downscaled, (pixels.shape[0], pixels.shape[1])
 
 
 def _values(column: pa.ChunkedArray) -> list[Any]:

@@ -9,13 +9,13 @@ found.boxes, found.confidences, found.masks
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any, Literal, cast, overload
+from typing import IO, Any, Literal, TypeVar, cast, overload
 
 import cv2
 import numpy as np
@@ -33,7 +33,7 @@ from gwm.formats.model import Model, builtin_segmenter, open_object_finder
 from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
-from gwm.media.images import Mask, open_single
+from gwm.media.images import Mask, Size, downscale_single, open_single
 from gwm.media.pictures import (
     covered_shares,
     draw_boxes,
@@ -46,11 +46,13 @@ from gwm.media.pictures import (
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
-from gwm_model.images import DOWNSCALED_SIDE_PX, Image, decode_image, encode_downscaled, resize_image
+from gwm_model.images import Image, resize_image
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
 from gwm_model.postprocessing.postprocess import Prediction
+from gwm_model.stills import Downscaler
 
+T = TypeVar("T")
 Picture = (
     str
     | os.PathLike[str]
@@ -154,9 +156,9 @@ class Finder:
         with as_gwm_error(RuntimeError):
             survive_fork(self.object_finder.device.type)
         remaining = iter(images)
-        size, side_px = max(AT_ONCE, self.object_finder.batch_size), self.object_finder.side_px
-        while some := [_opened(each, self.limits, side_px) for each in islice(remaining, size)]:
-            downscaled = [decode_image(encoded) for _, _, encoded in some]
+        size, downscaler = max(AT_ONCE, self.object_finder.batch_size), self.object_finder.downscaler
+        while some := [_opened(each, self.limits, downscaler) for each in islice(remaining, size)]:
+            downscaled = [small for _, _, small in some]
             predictions = self.object_finder.segment(downscaled, [image.shape[:2] for _, image, _ in some])
             for (original, image, _), found in zip(some, predictions, strict=True):
                 yield Found(image, original=original, **vars(found))
@@ -216,12 +218,12 @@ def _open_model(model: str | Path | None, revision: str | None) -> Model:
         return Model.open(str(fetch_segmenter(str(model), revision)))
 
 
-def with_downscaled(
-    image: Picture, limits: DecodeLimits = LIMITS, side_px: int = DOWNSCALED_SIDE_PX
-) -> tuple[Image, Image]:
-    """An image's pixels at full size and downscaled; a file is downscaled exactly as by `gwm segment`."""
-    _, pixels, downscaled = _opened(image, limits, side_px)
-    return pixels, decode_image(downscaled)
+def downscaled_of(image: Picture, limits: DecodeLimits, downscaler: Downscaler) -> tuple[Image, Size]:
+    """Returns an image downscaled exactly as by `gwm segment`, and its height and width. Raises as `pixels_of`."""
+    if isinstance(image, str | bytes):  # a large JPEG is then never decoded at its full size
+        return _decoded(downscale_single, image, limits, downscaler)
+    _, pixels, downscaled = _opened(image, limits, downscaler)
+    return downscaled, (pixels.shape[0], pixels.shape[1])
 
 
 def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
@@ -230,34 +232,34 @@ def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
 
 
 def _opened(
-    image: object, limits: DecodeLimits, side_px: int = DOWNSCALED_SIDE_PX
-) -> tuple[Original, Image, bytes]:
+    image: object, limits: DecodeLimits, downscaler: Downscaler | None = None
+) -> tuple[Original, Image, Image]:
     """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
     match image:
         case str() | os.PathLike():
-            return _decoded(os.fspath(image), limits, side_px)
+            return _decoded(open_single, os.fspath(image), limits, downscaler)
         case bytes() | bytearray() | memoryview():
-            return _decoded(bytes(image), limits, side_px)
+            return _decoded(open_single, bytes(image), limits, downscaler)
         case PIL.Image.Image() if image.mode[0] in "IF":  # more than 8 bits, which Pillow would cut off
             encoded, deep = BytesIO(), exif_transpose(image)
             notes: dict[str, Any] = {
                 name: image.info[name] for name in ("dpi", "icc_profile") if name in image.info
             }
             deep.save(encoded, "TIFF", **notes)
-            return _decoded(encoded.getvalue(), limits, side_px)
+            return _decoded(open_single, encoded.getvalue(), limits, downscaler)
         case PIL.Image.Image():
             original = described(np.array(exif_transpose(image).convert("RGB")), image)
         case torch.Tensor() | np.ndarray():
             if (pixels := _checked(image)).dtype == np.uint16:
-                return _decoded(encode_png(pixels), limits, side_px)
+                return _decoded(open_single, encode_png(pixels), limits, downscaler)
             original = Original.of(pixels)
         case _ if isinstance(content := getattr(image, "read", lambda: None)(), bytes):
-            return _decoded(content, limits, side_px)
+            return _decoded(open_single, content, limits, downscaler)
         case _:
             hint = ': open the file with "rb"' if hasattr(image, "read") else ""
             raise TypeError(f"{WANTED}, not {type(image).__name__}{hint}.")
     shown = original.shown()
-    return original, shown, encode_downscaled(shown, side_px)
+    return original, shown, downscaler(shown) if downscaler else shown
 
 
 def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
@@ -274,14 +276,17 @@ def _checked(given: npt.NDArray[Any] | torch.Tensor) -> npt.NDArray[Any]:
     return np.array(np.broadcast_to(pixels, (*pixels.shape[:2], max(3, pixels.shape[2]))), order="C")
 
 
-def _decoded(image: str | bytes, limits: DecodeLimits, side_px: int) -> tuple[Original, Image, bytes]:
+def _decoded(
+    decode: Callable[..., T], image: str | bytes, limits: DecodeLimits, downscaler: Downscaler | None
+) -> T:
+    """Calls `decode` on a path, a URL or a file's bytes, in the sandbox."""
     if isinstance(image, str) and not is_web(image) and storage.is_folder(image):
         raise UnreadableImageError(
             f"{image} is a folder: use gwm.segment for whole folders, or pass its files."
         )
     try:
         is_path = isinstance(image, str) and not is_web(image)
-        return sandboxed(limits, open_single, storage.absolute(str(image)) if is_path else image, side_px)
+        return sandboxed(limits, decode, storage.absolute(str(image)) if is_path else image, downscaler)
     except UnitError as error:
         reason = str(error)
         raise UnreadableImageError(f"{reason[:1].upper()}{reason[1:]}.") from error

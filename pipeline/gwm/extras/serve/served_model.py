@@ -19,7 +19,7 @@ from gwm.extras.serve.single_images import check_min_confidence, described_objec
 from gwm.formats.masks import MaskRow, decode_mask, instance_columns, mask_columns
 from gwm.formats.model import Model, open_object_finder
 from gwm.inputs.sandbox import sandboxed
-from gwm.media.images import decode_downscaled
+from gwm.media.images import downscale_single
 from gwm.media.pictures import encode_mask_png
 from gwm.tracking.mlflow_models import IMAGE, served_values
 
@@ -53,12 +53,7 @@ class ServedModel:
         for name, encoded in zip(names, files, strict=True):
             try:
                 images[name], sizes_px[name] = sandboxed(
-                    self._limits,
-                    decode_downscaled,
-                    name,
-                    bytes(encoded),
-                    is_single=True,
-                    side_px=self._finder.side_px,
+                    self._limits, downscale_single, bytes(encoded), self._finder.downscaler, name
                 )
             except UnitError as error:
                 columns[name] = {"error": printable(str(error))}

@@ -108,7 +108,7 @@ def segmented(finder: "ObjectFinder", urls: Sequence[str], limits: DecodeLimits)
     """Yields the row that `gwm segment write_objects=true` writes for each image. UnitError if one cannot be read."""
     size = max(AT_ONCE, finder.batch_size)
     for some in (tuple(urls[first : first + size]) for first in range(0, len(urls), size)):
-        loaded = load_stills(FrameList(kind="files", urls=some), limits, side_px=finder.side_px)
+        loaded = load_stills(FrameList(kind="files", urls=some), limits, finder.downscaler)
         if error := next(filter(None, loaded.errors), None):
             raise UnitError(error)
         for url, found in zip(some, finder.segment(loaded.pictures, loaded.sizes_px), strict=True):
