@@ -1,6 +1,6 @@
 """What people wait for: whole commands, from their start to their end, beside what they would use instead.
 
-    python infra/benchmarks/commands.py [waits] [precision]
+    python infra/benchmarks/commands.py [waits] [precision] [ray_data]
 
 Photographs are those of ECSSD, and ten of them enlarged to the 12 megapixels of phones, some upright.
 """
@@ -13,13 +13,19 @@ from pathlib import Path
 
 import cv2
 import numpy as np
-from common import DATA, EARLIER, measured, report, rounded, run_cases, side_by_side
+import pyarrow.parquet as pq
+import torch
+from common import DATA, EARLIER, measured, mosaics, report, rounded, run_cases, side_by_side
 
-from gwm_model.config import BackboneConfig
+from gwm.common.local_ray import keep_ray_to_this_machine
+from gwm.formats.masks import run_lengths
+from gwm_model.config import BackboneConfig, SegmenterConfig
 from gwm_model.networks.hub import published_dinov2
+from gwm_model.networks.segmenter import build_segmenter, general_segmenter, save_segmenter
 
 PHONE_PX = (4032, 3024)
 PEER = Path(__file__).with_name("rembg_way.py")
+RAY_DATA_PEER = Path(__file__).with_name("ray_data_way.py")
 
 
 def seconds(*words: str | Path) -> float:
@@ -119,5 +125,42 @@ def precision(folder: Path) -> None:
     report("precision", case, "J of 60", mean_j(folder / "auto"), at_least=mean_j(folder / "float32") - 0.3)
 
 
+def ray_data(folder: Path) -> None:
+    """`gwm segment` of Full HD JPEGs beside a Ray Data script with the same network, both without postprocessing."""
+    keep_ray_to_this_machine(None)  # for the script too
+    pictures = mosaics(folder / "pictures", 50, (1920, 1080))
+    backbone = BackboneConfig(name="vit_tiny_patch16_224", weights="none", blocks=(0,))
+    tiny = SegmenterConfig(architecture="linear", num_masks=2, height_px=144, width_px=256, backbone=backbone)
+    for name, segmenter, count in (
+        ("tiny", build_segmenter(tiny), 2000),
+        ("built-in", general_segmenter(), 300),
+    ):
+        (images := folder / f"{count}").mkdir()
+        for number in range(count):
+            (images / f"{number}-photo.jpg").hardlink_to(pictures / f"{number % 50}-photo.jpg")
+        if name == "tiny":  # so that its masks have edges
+            torch.nn.init.normal_(segmenter.get_parameter("head.linear.weight"))
+        save_segmenter(segmenter, model := folder / name)
+        theirs, ours = folder / "script", folder / "masks"
+        options = f"model={model}", "refine.method=none", "write_files=false", "precision=float32"
+        runs = side_by_side(
+            partial(peak_mib, theirs, RAY_DATA_PEER, model, images, theirs),
+            partial(peak_mib, ours, "-m", "gwm", "segment", images, ours, *options),
+            rounds=1,
+            warmup=0,
+        )
+        areas = [rle_areas(each) for each in (theirs, ours / "shards")]
+        assert len(areas[0]) == len(areas[1]) == count
+        assert np.isclose(np.mean(areas[0]), np.mean(areas[1]), rtol=0.1)
+        case, spent = f"{count} images, {name} network", rounded(script_s=runs.reference_s, gwm_s=runs.ours_s)
+        report("ray_data", case, "times the speed of the script", runs.ratio, at_least=1, **spent)
+
+
+def rle_areas(shards: Path) -> list[int]:
+    """The pixels in each mask of a folder of Parquet files."""
+    rles = pq.read_table(shards)["mask_rle"].to_pylist()
+    return [int(run_lengths(rle)[1::2].sum()) for rle in rles]
+
+
 if __name__ == "__main__":
-    run_cases(waits, precision)
+    run_cases(waits, precision, ray_data)

@@ -153,6 +153,27 @@ def davis_frames(sequence: str, num_frames: int | None = None) -> list[Path]:
     return paths[:num_frames]
 
 
+def mosaics(folder: Path, count: int, size_px: tuple[int, int]) -> Path:
+    """A new folder of JPEGs of this width and height, tiled from photographs so that they have as much detail."""
+    folder.mkdir()
+    paths, (columns, rows) = (
+        cycle(sorted((DATA / "ECSSD/corpus").iterdir())),
+        np.ceil(np.divide(size_px, (600, 450))).astype(int),
+    )
+    for number in range(count):
+        tiles = [
+            cv2.resize(np.asarray(cv2.imread(str(path))), (600, 450))
+            for path in islice(paths, rows * columns)
+        ]
+        whole = np.vstack([np.hstack(tiles[row::rows]) for row in range(rows)])
+        cv2.imwrite(
+            str(folder / f"{number}-photo.jpg"),
+            whole[: size_px[1], : size_px[0]],
+            [cv2.IMWRITE_JPEG_QUALITY, 88],
+        )
+    return folder
+
+
 def read_frames(paths: list[Path], height_px: int, width_px: int) -> npt.NDArray[np.uint8]:
     """Frames [T, H, W, 3], RGB, resized."""
     frames = [

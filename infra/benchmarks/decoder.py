@@ -24,7 +24,7 @@ from quality import FRAMES, TRUTH, cache_calls, features_of, gwm, with_surround
 from gwm.extras.evaluate.metrics import boundary_f, jaccard
 from gwm_model.config import RefineConfig
 from gwm_model.extras.export import export_onnx
-from gwm_model.images import anchor_positions, as_pixels, encode_downscaled
+from gwm_model.images import anchor_positions, encode_downscaled
 from gwm_model.inference.object_finder import ObjectFinder, load_object_finder
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.segmenter import general_segmenter
@@ -48,9 +48,11 @@ def scores(finder: ObjectFinder, pairs: Iterable[Pair], *, are_frames: bool = Fa
     """Mean J and F, with the guided filter and with the decoder."""
     finders, rows = [replace(finder, refine=RefineConfig(method=m)) for m in ("guided_filter", "decoder")], []
     for image, truth in pairs:
-        given, size = [as_pixels(encode_downscaled(np.ascontiguousarray(image)))], image.shape[:2]
+        pixels, size = np.ascontiguousarray(image), image.shape[:2]
         found = (
-            each.segment_frames(given, size) if are_frames else each.segment(given, [size])
+            each.segment_frames([encode_downscaled(pixels)], size)
+            if are_frames
+            else each.segment([each.downscaler(pixels)], [size])
             for each in finders
         )
         rows.append([(jaccard(each.mask, truth), boundary_f(each.mask, truth)) for (each,) in found])

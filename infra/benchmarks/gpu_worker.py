@@ -1,15 +1,13 @@
-"""CPU time that remains in a GPU worker of `gwm segment`, and that of the stages around it, for images of 854 px.
+"""The CPU time of `gwm segment` beside a GPU: in the GPU's worker, and in the stages before and after it.
+
+    python infra/benchmarks/gpu_worker.py [costs] [passes]
 
 It needs no GPU. The worker's stage runs on one CPU thread, from a pickled chunk to a pickled chunk, and the time inside
 the network and other calls of torch is left out: on a GPU those only launch kernels. `network_python_ms` is the Python
 between the network's calls, which remains too; it is an upper bound, as it includes the cost of timing each call.
-
-Arguments: a photo model and a video model; without them, a model is learned from photographs and serves both.
 """
 
 import pickle
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -18,18 +16,22 @@ from typing import Any
 from unittest import mock
 
 import cv2
-from commands import photographs, seconds
-from common import davis_frames, report, rounded
+import psutil
+import torch
+from common import DATA, davis_frames, mosaics, report, rounded, run_cases
 from torch.overrides import TorchFunctionMode
 
+import gwm
 from gwm.commands.segment_plan import plan_segment
 from gwm.common.placement import SegmentPlacement, StagePlacement
 from gwm.config import SegmentConfig
 from gwm.formats.input_index import Ledger
 from gwm.masks.job import stages_of
+from gwm.media.images import read_image
 from gwm.resume.to_do import JobInputs
 from gwm_model import Segmenter
 from gwm_model.config import RefineConfig
+from gwm_model.postprocessing.decoder import Decoder
 
 
 class TimeInTorch(TorchFunctionMode):
@@ -56,11 +58,16 @@ class TimeInTorch(TorchFunctionMode):
         return result
 
 
-def measure(case: str, images: Path, model: str, output: Path, method: Any) -> None:
+def cpu_seconds() -> float:
+    """The CPU time of this process, and of those that decode for it."""
+    return time.process_time() + sum(sum(each.cpu_times()[:2]) for each in psutil.Process().children())
+
+
+def measure(case: str, images: Path, output: Path, method: Any) -> None:
     """Prints the row of the first chunk of these images."""
     config = SegmentConfig(
         images=str(images),
-        model=model,
+        model="builtin",
         output=str(output),
         batch_size=64,
         precision="float32",
@@ -73,9 +80,9 @@ def measure(case: str, images: Path, model: str, output: Path, method: Any) -> N
     network.load("cpu", 1)
     (chunk, *_), *_ = (run for some in inputs.to_do(job.output, Ledger([])) for run in plan(some))
     next(load(replace(chunk)))  # starts the decoding process
-    began = time.perf_counter()
+    began = cpu_seconds()
     arrived = pickle.dumps(next(load(chunk)), protocol=5)
-    load_s = time.perf_counter() - began
+    load_s = cpu_seconds() - began
     next(network(pickle.loads(arrived)))  # a worker's first chunk also pays for mapping its memory
     began = time.thread_time()
     with (
@@ -98,20 +105,37 @@ def measure(case: str, images: Path, model: str, output: Path, method: Any) -> N
     report("gpu_worker", case, "CPU ms an image outside the network", remaining_ms, at_most=5, **details)
 
 
-def main() -> None:
-    """Prints rows for photographs, and for the worst case: a video whose crops have many shapes."""
+def costs(folder: Path) -> None:
+    """Prints rows for JPEGs of two sizes, and for the worst case: a video whose crops have many shapes."""
     cv2.setNumThreads(1)
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        photos, models = photographs(folder / "photos", 64, (854, 640)), sys.argv[1:]
-        if not models:
-            models = [f"{folder}/model"]
-            seconds("-m", "gwm", "adapt", photos, *models)
-        frames = davis_frames("parkour")[0].parent
-        for method in ("decoder", "guided_filter"):
-            measure(f"photographs, {method}", photos, models[0], folder / f"a-{method}", method)
-            measure(f"frames, {method}", frames, models[-1], folder / f"b-{method}", method)
+    small, large = mosaics(folder / "854", 64, (854, 480)), mosaics(folder / "1920", 64, (1920, 1080))
+    measure("Full HD, decoder", large, folder / "large", "decoder")
+    for method in ("decoder", "guided_filter"):
+        measure(f"854 px, {method}", small, folder / f"a-{method}", method)
+        measure(f"frames, {method}", davis_frames("parkour")[0].parent, folder / f"b-{method}", method)
+
+
+def passes(_: Path) -> None:
+    """Counts the passes of the network and of the mask refiner for a chunk of 256 photographs, in batches of 64."""
+    finder = gwm.load("builtin", precision="float32", batch_size=64).object_finder
+    images = [read_image(str(path)) for path in sorted((DATA / "ECSSD/corpus").iterdir())[:256]]
+    with (
+        mock.patch.object(
+            finder.segmenter, "forward_scales", wraps=finder.segmenter.forward_scales
+        ) as network,
+        mock.patch.object(Decoder, "logits", autospec=True, side_effect=Decoder.logits) as refiner,
+        TimeInTorch() as in_torch,
+    ):
+        torch.set_num_threads(1)
+        finder.predict([*map(finder.downscaler, images)])
+    details: dict[str, Any] = {
+        "refiner": refiner.call_count,
+        "torch_calls_an_image": round(in_torch.num_calls / len(images)),
+    }
+    report(
+        "gpu_worker", "256 photographs", "passes of the network", network.call_count, at_most=12, **details
+    )
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(costs, passes)

@@ -28,7 +28,6 @@ from quality import cache_calls, features_of, gwm
 from gwm.formats.masks import instance_columns, mask_columns
 from gwm_model import load_object_finder
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.images import encode_downscaled
 from gwm_model.networks.backbone import Backbone
 
 OBJECTS = DATA / "objects"
@@ -165,15 +164,15 @@ def actors(runs: Runs) -> None:
 
 
 def seconds(runs: Runs) -> None:
-    """The CPU time from a downscaled JPEG to a shard's columns, with objects and without, image by image in turn."""
+    """The CPU time from a downscaled image to a shard's columns, with objects and without, image by image in turn."""
     for name in ("highways", "coco-people", "reef"):
         finder, spent = load_object_finder(runs.model(TRAINED_ON[name])), {True: 0.0, False: 0.0}
         for number, path in enumerate(sorted((OBJECTS / name / "images").iterdir())[:21]):
             image = np.asarray(cv2.imread(str(path), cv2.IMREAD_COLOR_RGB), np.uint8)
-            jpeg = encode_downscaled(image)
+            small = finder.downscaler(image)
             for with_objects in (True, False)[:: 1 if number % 2 else -1]:
                 began = time.process_time()
-                (found,) = replace(finder, with_instances=with_objects).segment([jpeg], [image.shape[:2]])
+                (found,) = replace(finder, with_instances=with_objects).segment([small], [image.shape[:2]])
                 _ = mask_columns(found), with_objects and instance_columns(found)
                 spent[with_objects] += (time.process_time() - began) * bool(number)  # the first one warms up
         print(f"| {name}: time with objects, as a ratio | {spent[True] / spent[False]:.3f} |", flush=True)
