@@ -14,7 +14,7 @@ from PIL.ImageOps import exif_transpose
 
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.config import DecodeLimits
+from gwm.config import DecodeLimits, FrameSelection
 from gwm.extras.adapt.example_files import MASK_MARK, is_empty
 from gwm.formats.annotations import UPLOADED, ExampleMask
 from gwm.formats.masks import decode_mask
@@ -86,10 +86,12 @@ def some_pictures(
     frames = []
     for video in videos:
         try:
-            num_frames = len(sandboxed(limits, probe, video).pts)
+            kept = sandboxed(limits, probe, video).selected(FrameSelection.of(limits)).tolist()
         except UnitError:
             continue
-        frames += [Picture(video, index) for index in anchor_positions(num_frames, -(-count // len(videos)))]
+        frames += [
+            Picture(video, kept[place]) for place in anchor_positions(len(kept), -(-count // len(videos)))
+        ]
     every = [*map(Picture, photographs), *frames]
     return [every[place] for place in anchor_positions(len(every), count)]
 

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from gwm.common.errors import UnitError
-from gwm.config import AdaptConfig, DecodeLimits
+from gwm.config import AdaptConfig, DecodeLimits, FrameSelection
 from gwm.engine.job import Job
 from gwm.formats.model import expectation
 from gwm.formats.validation import read_validation
@@ -105,6 +105,8 @@ def _images(source: Source, num_frames: int, limits: DecodeLimits) -> tuple[Imag
         return np.ascontiguousarray(decode_image(picture))[None], [None]
     index = sandboxed(limits, probe, source)
     frames = all_frames(source, index)
-    numbers = anchor_positions(len(frames), num_frames)
+    if not (kept := index.selected(FrameSelection.of(limits)).tolist()):
+        raise UnitError(f"{source.name} has no frame to show")
+    numbers = [kept[place] for place in anchor_positions(len(kept), num_frames)]
     read = frames.pick(numbers).read(*picture_size(index.height_px, index.width_px, SIDE_PX), limits)
     return np.ascontiguousarray(read.transpose(0, 2, 3, 1)), [*numbers]
