@@ -38,7 +38,8 @@ def tracks(output: str | Path, **values: Any) -> pa.Table:
 
 
 def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
-    from gwm.extras.export.times import arrow_table  # it loads the codecs
+    from gwm.extras.export.export import with_changes  # it loads the codecs
+    from gwm.extras.export.times import arrow_table
 
     words = as_overrides(values | {"format": name, "masks": masks, "output": name})
-    return arrow_table(load_config(ExportConfig, None, [*words]))
+    return arrow_table(with_changes(load_config(ExportConfig, None, [*words])))

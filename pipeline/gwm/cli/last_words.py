@@ -40,7 +40,7 @@ def show_result(summary: Summary, source: str, output: str, seconds: float) -> N
 def is_partial(summary: Summary) -> bool:
     """Whether a command left some work undone, so that it exits with 2."""
     undone = summary.get("units", {}).get("quarantined", 0) or summary.get("errors", 0) or "tracks" in summary
-    return bool(undone or summary.get("registration_error"))
+    return bool(undone or summary.get("registration_error") or summary.get("unwritten_files"))
 
 
 def show_plan(plan: Summary) -> None:
@@ -149,8 +149,10 @@ def _problems(summary: Summary, output: str) -> list[str]:
 
 def _failed(summary: Summary, output: str) -> list[str]:
     sentences = [_failures(summary, output)]
-    if summary["command"] == "export" and summary.get("errors"):
+    if summary["command"] == "export" and summary.get("errors") and not summary.get("outdated"):
         sentences.append("The column error of the mask shards says why.")
+    if unwritten := summary.get("unwritten_files"):
+        sentences.append(f"{counted(unwritten, 'file')} could not be written, as others are in the way.")
     if reason := summary.get("registration_error"):
         sentences.append(f"The model was not registered: {reason}. Rerun the command to try again.")
     return [*filter(None, sentences)]
@@ -163,7 +165,7 @@ def _failures(summary: Summary, output: str) -> str:
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
     failed += sum(each.get("failed", 0) - each.get("quarantined", 0) for each in overlays)
     left_out = {
-        "without a mask": failed,
+        f"without {'a current result' if summary.get('outdated') else 'a mask'}": failed,
         "below min_quality": summary.get("low_quality", 0),
         "below min_object_score": summary.get("low_object_score", 0),
     }

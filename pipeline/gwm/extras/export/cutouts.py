@@ -9,6 +9,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import chain, islice
 
 import joblib
@@ -16,26 +17,31 @@ import joblib
 from gwm.common.console import Progress, printable, say
 from gwm.common.errors import UnitError
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import each_shard_with_images, mask_dataset, rows_to_export
+from gwm.extras.export.shards import each_shard_with_images, inputs_of, mask_dataset, rows_to_export
+from gwm.extras.export.written import ExportFolder, into_folder, name_for
 from gwm.extras.render.cutouts import cutout_file, put_before, read_background, read_with_mask
 from gwm.extras.render.video_writer import TRANSPARENT
 from gwm.extras.render.write_overlay import FRAMES_AT_ONCE, VideoRenderer, cut_out_frame
-from gwm.formats.masks import Inputs, MaskRow
-from gwm.formats.names import file_url, namesakes, video_url, write_png
+from gwm.formats.masks import MaskRow
+from gwm.formats.names import namesakes, video_url
 from gwm.inputs.sandbox import sandboxed
-from gwm.io import storage
 from gwm.media.video import probe
 from gwm_model.images import Image
 
 
 def write_cutouts(config: ExportConfig) -> Counter[str]:
     """A file for each photograph and each video. One that is there no more, or was changed, is named and left out."""
-    cutouts = _Cutouts(config)
+    return into_folder(config.output, partial(_write_all, config))
+
+
+def _write_all(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
+    cutouts = _Cutouts(config, folder)
     counts = each_shard_with_images(config, cutouts.inputs, cutouts.write_photographs)
     if cutouts.videos:
         with Progress("videos", unit="videos", total=len(cutouts.videos)) as progress:
             for source in sorted(cutouts.videos):
-                counts += cutouts.write_video(source)
+                num_failed = cutouts.write_video(source)
+                counts = counts + Counter(errors=num_failed) - Counter(images=num_failed)
                 progress.advance()
     return counts
 
@@ -43,10 +49,9 @@ def write_cutouts(config: ExportConfig) -> Counter[str]:
 class _Cutouts:
     """The cut-outs of a dataset of masks."""
 
-    def __init__(self, config: ExportConfig) -> None:
-        dataset = mask_dataset(config)
-        self._config, self._naming = config, dataset.naming
-        self.inputs = Inputs(str(config.images), config.decode, dataset.root_for(str(config.images)))
+    def __init__(self, config: ExportConfig, folder: ExportFolder) -> None:
+        self._config, self._folder, self._naming = config, folder, mask_dataset(config).naming
+        self.inputs = inputs_of(config)
         self._behind = (
             None if config.background is None else read_background(config.background, config.decode)
         )
@@ -78,12 +83,12 @@ class _Cutouts:
             say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
             return True
         if self._is_for_web:
-            storage.write_bytes(file_url(row.source, self._config.output, suffix), encoded)
+            self._folder.write(name_for(row.source, suffix), encoded)
         else:
-            write_png(row.source, encoded, self._config.output, self._naming)
+            self._folder.write_png(row.source, encoded, self._naming)
         return False
 
-    def write_video(self, source: str) -> Counter[str]:
+    def write_video(self, source: str) -> int:
         """The cut-out of a video; returns how many of its frames are left out."""
         suffix, limits = ".webm" if self._is_for_web else ".mov", self._config.decode
         shards = [shard for _, shard in sorted(self.videos[source])]
@@ -92,7 +97,7 @@ class _Cutouts:
         video = self.inputs.video(first[0])
         try:
             index = sandboxed(limits, probe, video)
-            with storage.open_write(video_url(video, self._config.output, self._naming, suffix)) as file:
+            with self._folder.open(video_url(video, "", self._naming, suffix).removeprefix("/")) as file:
                 renderer = VideoRenderer(file.name, video, index, limits, TRANSPARENT[suffix])
                 for _ in renderer.write(chain([first], masks), self._draw):
                     pass
@@ -100,9 +105,8 @@ class _Cutouts:
                 say(f"gwm: {printable(source)}: {loss}.")
         except UnitError as error:
             say(f"gwm: {printable(source)} is left out: {printable(str(error))}.")
-            num_frames = len(first) + sum(map(len, masks))
-            return Counter(errors=num_frames)
-        return Counter()
+            return sum(len(rows_to_export(shard, self._config)[0]) for shard in shards)
+        return 0
 
     def _masks(self, shard: str) -> Iterator[list[MaskRow]]:
         rows = iter(rows_to_export(shard, self._config)[0])

@@ -1,7 +1,7 @@
 """gwm export: masks, flow or a segmenter in formats of other tools.
 
-Each run writes all files again, each in one piece. Equal inputs give equal bytes. Images without a mask are counted in
-`errors`.
+Each run writes all files that differ, each in one piece, and leaves nothing of an earlier export (`written.py`). Equal
+inputs give equal bytes. Images without a mask, or whose mask is out of date (`changes.py`), are counted in `errors`.
 """
 
 import time
@@ -13,6 +13,7 @@ from typing import Any
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
+from gwm.extras.export.changes import CAUSES, Change, find_changes
 from gwm.extras.export.coco import write_coco, write_youtube_vis
 from gwm.extras.export.cutouts import write_cutouts
 from gwm.extras.export.flow import write_flo, write_kitti
@@ -20,11 +21,13 @@ from gwm.extras.export.folders import write_davis, write_png, write_webdataset, 
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
 from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.prompts import write_prompts
-from gwm.extras.export.shards import mask_dataset
+from gwm.extras.export.shards import CheckedExport, mask_dataset
 from gwm.extras.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence
+from gwm.formats.dataset import Dataset
 from gwm.formats.record import read_record
 from gwm.io import storage
+from gwm.resume.moves import with_inputs_nearby
 from gwm.tracking.registered_model import with_model_at_hand
 
 
@@ -101,6 +104,8 @@ def export(config: ExportConfig) -> dict[str, Any]:
         made = mask_dataset(config).record
         decode = replace(config.decode, value_range=config.decode.value_range or made.value_range)
         config = replace(config, images=config.images or made.inputs, decode=decode)
+    if config.model is None:
+        config = with_changes(config)
     with with_model_at_hand(config) as at_hand:
         counts = write(at_hand)
     if config.min_confidence is not None:
@@ -112,6 +117,38 @@ def export(config: ExportConfig) -> dict[str, Any]:
         **counts,
         "seconds": {"total": round(time.monotonic() - began, 3)},
     }
+
+
+def with_changes(config: ExportConfig) -> CheckedExport:
+    """Compares the masks or flow with their inputs, and says what is out of date. GwmError if everything is.
+
+    The tables of videos keep a replaced video, with a status that tells of it.
+    """
+    is_flow, is_table = config.flow is not None, config.format in (*TABLES, "mot", "cvat_mot")
+    output = (
+        with_inputs_nearby(Dataset.read(str(config.flow), kind="flow")) if is_flow else mask_dataset(config)
+    )
+    changes = find_changes(output, config.images, config.decode)
+    left_out: tuple[Change, ...] = ("moved", "repeated")
+    left_out += () if is_table else ("replaced",)
+    left_out += ("deleted",) if config.format in WITH_IMAGES else ()
+    found = {change for own in changes.by_unit.values() for change in own.values()}
+    if found and not changes.has_unchanged and found <= {*left_out}:
+        sentence = changes.sentence(max(found), "and nothing else is left to export")
+        raise GwmError(f"{sentence} If the inputs are not in {changes.spec}, give their path with images=.")
+    for change in filter(found.__contains__, CAUSES):
+        kept = "and the export has the old result"
+        say(
+            f"gwm: {changes.sentence(change, 'so the old result is left out' if change in left_out else kept)}"
+        )
+    if changes.num_new and not is_table:
+        say(f"gwm: {changes.sentence_of_new()}")
+    if not changes.is_listed and config.format not in WITH_IMAGES:
+        say(
+            f"gwm: {changes.spec} cannot be listed, so inputs that were changed, added or deleted are not named: "
+            "images= gives their path."
+        )
+    return CheckedExport.of(config, changes, left_out)
 
 
 def _say_if_lower(min_confidence: float, config: ExportConfig) -> None:

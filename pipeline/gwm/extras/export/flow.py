@@ -14,10 +14,12 @@ import pyarrow.parquet as pq
 
 from gwm.common.errors import as_gwm_error
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import FileNames, each_shard, folder_of
+from gwm.extras.export.shards import FileNames, count_left_out, each_shard, folder_of, why_left_out
+from gwm.extras.export.written import ExportFolder, into_folder
 from gwm.flow.flow_files import FlowPx, encode_flo, encode_kitti
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.flow_record import decode_flow, has_flow_column, stored_integers
+from gwm.formats.manifest import unit_of
 from gwm.formats.masks import MaskRow
 from gwm.formats.names import video_folder
 from gwm.io import storage
@@ -38,22 +40,25 @@ def write_kitti(config: ExportConfig) -> Counter[str]:
 def _write(config: ExportConfig, encode: Encode, suffix: str) -> Counter[str]:
     flow = open_flow_dataset(str(config.flow))
     names, videos = FileNames(config, flow.dataset), dict[str, str]()
-    below = partial(storage.join, config.output)
+    entries = {entry.unit: entry for entry in flow.shards}
 
-    def write(shard: str) -> Counter[str]:
+    def write(folder: ExportFolder, shard: str) -> Counter[str]:
+        entry = entries.get(unit_of(shard))
+        if entry and (change := why_left_out(config, entry.unit, entry.source)):
+            return count_left_out([change] * entry.num_rows)
         counts: Counter[str] = Counter()
         for stem, row in _rows(shard, names):
             video = row["video"][0].as_py()
             name = f"{folder_of(video, video_folder(video), videos)}/{stem}"
-            storage.write_bytes(below("JPEGImages", f"{name}.jpg"), row["image"][0].as_py())
+            folder.write(f"JPEGImages/{name}.jpg", row["image"][0].as_py())
             counts["frames"] += 1
             for gap in (gap for gap in flow.gaps if row[has_flow_column(gap)][0].as_py()):
                 flow_px = decode_flow(stored_integers(row, gap)[0])
-                storage.write_bytes(below(f"Flows_gap{gap}", f"{name}{suffix}"), encode(flow_px))
+                folder.write(f"Flows_gap{gap}/{name}{suffix}", encode(flow_px))
                 counts["flows"] += 1
         return counts
 
-    return each_shard(flow.dataset, write)
+    return into_folder(config.output, lambda folder: each_shard(flow.dataset, partial(write, folder)))
 
 
 def _rows(shard: str, names: FileNames) -> Iterator[tuple[str, pa.Table]]:

@@ -28,16 +28,16 @@ from gwm.extras.export.shards import (
     each_shard,
     each_shard_with_images,
     folder_of,
+    inputs_of,
     mask_dataset,
     mask_of,
     rows_to_export,
 )
+from gwm.extras.export.written import ExportFolder, into_folder
 from gwm.formats.manifest import unit_of
 from gwm.formats.masks import Inputs
-from gwm.formats.names import safe_key, sequence_name, write_mask
+from gwm.formats.names import safe_key, sequence_name
 from gwm.formats.record import Naming
-from gwm.io import storage
-from gwm.io.storage import write_json
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png, voc_palette
 
@@ -47,61 +47,69 @@ DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction"
 def write_png(config: ExportConfig) -> Counter[str]:
     """One PNG for each mask, named as in `gwm segment`; a video has a folder of frames."""
     dataset = mask_dataset(config)
-    return each_shard(dataset, partial(_write_pngs, config, dataset.naming, FileNames(config, dataset)))
+    write = partial(_write_pngs, config, dataset.naming, FileNames(config, dataset))
+    return into_folder(config.output, lambda folder: each_shard(dataset, partial(write, folder)))
 
 
 def write_davis(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of DAVIS 2016."""
-    folders = _VideoFolders(config, "480p", encode_mask_png)
-    return each_shard_with_images(config, folders.inputs, folders)
+    return into_folder(config.output, _VideoFolders(config, "480p/", encode_mask_png).write)
 
 
 def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of YouTube-VOS, with meta.json."""
     folders = _VideoFolders(config, "", lambda mask: encode_indexed_png(mask.astype(np.uint8)))
-    counts = each_shard_with_images(config, folders.inputs, folders)
-    videos = {
-        sequence: {"objects": {"1": {"category": "object", "frames": sorted(frames)}}}
-        for sequence, frames in sorted(folders.seen.items())
-    }
-    write_json(storage.join(config.output, "meta.json"), {"videos": videos})
-    return counts
+
+    def write(folder: ExportFolder) -> Counter[str]:
+        counts = folders.write(folder)
+        videos = {
+            sequence: {"objects": {"1": {"category": "object", "frames": sorted(frames)}}}
+            for sequence, frames in sorted(folders.seen.items())
+        }
+        folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())
+        return counts
+
+    return into_folder(config.output, write)
 
 
 def write_webdataset(config: ExportConfig) -> Counter[str]:
     """One UNIT.tar for each mask shard."""
-    inputs = Inputs(str(config.images), config.decode)
-    return each_shard_with_images(config, inputs, partial(_write_tar, config, inputs))
+    inputs = inputs_of(config)
+    write = partial(_write_tar, config, inputs)
+    return into_folder(
+        config.output, lambda folder: each_shard_with_images(config, inputs, partial(write, folder))
+    )
 
 
-def _write_pngs(config: ExportConfig, naming: Naming, names: FileNames, shard: str) -> Counter[str]:
+def _write_pngs(
+    config: ExportConfig, naming: Naming, names: FileNames, folder: ExportFolder, shard: str
+) -> Counter[str]:
     rows, counts = rows_to_export(shard, config)
     for run in by_source(rows):
         for row, stem in zip(run, names.stems(run), strict=True):
-            mask = mask_of(row, config.decode)
+            png = encode_mask_png(mask_of(row, config.decode))
             if row.frame_index is None:
-                write_mask(row.source, mask, config.output, naming)
+                folder.write_png(row.source, png, naming)
             else:
-                url = storage.join(config.output, safe_key(row.source, is_folder=True), f"{stem}.png")
-                storage.write_bytes(url, encode_mask_png(mask))
+                folder.write(f"{safe_key(row.source, is_folder=True)}/{stem}.png", png)
     return counts
 
 
 class _VideoFolders:
-    """Writes a shard's frames and masks into the folders of their sequences."""
+    """Writes frames and masks into the folders of their sequences."""
 
     def __init__(self, config: ExportConfig, resolution: str, encode: Callable[[Mask], bytes]) -> None:
-        self._config, self._encode = config, encode
+        self._config, self._resolution, self._encode = config, resolution, encode
         self._sources: dict[str, str] = {}
-        self.inputs = Inputs(str(config.images), config.decode)
-        self._names = FileNames(config, mask_dataset(config))
-        self._images = storage.join(config.output, "JPEGImages", resolution)
-        self._masks = storage.join(config.output, "Annotations", resolution)
+        self._inputs, self._names = inputs_of(config), FileNames(config, mask_dataset(config))
         self.seen: dict[str, list[str]] = defaultdict(list)
         """The frames in which the object is visible, by sequence."""
 
-    def __call__(self, shard: str) -> Counter[str]:
+    def write(self, folder: ExportFolder) -> Counter[str]:
         """Returns the numbers of frames that were written and left out."""
+        return each_shard_with_images(self._config, self._inputs, partial(self._write_shard, folder))
+
+    def _write_shard(self, folder: ExportFolder, shard: str) -> Counter[str]:
         rows, counts = rows_to_export(shard, self._config)
         for run in by_source(rows):
             source = run[0].source
@@ -110,23 +118,23 @@ class _VideoFolders:
                     f"format={self._config.format} has videos only, and {source} is a single image."
                 )
             sequence = folder_of(source, sequence_name(source), self._sources)
-            for row, name, jpeg in zip(run, self._names.stems(run), self.inputs.jpegs(run), strict=True):
+            for row, name, jpeg in zip(run, self._names.stems(run), self._inputs.jpegs(run), strict=True):
                 mask = mask_of(row, self._config.decode)
-                storage.write_bytes(storage.join(self._images, sequence, f"{name}.jpg"), jpeg)
-                storage.write_bytes(storage.join(self._masks, sequence, f"{name}.png"), self._encode(mask))
+                folder.write(f"JPEGImages/{self._resolution}{sequence}/{name}.jpg", jpeg)
+                folder.write(f"Annotations/{self._resolution}{sequence}/{name}.png", self._encode(mask))
                 if mask.any():
                     self.seen[sequence].append(name)
         return counts
 
 
-def _write_tar(config: ExportConfig, inputs: Inputs, shard: str) -> Counter[str]:
+def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard: str) -> Counter[str]:
     unit = unit_of(shard)
     rows, counts = rows_to_export(shard, config)
     if not rows:
         return counts
     images = (jpeg for run in by_source(rows) for jpeg in inputs.jpegs(run))
     with (
-        storage.open_write(storage.join(config.output, f"{unit}.tar")) as file,
+        folder.open(f"{unit}.tar") as file,
         tarfile.open(fileobj=file, mode="w") as archive,
     ):
         for number, (row, jpeg) in enumerate(zip(rows, images, strict=True)):

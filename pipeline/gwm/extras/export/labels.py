@@ -39,9 +39,11 @@ from gwm.extras.export.shards import (
     FileNames,
     by_source,
     each_shard_with_images,
+    inputs_of,
     mask_dataset,
     rows_to_export,
 )
+from gwm.extras.export.written import ExportFolder, into_folder
 from gwm.formats.masks import Inputs, MaskRow, decode_mask, readable_mask
 from gwm.formats.names import file_url, safe_key
 from gwm.inputs.sandbox import sandboxed
@@ -72,15 +74,26 @@ NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]
 
 def write_yolo(config: ExportConfig) -> Counter[str]:
     """Folders for training Ultralytics' segmenters or detectors; an image without an object has an empty label."""
-    dataset, inputs = mask_dataset(config), Inputs(str(config.images), config.decode)
-    write = partial(_write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset))
-    counts = each_shard_with_images(config, inputs, write)
-    storage.write_bytes(storage.join(config.output, "data.yaml"), DATA_YAML)
-    return counts
+    dataset, inputs = mask_dataset(config), inputs_of(config)
+    write_files = partial(
+        _write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset)
+    )
+
+    def write(folder: ExportFolder) -> Counter[str]:
+        counts = each_shard_with_images(config, inputs, partial(write_files, folder))
+        folder.write("data.yaml", DATA_YAML)
+        return counts
+
+    return into_folder(config.output, write)
 
 
 def _write_yolo_files(
-    config: ExportConfig, columns: Sequence[str], inputs: Inputs, names: FileNames, shard: str
+    config: ExportConfig,
+    columns: Sequence[str],
+    inputs: Inputs,
+    names: FileNames,
+    folder: ExportFolder,
+    shard: str,
 ) -> Counter[str]:
     rows, counts = rows_to_export(shard, config, columns)
     for run in by_source(rows):
@@ -88,8 +101,8 @@ def _write_yolo_files(
             found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
             lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
             key = _yolo_key(row, stem)
-            storage.write_bytes(storage.join(config.output, "images", f"{key}.jpg"), jpeg)
-            storage.write_bytes(storage.join(config.output, "labels", f"{key}.txt"), lines.encode())
+            folder.write(f"images/{key}.jpg", jpeg)
+            folder.write(f"labels/{key}.txt", lines.encode())
     return counts
 
 
@@ -121,7 +134,7 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     Images on a disk are named as Label Studio serves them, from the folder in which that of the images lies.
     """
     counts: Counter[str] = Counter()
-    inputs = Inputs(str(config.images), config.decode)
+    inputs = inputs_of(config)
     addresses_of = partial(_addresses, inputs, posixpath.dirname(input_root(str(config.images))))
     with storage.open_write(config.output) as file:
         file.write(b"[")

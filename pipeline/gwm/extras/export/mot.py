@@ -3,14 +3,15 @@
 import zipfile
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 
 from gwm.config import ExportConfig
 from gwm.extras.export.shards import folder_of, mask_dataset
 from gwm.extras.export.times import Recordings
 from gwm.extras.export.track_rows import BOX, track_rows
+from gwm.extras.export.written import ExportFolder, into_folder
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.names import video_folder
-from gwm.io import storage
 
 FRAMES_FOLDER = "img1"
 """MOTChallenge has a sequence's frames in SEQUENCE/img1."""
@@ -18,19 +19,26 @@ FRAMES_FOLDER = "img1"
 
 def write_mot(config: ExportConfig) -> Counter[str]:
     """SEQUENCE.txt for each video."""
-    counts = Counter(rows=0)
-    for name, lines in mot_sequences(config, counts):
-        with storage.open_write(storage.join(config.output, f"{name}.txt")) as file:
-            file.writelines(lines)
-    return counts
+    return into_folder(config.output, partial(_write_texts, config))
 
 
 def write_cvat_mot(config: ExportConfig) -> Counter[str]:
     """SEQUENCE.zip for each video, which CVAT takes as `MOT 1.1`."""
+    return into_folder(config.output, partial(_write_archives, config))
+
+
+def _write_texts(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
     counts = Counter(rows=0)
     for name, lines in mot_sequences(config, counts):
-        url = storage.join(config.output, f"{name}.zip")
-        with storage.open_write(url) as file, zipfile.ZipFile(file, "w") as archive:
+        with folder.open(f"{name}.txt") as file:
+            file.writelines(lines)
+    return counts
+
+
+def _write_archives(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
+    counts = Counter(rows=0)
+    for name, lines in mot_sequences(config, counts):
+        with folder.open(f"{name}.zip") as file, zipfile.ZipFile(file, "w") as archive:
             for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", [b"object\n"])):
                 member = zipfile.ZipInfo(path)  # without today's date
                 member.compress_type = zipfile.ZIP_DEFLATED

@@ -1,26 +1,26 @@
 """Reads the shards of a dataset, their rows and their masks for all formats."""
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
-from functools import cached_property, lru_cache
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
 from itertools import compress, groupby, islice
 from pathlib import PurePosixPath
 
 from gwm.common.console import Progress, printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
+from gwm.extras.export.changes import Change, InputChanges
 from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import checked_url, checked_urls
+from gwm.formats.manifest import checked_url, checked_urls, unit_of
 from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
 from gwm.formats.names import safe_key
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
-from gwm.io import storage
 from gwm.media.images import Mask
 from gwm.media.video import probe
 from gwm.resume.moves import with_inputs_nearby
@@ -33,19 +33,44 @@ LEFT_OUT = ("segments_rle", "alpha_png", CONFIDENCES, *OBJECT_COLUMNS)
 COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckedExport(ExportConfig):
+    """The config of an export whose inputs were compared with those that its masks or flow were made of."""
+
+    changes: InputChanges
+    left_out: tuple[Change, ...]
+    """Inputs with these changes are not exported."""
+
+    @staticmethod
+    def of(config: ExportConfig, changes: InputChanges, left_out: tuple[Change, ...]) -> "CheckedExport":
+        """Adds the changes to a config."""
+        options = {each.name: getattr(config, each.name) for each in fields(ExportConfig)}
+        return CheckedExport(**options, changes=changes, left_out=left_out)
+
+
+def why_left_out(config: ExportConfig, unit: str, source: str) -> Change | None:
+    """The change for which an image or video of a shard is not exported, if any."""
+    if not isinstance(config, CheckedExport):
+        return None
+    return change if (change := config.changes.of(unit, source)) in config.left_out else None
+
+
+def count_left_out(changes: Iterable[Change | None]) -> Counter[str]:
+    """The summary's counts of images with these changes. It is no error to leave out the second mask of an image."""
+    found = Counter(filter(None, changes))
+    return +Counter(outdated=found.total(), errors=found["replaced"] + found["deleted"])
+
+
 def mask_dataset(config: ExportConfig) -> Dataset:
     """The masks to export; GwmError where there are none."""
-    return _located(Dataset.read(str(config.masks), kind="masks"))
+    if isinstance(config, CheckedExport):
+        return config.changes.output
+    return with_inputs_nearby(Dataset.read(str(config.masks), kind="masks"))
 
 
-def _located(masks: Dataset) -> Dataset:
-    """An export asks often, and a search for inputs that have moved reads the ledger."""
-    if not masks.root or not storage.is_local(masks.root) or storage.exists(masks.root):
-        return masks
-    return _searched(masks)
-
-
-_searched = lru_cache(maxsize=1)(with_inputs_nearby)
+def inputs_of(config: ExportConfig) -> Inputs:
+    """The images and videos of the masks to export."""
+    return Inputs(str(config.images), config.decode, mask_dataset(config).root_for(str(config.images)))
 
 
 def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counter[str]:
@@ -126,7 +151,7 @@ class FileNames:
 def rows_to_export(
     shard: str, config: ExportConfig, more: Sequence[str] = ()
 ) -> tuple[list[MaskRow], Counter[str]]:
-    """The rows of a shard that pass `min_quality` and `min_object_score`, and the numbers kept and left out.
+    """The rows of a shard that are current and pass the thresholds, and the numbers kept and left out.
 
     Columns with regions and separate objects are read only if `more` names them. Objects below `min_confidence` are
     removed from their rows.
@@ -141,6 +166,8 @@ def rows_to_export(
     rows = [
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
     ]
+    changes = [why_left_out(config, unit_of(shard), row.source) for row in rows]
+    rows = [row for row, change in zip(rows, changes, strict=True) if not change]
     found = [with_own_confidences(row) for row in rows if row.mask_rle is not None]
     if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
         raise without_tracks(untracked[0].source, config)
@@ -152,7 +179,9 @@ def rows_to_export(
         num_objects = sum(len(row.object_ids or ()) for row in kept)
         kept = [_with_confident_objects(row, config.min_confidence, config) for row in kept]
         counts["low_confidence"] = num_objects - sum(len(row.object_ids or ()) for row in kept)
-    return kept, Counter(images=len(kept), **counts)
+    counted = Counter(images=len(kept), **counts)
+    counted.update(count_left_out(changes))
+    return kept, counted
 
 
 def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -> MaskRow:
@@ -162,8 +191,8 @@ def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -
         return row
     if row.object_confidences is None:
         raise GwmError(
-            f"min_confidence needs objects with confidences, and {config.masks} has none: segment into a new output "
-            "with write_objects=true and a default model that gwm train has trained, or leave the option out."
+            f"min_confidence needs objects with confidences, and {config.masks} has none: run gwm segment into a new "
+            "output with write_objects=true and a default model that gwm train has trained, or leave the option out."
         )
     is_kept = [confidence >= lowest for confidence in row.object_confidences]
     return replace(
@@ -190,8 +219,8 @@ def shows_object(object_score: object, config: ExportConfig) -> bool:
         return True
     if not isinstance(object_score, float):
         raise GwmError(
-            f"min_object_score needs masks with an object_score, and some in {config.masks} have none: segment into a "
-            "new output with a default model that gwm train has trained, and for videos with fast_path=false."
+            f"min_object_score needs masks with an object_score, and some in {config.masks} have none: run gwm segment "
+            "into a new output with a default model that gwm train has trained, and for videos with fast_path=false."
         )
     return object_score >= config.min_object_score
 

@@ -10,11 +10,11 @@ import pyarrow as pa
 from gwm.common.console import Progress, printable, say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import is_sharp_enough, mask_dataset
+from gwm.extras.export.shards import CheckedExport, is_sharp_enough, mask_dataset, why_left_out
 from gwm.extras.export.tables import REAL, TEXT, WHOLE, Row, Table
 from gwm.extras.export.track_rows import BOX, track_rows, track_sums, zones_at
 from gwm.extras.recordings.events import Activity, activity_of, find_events, timecode
-from gwm.extras.recordings.status import Statuses, current_inputs, untrusted_in_words
+from gwm.extras.recordings.status import Statuses, untrusted_in_words
 from gwm.extras.recordings.time_of_day import StartTime, start_times
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.extras.recordings.zones import Zones
@@ -32,8 +32,9 @@ class Recordings:
     def __init__(self, config: ExportConfig, counts: Counter[str]) -> None:
         self.config, self.counts, output = config, counts, mask_dataset(config)
         self._roi = RegionsOfInterest.of(output) if config.zones else RegionsOfInterest({})
-        shards = shards_by_video(entries := output.entries())
-        known = Statuses(output, entries, current_inputs(output, entries, config.images, config.decode))
+        entries = [each for each in output.entries() if not why_left_out(config, each.unit, each.source)]
+        shards = shards_by_video(entries)
+        known = Statuses(output, entries, config.changes.videos if isinstance(config, CheckedExport) else ())
         if not shards and not (known.names and config.format == "videos"):
             untrusted = untrusted_in_words(known.incomplete)
             raise GwmError(
@@ -75,8 +76,8 @@ class Recordings:
         if zones and (watched := self._roi.watched(video.name, video.size_px)) is not None:
             for name in (name for name, zone in zones.items() if not (zone & watched).any()):
                 say_once(
-                    f"gwm: the zone {printable(name)} lies in an area that decode.roi or decode.ignore excludes, so "
-                    "nothing is found in it."
+                    f"gwm: the zone {printable(name)} lies in an area that decode.roi or decode.ignore of gwm segment "
+                    "excludes, so nothing is found in it."
                 )
 
 

@@ -2,13 +2,11 @@
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal, NamedTuple
 
-from gwm.common.console import printable, say_once
-from gwm.common.errors import GwmError, UnitError
-from gwm.config import DecodeLimits
+from gwm.common.console import printable
 from gwm.extras.recordings.events import Activity, timecode
 from gwm.formats.dataset import Dataset, quarantine_entry
 from gwm.formats.input_index import Ledger
@@ -16,7 +14,6 @@ from gwm.formats.manifest import READERS, ShardEntry
 from gwm.formats.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
-from gwm.inputs.sources import find_images
 from gwm.io import storage
 
 AGAIN = "rerun the same gwm segment command"
@@ -109,32 +106,6 @@ def _quarantined(output: Dataset) -> dict[ShardEntry, str]:
     with ThreadPoolExecutor(READERS) as threads:
         return dict(
             filter(None, threads.map(read, storage.list_files(storage.join(output.url, "quarantine"))))
-        )
-
-
-def current_inputs(
-    output: Dataset, entries: Sequence[ShardEntry], images: str | None, limits: DecodeLimits
-) -> Iterator[Source]:
-    """The inputs as they are now: an output knows nothing of a video that no run has reached."""
-    spec, ledger = images or output.record.inputs, Ledger(entries)
-
-    def was_video(folder: str, pictures: Sequence[str]) -> bool | None:
-        if not output.root or any(ledger.knows(storage.path_from(each, output.root)) for each in pictures):
-            return False
-        return ledger.knows(storage.path_from(folder, output.root)) or None
-
-    try:
-        yield from find_images(
-            spec,
-            output.root_for(spec),
-            frames=was_video,
-            archives=output.record.has_keys,
-            limits=output.record.list_options(limits),
-        )
-    except (GwmError, UnitError):
-        say_once(
-            f"gwm: {printable(spec)} cannot be listed, so videos that no run has reached are not named: images= "
-            "gives their path."
         )
 
 

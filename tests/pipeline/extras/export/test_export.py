@@ -178,7 +178,7 @@ def test_masks_of_an_earlier_version_have_no_quality(tmp_path: Path) -> None:
 
 def test_webdataset_reads_images_masks_and_descriptions(masks: Masks, inputs: Path, tmp_path: Path) -> None:
     exported("webdataset", tmp_path, masks=masks.url, images=masks.images)
-    tars = sorted(map(str, tmp_path.iterdir()))
+    tars = sorted(map(str, tmp_path.glob("*.tar")))
     samples = webdataset.WebDataset(tars, shardshuffle=False).decode("rgb8")
     found = {}
     for image, mask, description in samples.to_tuple("jpg", "mask.png", "json"):
@@ -288,7 +288,7 @@ def test_masks_that_do_not_fit_a_format_or_the_images_are_refused(
     with pytest.raises(GwmError, match=r"format=davis has videos only, and photos/a\.jpg is a single image"):
         exported("davis", tmp_path / "davis", masks=masks.url, images=masks.images)
     make_frame_folder("horse", num_frames=9)
-    with pytest.raises(GwmError, match=r"images=.*videos"):
+    with pytest.raises(GwmError, match=r"horse, was changed since.*videos, give their path with images="):
         exported("davis", tmp_path / "davis", masks=video_masks.url, images=str(tmp_path / "videos"))
     make_frame_folder("other/horse")
     twins = Masks(tmp_path / "videos", tmp_path / "masks", tiny_model)

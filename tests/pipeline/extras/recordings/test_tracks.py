@@ -158,7 +158,9 @@ def test_a_sequence_of_motchallenge_keeps_its_name(images):
         cv2.imwrite(f"in/SEQ-01/img1/{number:06d}.png", picture((20 + number, 20)))
     assert segment(OBJECTS, "frames=true", images=images) == DONE
     assert main(["export", "masks", "mot", "format=mot"]) == DONE
-    assert {name: text.count(b"\n") for name, text in files_of("mot").items()} == {"SEQ-01.txt": 4}
+    assert {path.name: path.read_text().count("\n") for path in Path("mot").glob("[!.]*")} == {
+        "SEQ-01.txt": 4
+    }
 
 
 def test_mot_files_have_hidden_objects_and_are_scored():

@@ -92,7 +92,7 @@ def test_an_export_has_the_background_and_the_part_that_is_asked_for(
     (photographs / "a.jpg").unlink()
     summary = exported("rest", format="cutouts")
     assert (summary["images"], summary["errors"]) == (1, 1)
-    assert "a.jpg is left out: " in capfd.readouterr().err
+    assert "a.jpg, was deleted or moved since, so the old result is left out" in capfd.readouterr().err
 
 
 def test_films_have_the_object_alone(
