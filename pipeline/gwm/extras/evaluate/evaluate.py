@@ -1,6 +1,7 @@
 """gwm evaluate: masks, objects, tracks or a segmenter against ground truth -> scores, with Ray Data."""
 
 from collections import Counter
+from collections.abc import Iterator
 from statistics import fmean
 from typing import Any
 
@@ -16,7 +17,7 @@ from gwm.extras.evaluate.layouts import MOT, has_tracks, missing_sentence, read_
 from gwm.extras.evaluate.objects.evaluate import evaluate_objects
 from gwm.extras.evaluate.objects.truth import find_object_truth
 from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, evaluation_job, image_files, plan_scores
-from gwm.extras.evaluate.predictions import find_predictions
+from gwm.extras.evaluate.predictions import changes_of, find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
 from gwm.extras.evaluate.table import (
@@ -30,6 +31,7 @@ from gwm.extras.evaluate.table import (
 )
 from gwm.formats.dataset import kind_of
 from gwm.io import storage
+from gwm.report.page import NAME
 from gwm.tracking.mlflow_logger import link_scored
 
 
@@ -87,19 +89,17 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         parse_mot,
     )
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
-    from gwm.extras.export.mot import mot_sequences
 
     if config.masks is None:
         raise GwmError(
-            f"{config.data} contains tracks, which a model cannot be scored against: score an output made with "
-            "write_objects=true."
+            f"{config.data} contains tracks, which a model cannot be scored against: score an output of gwm "
+            "segment with write_objects=true."
         )
     truth, files, lines = find_mot_files(config.data), {}, {}
     if kind_of(config.masks) is None:
         files = find_mot_files(config.masks)
     else:
-        export = ExportConfig(format=MOT, masks=config.masks, output=config.output, decode=config.decode)
-        lines = dict(mot_sequences(export, Counter()))
+        lines = _current_tracks(config)
     names = [*files, *lines]
     is_one_pair = len(names) == 1 and not storage.is_folder(config.data)
     if not (pairs := dict.fromkeys(truth, names[0]) if is_one_pair else paired(truth, names)):
@@ -131,9 +131,22 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         storage.write_bytes(
             storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
         )
+        storage.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         run.logger.log_metrics(means, are_scores=True)
         sequences = {row["sequence"]: row["hota"] for row in rows}
         return running.write_summary(
             {"done": len(rows)}, dataset=MOT, **means, sequences=sequences, missing_sequences=missing
         )
+
+
+def _current_tracks(config: EvaluateConfig) -> dict[str, Iterator[bytes]]:
+    """The lines of each video of an output; GwmError if a video has been replaced since."""
+    from gwm.extras.export.mot import mot_sequences
+    from gwm.extras.export.shards import CheckedExport
+
+    changes = changes_of(str(config.masks), config.decode)
+    if sentence := changes.sentence("replaced", "so the tracks are out of date"):
+        raise GwmError(sentence)
+    export = ExportConfig(format=MOT, masks=config.masks, output=config.output, decode=config.decode)
+    return dict(mot_sequences(CheckedExport.of(export, changes, ("moved",)), Counter()))

@@ -103,7 +103,7 @@ def read_layout(dataset: str, data: str) -> GroundTruth:
     GwmError: an unknown data set, an empty or missing folder, a frame without ground truth, or the reverse.
     """
     if dataset == AUTO:
-        dataset = _found_layout(data)
+        dataset = found_layout(data)
     if dataset not in LAYOUTS:
         raise GwmError(
             f"dataset={dataset} is not known: it is one of {', '.join((AUTO, *LAYOUTS, COCO, YOLO, MOT))}."
@@ -143,7 +143,7 @@ def fitting_layouts(data: str) -> list[str]:
     ]
 
 
-def _found_layout(data: str) -> str:
+def found_layout(data: str) -> str:
     """Recognises the data set by its folders, and where two have the same ones, by the videos' names."""
     if not storage.exists(data):
         raise GwmError(f"There is no folder {data}.")

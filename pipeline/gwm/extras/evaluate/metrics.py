@@ -90,11 +90,11 @@ def mask_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
 
 
 def image_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
-    """`j`, `f`, `accuracy`, `f_beta` and `f_beta_curve` of a single image; there, two empty masks have J 0."""
+    """`j`, `f`, `accuracy`, `f_beta` and `f_beta_curve` of a single image."""
     found = _without(void, found)
     mask, counted = found > 0.5, slice(None) if void is None else ~void
     return {
-        "j": jaccard(mask, truth, both_empty=0.0),
+        "j": jaccard(mask, truth),
         "f": boundary_f(mask, truth),
         "accuracy": pixel_accuracy(mask[counted], truth[counted]),
         "f_beta": f_beta(mask, truth),

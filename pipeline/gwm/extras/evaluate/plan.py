@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import compress
+from typing import Any
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, EvaluateConfig
@@ -10,7 +12,9 @@ from gwm.engine.resolve import check_job_precision, resolve
 from gwm.extras.evaluate.layouts import AnnotatedSequence, GroundTruth, official_positions, paper_positions
 from gwm.extras.evaluate.metrics import Scores
 from gwm.extras.evaluate.predictions import Place, Predictions
+from gwm.extras.export.changes import find_changes, without_notes
 from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import unit_of
 from gwm.formats.model import Model, check_finder, refinement_for
 from gwm.formats.names import sequence_name
 from gwm.inputs.kinds import Source
@@ -24,6 +28,7 @@ MODEL_PROTOCOLS = ("label_free", "paper", "oracle")
 PROTOCOLS = ("official", *MODEL_PROTOCOLS)
 IMAGES_AT_ONCE = 64
 """Single images are scored this many at a time."""
+PER_FRAME = ("frame_index", "names", "truth_urls", "in_official", "in_paper", "masks")
 
 FindFrames = Callable[[AnnotatedSequence], FrameList]
 
@@ -85,8 +90,12 @@ class FramesToScore:
 
     def part(self, first: int, stop: int) -> "FramesToScore":
         """Some of the frames."""
-        per_frame = ("frame_index", "names", "truth_urls", "in_official", "in_paper", "masks")
-        return replace(self, **{name: getattr(self, name)[first:stop] for name in per_frame})
+        return replace(self, **{name: getattr(self, name)[first:stop] for name in PER_FRAME})
+
+    def where(self, is_taken: Sequence[bool]) -> "FramesToScore":
+        """The frames that are marked."""
+        taken: dict[str, Any] = {name: [*compress(getattr(self, name), is_taken)] for name in PER_FRAME}
+        return replace(self, **taken)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +115,7 @@ def plan_scores(
     config: EvaluateConfig, truth: GroundTruth, predictions: Predictions | None
 ) -> list[FramesToScore]:
     """The frames of all sequences, and single images 64 at a time; GwmError names a mask or frame that is missing."""
-    find = _frame_finder(config)
+    find = _frame_finder(config, truth)
     planned: list[FramesToScore] = []
     for sequence in truth.sequences:
         official = {*official_positions(truth.dataset, sequence)}
@@ -129,8 +138,12 @@ def plan_scores(
             images=images,
             masks=[predictions.find(sequence, position) for position in positions] if predictions else (),
         )
-        size = len(positions) if sequence.is_video else IMAGES_AT_ONCE
+        size = max(1, len(positions)) if sequence.is_video else IMAGES_AT_ONCE
         planned += [frames.part(first, first + size) for first in range(0, len(positions), size)]
+    if not any(any(frames.in_official) for frames in planned):
+        raise GwmError(
+            f"{config.data} has no frame to score: the layout of DAVIS leaves out the first and the last of each video."
+        )
     return planned
 
 
@@ -142,11 +155,11 @@ def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:
                 yield Source(url=url, name=url, kind="image")
 
 
-def _frame_finder(config: EvaluateConfig) -> FindFrames:
+def _frame_finder(config: EvaluateConfig, truth: GroundTruth) -> FindFrames:
     if config.flow is not None and not config.refine.use_flow:
         return _stored_frames(config.flow, config.decode)
     if config.images is not None:
-        return _given_frames(config.images, config.decode)
+        return _given_frames(config.images, config.decode, is_video=truth.layout.is_video)
     return _layout_frames
 
 
@@ -154,10 +167,12 @@ def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
     return FrameList(kind="files", urls=sequence.frame_urls)
 
 
-def _given_frames(spec: str, limits: DecodeLimits) -> FindFrames:
+def _given_frames(spec: str, limits: DecodeLimits, *, is_video: bool) -> FindFrames:
     """Frames of `images=`: videos and folders of frames by their last name, single images by their stem."""
     sources: dict[str, Source] = {}
-    for source in find_images(spec, trust_lists=limits.trust_lists):
+    with without_notes():
+        found = [*find_images(spec, frames=None if is_video else False, limits=limits)]
+    for source in found:
         name = sequence_name(source.name)
         sources[name.rsplit(".", 1)[0] if source.kind == "image" else name] = source
 
@@ -178,10 +193,15 @@ def _given_frames(spec: str, limits: DecodeLimits) -> FindFrames:
 def _stored_frames(url: str, limits: DecodeLimits) -> FindFrames:
     """Frames that a flow dataset stores, by the video's last name."""
     videos: dict[str, dict[int, tuple[str, int]]] = {}  # shard and row of each frame
-    for shard in Dataset.read(url, kind="flow").shards():
+    flow = Dataset.read(url, kind="flow")
+    changes = find_changes(flow, None, limits)
+    if sentence := changes.sentence("replaced", "so the stored frames are out of date"):
+        raise GwmError(sentence)
+    for shard in flow.shards():
         columns = read_columns(shard, ("video", "frame_index"), limits)
         for row, (video, frame_index) in enumerate(zip(*columns.values(), strict=True)):
-            videos.setdefault(sequence_name(video), {})[frame_index] = (shard, row)
+            if changes.of(unit_of(shard), video) != "moved":
+                videos.setdefault(sequence_name(video), {})[frame_index] = (shard, row)
 
     def find(sequence: AnnotatedSequence) -> FrameList:
         frames = videos.get(sequence.name, {})

@@ -16,7 +16,9 @@ from typing import Any, Literal
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
+from gwm.extras.export.changes import InputChanges, find_changes
 from gwm.formats.dataset import Dataset
+from gwm.formats.manifest import unit_of
 from gwm.formats.mask_files import Map, decode_mask_file, read_mask_file
 from gwm.formats.masks import decode_mask, readable_mask
 from gwm.formats.names import sequence_name
@@ -24,6 +26,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
 from gwm.media.images import Mask
+from gwm.resume.moves import with_inputs_nearby
 
 MAX_PNG_BYTES = 64 * 2**20
 """A larger member of a zip is no mask."""
@@ -54,6 +57,8 @@ class Predictions:
     kind: Kind
     places: dict[tuple[str, int | str], list[Place]] = field(repr=False)
     """By (sequence, frame index or frame name); by ("", name) for single images."""
+    changes: InputChanges | None = field(default=None, repr=False)
+    """Of the inputs of mask shards."""
 
     def find(self, sequence: AnnotatedSequence, position: int) -> Place:
         """The place of a frame's mask; GwmError names a mask that is missing or not unique."""
@@ -73,7 +78,14 @@ class Predictions:
     def _only(self, keys: Iterable[tuple[str, int | str]], frame: str) -> Place:
         found = next((self.places[key] for key in keys if key in self.places), [])
         if not found:
-            raise GwmError(f"masks={self.url} holds no mask of {frame}.")
+            new = self.changes.sentence_of_new() if self.changes else ""
+            raise GwmError(f"masks={self.url} holds no mask of {frame}. {new}".strip())
+        if changes := self.changes:
+            changed = {place: changes.of(unit_of(place.file), place.source) for place in found}
+            if not (found := [place for place in found if not changed[place]]):
+                if "replaced" in changed.values():
+                    raise GwmError(changes.sentence("replaced", f"so the mask of {frame} is out of date"))
+                found = [*changed]  # the ground truth has its own images
         if len(found) > 1:
             several = " and ".join(place.source or place.file for place in found[:2])
             raise GwmError(f"masks={self.url} holds two masks of {frame}: {several}.")
@@ -83,16 +95,23 @@ class Predictions:
 def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
     """The masks at a URL: a zip, a mask dataset (it has a dataset.json), or a folder of PNGs."""
     kind: Kind
+    changes = None
     if url.lower().endswith(".zip"):
         with _open_zip(url) as archive:
             kind, places = "zip", _png_places(archive.namelist())
     elif storage.exists(storage.join(url, "dataset.json")):
         kind, places = "shards", _shard_places(url, limits)
+        changes = changes_of(url, limits)
     else:
         kind, places = "folder", _png_places(storage.list_files(url))
     if not places:
         raise GwmError(f"masks={url} holds no masks: PNGs SEQUENCE/FRAME.png, or what gwm segment writes.")
-    return Predictions(url=storage.absolute(url), kind=kind, places=places)
+    return Predictions(url=storage.absolute(url), kind=kind, places=places, changes=changes)
+
+
+def changes_of(masks: str, limits: DecodeLimits) -> InputChanges:
+    """How the inputs of an output of `gwm segment` have changed since."""
+    return find_changes(with_inputs_nearby(Dataset.read(masks, kind="masks")), None, limits)
 
 
 def read_predictions(

@@ -22,6 +22,10 @@ from gwm.report.page import NAME, Report, Sample, ScoreTables, SequenceScores, w
 
 MAX_SEQUENCES = 100
 """Sequences that are shown, the worst ones."""
+CHOSEN_BY_TRUTH = (
+    " In paper and oracle, the ground truth chooses among the network's regions. These protocols lack most of the "
+    "postprocessing and count two empty masks as 0, so label_free can be higher."
+)
 
 Frame = tuple[str, int]
 """A sequence and a frame's index."""
@@ -35,12 +39,13 @@ def write_evaluate_report(
     *,
     executor: Executor | None = None,
 ) -> None:
-    """Writes report.html beside the scores."""
+    """Writes report.html beside the scores. If none is wanted, that of earlier scores is removed."""
+    url = storage.join(config.output, NAME)
     if config.report.num_samples == 0:
+        storage.delete(url)
         return
     flow = config.flow if config.refine.use_flow else None
     samples = extreme_samples(scored, table, config.report.num_samples)
-    url = storage.join(config.output, NAME)
     drawn = draw_samples(samples, config.decode, flow, executor=executor)
     write_report(url, evaluation_report(config, drawn, table, summary))
 
@@ -54,7 +59,7 @@ def evaluation_report(
         title=f"Scores on {summary['dataset']}",
         lead="J is the intersection over union of the mask and the ground truth. The samples are the frames with the "
         f"lowest and the highest J under the protocol {protocol}, from as many sequences as possible. The masks "
-        "shown were predicted without ground truth.",
+        "shown were predicted without ground truth." + CHOSEN_BY_TRUTH * ("oracle" in summary["protocols"]),
         facts={
             "scored": f"masks of {config.model}" if config.masks is None else config.masks,
             "ground truth": config.data,

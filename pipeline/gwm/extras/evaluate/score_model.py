@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -24,8 +25,9 @@ from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
 from gwm_model.inference.merge import bipartitions, merge_regions
+from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.video_decision import VideoDecision
-from gwm_model.postprocessing.postprocess import postprocess
+from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
 
 FRAMES_AT_ONCE = 8
 """At least so many are read together."""
@@ -63,34 +65,58 @@ class ScoreModel(ScoreSequence):
 
     def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
         """The frames' scores; what could be drawn of them is added to `samples`."""
+        frames = ModelScorer(self._config, self._finder).frames(unit, with_regions=True)
+        for number, (label_free, prediction, output, truth, void) in enumerate(frames):
+            regions = torch.as_tensor(prediction.regions)
+            (labels,) = merge_regions(
+                output.regions[None], output.features[None].cpu(), method=self._config.merge.method
+            )
+            scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
+            if self._config.report.num_samples:
+                samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
+            yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
+
+
+class ScoredFrame(NamedTuple):
+    """A model's mask of one frame or image, with its ground truth and its `label_free` scores."""
+
+    scores: Scores
+    prediction: Prediction
+    output: NetworkOutput
+    truth: Mask
+    void: Mask
+
+
+class ModelScorer:
+    """Makes a model's masks as `gwm segment` does, and scores them: for `gwm evaluate`, and for `validation=`."""
+
+    def __init__(self, config: EvaluateConfig, finder: ObjectFinder) -> None:
+        self._config, self._finder = config, finder
+
+    def frames(self, unit: FramesToScore, *, with_regions: bool = False) -> Iterator[ScoredFrame]:
+        """Yields each frame's result; UnitError if one cannot be read."""
         score = mask_scores if unit.is_video else image_scores
-        positions = list(unit.frame_index)
+        positions, finder = list(unit.frame_index), self._finder
         for part, decision in self._batches(unit):
             truths = [read_truth(url, self._config.decode) for url in unit.truth_urls[part]]
             loaded = self._load(unit, positions[part], truths[0][0])
-            flow = self._flow(unit, positions[part]) if unit.is_video else None
-            outputs = self._finder.predict(
-                loaded.pictures, loaded.frames or None, decision=decision, flow=flow, features="compared"
+            outputs = finder.predict(
+                loaded.pictures,
+                loaded.frames or None,
+                decision=decision,
+                flow=self._flow(unit, positions[part]) if unit.is_video else None,
+                features="compared" if with_regions else "none",
             )
-            each = zip(outputs, loaded.pictures, truths, strict=True)
-            for number, (output, image, (truth, void)) in enumerate(each, part.start):
+            for output, image, (truth, void) in zip(outputs, loaded.pictures, truths, strict=True):
                 prediction = postprocess(
                     output,
                     truth.shape,
                     image,
-                    self._finder.refine,
-                    with_regions=True,
-                    device=str(self._finder.device),
+                    finder.refine,
+                    with_regions=with_regions,
+                    device=str(finder.device),
                 )
-                regions = torch.as_tensor(prediction.regions)
-                (labels,) = merge_regions(
-                    output.regions[None], output.features[None].cpu(), method=self._config.merge.method
-                )
-                label_free = score(prediction.probability, truth, void)
-                scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
-                if self._config.report.num_samples:
-                    samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
-                yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
+                yield ScoredFrame(score(prediction.probability, truth, void), prediction, output, truth, void)
 
     def _flow(self, unit: FramesToScore, positions: Sequence[int]) -> VideoFlow | None:
         uses_flow = self._config.refine.use_flow
@@ -106,6 +132,8 @@ class ScoreModel(ScoreSequence):
         truth, _ = read_truth(unit.truth_urls[0], self._config.decode)
         input_px = self._finder.inputs.for_image(*truth.shape)
         for first, last in window_spans(len(unit.images), SegmentConfig(images="", output="")):
+            if not any(first <= position < last for position in positions):
+                continue
             window = torch.from_numpy(
                 unit.images.pick(range(first, last)).read(*input_px, self._config.decode)
             )
@@ -138,8 +166,8 @@ def protocol_scores(
     """J of one frame under each protocol, from region probabilities at the ground truth's size.
 
     label_free: given, of the object as `gwm segment` finds it. paper: of the sides of `labels`, the frame's own
-    cut, the one nearer to the truth. oracle: of all bipartitions' sides. The last two know nothing of stray parts,
-    and count two empty masks as 0, as the paper's code does.
+    cut, the one nearer to the truth. oracle: of all bipartitions' sides. As in the paper's code, the last two lack
+    the postprocessing of the object's mask and count two empty masks as 0, so they may be below label_free.
     """
     target = torch.from_numpy(truth).to(regions.device)
     sides = torch.stack([labels, 1 - labels])

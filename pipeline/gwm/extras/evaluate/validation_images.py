@@ -1,33 +1,42 @@
 """Scores a trained model beside the built-in one on the `validation` images of `gwm train`: true masks or objects."""
 
+import posixpath
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import mean
+from itertools import count
 from typing import Any, NamedTuple
 
 from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.config import DecodeLimits
-from gwm.extras.evaluate.layouts import AUTO, read_layout
-from gwm.extras.evaluate.metrics import jaccard
+from gwm.config import DecodeLimits, EvaluateConfig
+from gwm.engine.resolve import with_original_decoding
+from gwm.extras.evaluate.layouts import (
+    AUTO,
+    GroundTruth,
+    dataset_mean,
+    fitting_layouts,
+    found_layout,
+    read_layout,
+)
 from gwm.extras.evaluate.objects.evaluate import short_names
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.stages import AT_ONCE, segmented
 from gwm.extras.evaluate.objects.truth import ObjectTruth, find_object_truth
+from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
+from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
+from gwm.extras.export.changes import without_notes
 from gwm.formats.comparison import suggested_threshold
-from gwm.formats.mask_files import read_truth
 from gwm.formats.masks import instance_columns
 from gwm.formats.model import builtin_segmenter
+from gwm.inputs.kinds import Source
 from gwm.io import storage
-from gwm.masks.load_chunk import load_stills
-from gwm.media.frames import FrameList
 from gwm.report.page import Sample
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import anchor_positions
 
 MAX_IMAGES = 200
 """The driver scores at most this many images, on its CPUs."""
-LIMITS = DecodeLimits()
 
 
 class Validated(NamedTuple):
@@ -49,89 +58,122 @@ class Validated(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ValidationImages:
-    """The URLs of images with those of their true masks, or else images with true objects, and the built-in model."""
+    """Frames or images with true masks, or else images with true objects, and the built-in model."""
 
-    pairs: list[tuple[str, str]]
+    config: EvaluateConfig
+    """The options with which `gwm evaluate` scores this ground truth by default."""
     builtin: Segmenter
-    objects: ObjectTruth | None = None
+    truth: GroundTruth | ObjectTruth
+    planned: Sequence[FramesToScore] = ()
 
     @staticmethod
     def open(data: str) -> "ValidationImages":
         """Finds the images, so that a wrong path is refused before training."""
-        try:
-            objects = find_object_truth(AUTO, data)
-            sequences = () if objects else read_layout(AUTO, data).sequences
-        except GwmError as error:
-            raise GwmError(f"validation={data} cannot be used: {error}") from error
-        if objects:
-            images = [objects.images[at] for at in anchor_positions(len(objects.images), MAX_IMAGES)]
+        config = EvaluateConfig(data=data, output="")
+        with as_gwm_error(GwmError, f"validation={data} cannot be used"):
+            truth = find_object_truth(AUTO, data) or read_layout(_layout_of(data), data)
+            planned = _some_of(plan_scores(config, truth, None)) if isinstance(truth, GroundTruth) else []
+        if isinstance(truth, ObjectTruth):
+            images = [truth.images[at] for at in anchor_positions(len(truth.images), MAX_IMAGES)]
             if missing := next((each.path for each in images if not storage.exists(each.path)), None):
                 raise GwmError(f"validation={data} cannot be used: there is no image {missing}.")
-            return ValidationImages([], builtin_segmenter(), replace(objects, images=images))
-        pairs = [(each.frame_urls[at], url) for each in sequences for at, url in each.annotation_urls.items()]
-        return ValidationImages(
-            [pairs[at] for at in anchor_positions(len(pairs), MAX_IMAGES)], builtin_segmenter()
-        )
+            truth, files = (
+                replace(truth, images=images),
+                [Source(url=each.path, name=each.path, kind="image") for each in images],
+            )
+        else:
+            files = [*image_files(planned)]
+        with without_notes():
+            config = with_original_decoding(config, files, None)
+        return ValidationImages(config, builtin_segmenter(), truth, planned)
 
     def score(self, trained: Segmenter) -> Validated:
-        """Scores both models, with the postprocessing of `gwm segment`."""
+        """Scores both models as `gwm evaluate` does."""
         finders = {
             "builtin": ObjectFinder(segmenter=self.builtin),
             "trained": ObjectFinder(segmenter=trained),
         }
-        total = len(self.objects.images if self.objects else self.pairs)
-        with (
-            Progress("validation", unit="images", total=total) as progress,
-            as_gwm_error(UnitError, "The model is written, but a validation image cannot be read"),
-        ):
-            if self.objects:
-                scores, samples = _score_objects(self.objects, finders, progress)
-            else:
-                scores, samples = _score_masks(self.pairs, finders, progress)
+        truth = self.truth
+        total = (
+            len(truth.images)
+            if isinstance(truth, ObjectTruth)
+            else sum(len(each.names) for each in self.planned)
+        )
+        try:
+            with Progress("validation", unit="images", total=total) as progress:
+                if isinstance(truth, ObjectTruth):
+                    scores, samples = _score_objects(truth, finders, self.config.decode, progress)
+                else:
+                    scores, samples = self._score_masks(truth, finders, progress)
+        except (UnitError, GwmError) as error:
+            raise GwmError(
+                f"The model is written, but a validation image cannot be read: {str(error).rstrip('.')}. Correct it, "
+                "or score the model with gwm evaluate, which has the options of decode."
+            ) from error
         return Validated({**scores, "images": total}, sorted(samples, key=lambda each: each.score or 0.0))
 
+    def _score_masks(
+        self, truth: GroundTruth, finders: Mapping[str, ObjectFinder], progress: Progress
+    ) -> Validated:
+        j = {name: defaultdict[str, list[float]](list) for name in finders}
+        likeness, samples = list[float | None](), list[Sample]()
+        for unit in self.planned:
+            scored = [ModelScorer(self.config, finder).frames(unit) for finder in finders.values()]
+            for number, of_models in enumerate(zip(*scored, strict=True)):
+                for name, each in zip(finders, of_models, strict=True):
+                    j[name][unit.sequence].append(float(each.scores["j"]))
+                    likeness += [each.prediction.object_score] if each.truth.any() else []
+                    samples += [_sample(unit, number, each)] if each.prediction.instances is not None else []
+                progress.advance()
+        means = {name: round(dataset_mean(truth.layout, own), 4) for name, own in j.items()}
+        return Validated({**means, "min_object_score": suggested_threshold(likeness)}, samples)
 
-def _score_masks(
-    pairs: Sequence[tuple[str, str]], finders: Mapping[str, ObjectFinder], progress: Progress
+
+def _layout_of(data: str) -> str:
+    """Of the two layouts that share their folders, takes the one in which frames may lack ground truth.
+
+    They give equal scores, and `gwm train` has no option to choose.
+    """
+    try:
+        return found_layout(data)
+    except GwmError:
+        if "fbms59" not in fitting_layouts(data):
+            raise
+        return "fbms59"
+
+
+def _some_of(planned: Sequence[FramesToScore]) -> list[FramesToScore]:
+    """Up to MAX_IMAGES of the frames that `gwm evaluate` scores by default, evenly spread."""
+    counted = [unit.where(unit.in_official) for unit in planned]
+    chosen = {*anchor_positions(sum(len(unit.names) for unit in counted), MAX_IMAGES)}
+    numbers = count()
+    some = [unit.where([next(numbers) in chosen for _ in unit.names]) for unit in counted]
+    return [unit for unit in some if unit.names]
+
+
+def _sample(unit: FramesToScore, number: int, scored: ScoredFrame) -> Sample:
+    image, objects = unit.images.pick([unit.frame_index[number]]), instance_columns(scored.prediction)
+    return Sample(
+        name=posixpath.basename(image.urls[0]),
+        score=float(scored.scores["j"]),
+        image=image,
+        size=(scored.truth.shape[0], scored.truth.shape[1]),
+        objects=objects["objects_rle"],
+        confidences=objects["object_confidences"],
+        truth_url=unit.truth_urls[number],
+    )
+
+
+def _score_objects(
+    truth: ObjectTruth, finders: Mapping[str, ObjectFinder], limits: DecodeLimits, progress: Progress
 ) -> Validated:
-    j: dict[str, list[float]] = {name: [] for name in finders}
-    names, likeness, samples = short_names([url for url, _ in pairs]), [], []
-    for part in _batches(len(pairs), progress):
-        images, truth_urls = zip(*pairs[part], strict=True)
-        files = FrameList(kind="files", urls=images)
-        truths = [read_truth(url, LIMITS) for url in truth_urls]
-        for name, finder in finders.items():
-            loaded = load_stills(files, LIMITS, finder.downscaler)
-            if error := next(filter(None, loaded.errors), None):
-                raise UnitError(error)
-            found = finder.segment(loaded.pictures, [truth.shape for truth, _ in truths])
-            for place, (each, (truth, void)) in enumerate(zip(found, truths, strict=True)):
-                j[name].append(jaccard(each.mask & ~void, truth))
-                likeness += [each.object_score] if truth.any() else []
-                if each.instances is not None:
-                    objects = instance_columns(each)
-                    sample = Sample(
-                        name=names[part][place],
-                        score=j[name][-1],
-                        image=files.pick([place]),
-                        size=(truth.shape[0], truth.shape[1]),
-                        objects=objects["objects_rle"],
-                        confidences=objects["object_confidences"],
-                        truth_url=truth_urls[place],
-                    )
-                    samples.append(sample)
-    means = {name: round(mean(values), 4) for name, values in j.items()}
-    return Validated({**means, "min_object_score": suggested_threshold(likeness)}, samples)
-
-
-def _score_objects(truth: ObjectTruth, finders: Mapping[str, ObjectFinder], progress: Progress) -> Validated:
     compared: dict[str, list[ComparedImage]] = {name: [] for name in finders}
     urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
     for part in _batches(len(urls), progress):
         for name, finder in finders.items():
-            rows = segmented(replace(finder, min_confidence=0.0), urls[part], LIMITS)
+            rows = segmented(replace(finder, min_confidence=0.0), urls[part], limits)
             for image, row in zip(truth.images[part], rows, strict=True):
-                compared[name].append(compare(image, row, LIMITS, with_masks=with_masks))
+                compared[name].append(compare(image, row, limits, with_masks=with_masks))
                 likeness += [row.object_score] if image.objects else []
     scored = {name: object_scores(images, with_masks=with_masks) for name, images in compared.items()}
     means = {name: {key: round(value, 4) for key, value in own.means.items()} for name, own in scored.items()}

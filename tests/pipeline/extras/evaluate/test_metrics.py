@@ -32,7 +32,7 @@ def test_jaccard_counts_pixels_and_two_empty_masks_score_by_convention():
     assert jaccard(box(0, 4, 0, 4), box(0, 4, 2, 6)) == pytest.approx(8 / 24)
     assert jaccard(box(0, 2, 0, 2), box(5, 7, 5, 7)) == jaccard(EMPTY, box(0, 2, 0, 2)) == 0.0
     assert mask_scores(EMPTY, EMPTY)["j"] == jaccard(EMPTY, EMPTY) == 1.0
-    assert image_scores(EMPTY, EMPTY)["j"] == 0.0
+    assert image_scores(EMPTY, EMPTY)["j"] == 1.0
 
 
 def test_a_contour_may_be_off_by_less_than_a_hundredth_of_the_diagonal():

@@ -73,6 +73,8 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
                 say(f"gwm: {summary['warning']}")
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, running.executor)
+        else:
+            storage.delete(storage.join(job.output.url, NAME))  # of earlier scores
     return summary
 
 
@@ -105,13 +107,13 @@ def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]
             return {"f1_confidence": None}
         return {
             "f1_confidence": None,
-            "warning": f"{config.masks} was written without write_objects=true, so the connected components of its "
-            "masks were scored, and not the objects of an instance head.",
+            "warning": f"{config.masks} was written by gwm segment without write_objects=true, so the connected "
+            "components of its masks were scored, and not the objects of an instance head.",
         }
     written = 0.0 if record is None else written_min_confidence(record)
     warning = (
         f"{config.masks} has no objects below min_confidence={written:g}, which cuts AP short: for the full AP, score "
-        "the model instead, or segment with min_confidence=0."
+        "the model instead, or run gwm segment with min_confidence=0."
     )
     return {"f1_confidence": max(written, MIN_CONFIDENCE)} | (
         {"warning": warning} if written > HARMLESS_CONFIDENCE else {}

@@ -1,0 +1,222 @@
+"""Inputs change after their masks or flow were made: no export and no evaluation passes an old result for a new one."""
+
+import shutil
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pytest
+
+from gwm.common.errors import GwmError
+from gwm.config import EvaluateConfig, ReportConfig
+from gwm.extras.demo.scenes import write_video
+from gwm.extras.evaluate.evaluate import evaluate
+from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS, WITH_IMAGES
+from gwm.extras.export.times import TABLES
+from tests.pipeline.conftest import moving_texture
+from tests.pipeline.extras.export.test_export import exported
+
+pytestmark = pytest.mark.usefixtures("without_ray")
+
+OF_TRACKS = {*TABLES, "mot", "cvat_mot"}
+OF_VIDEOS = OF_TRACKS | {"davis", "youtube_vos", "youtube_vis"}
+SUFFIXES = {"image": ".bmp", "tar": ".tar", "frames": "", "video": ".mp4"}
+QUICK = ("coco", "yolo", "tracks", "flo")
+"""One format of each family; the slow tier takes all."""
+
+
+@dataclass
+class Inputs:
+    """The two inputs `cat` and `dog` of one kind, named by their folder or by a list."""
+
+    folder: Path
+    kind: str
+    is_listed: bool
+
+    def __post_init__(self) -> None:
+        (self.folder / "sorted").mkdir(parents=True)
+        self.put("cat", 0)
+        self.put("dog", 1)
+
+    @property
+    def spec(self) -> str:
+        """As a command names them now."""
+        if not self.is_listed:
+            return str(self.folder)
+        paths = (path for name in ("cat", "dog", "elk") for path in self.folder.rglob(self.path(name).name))
+        (self.folder / "list.txt").write_text("".join(f"{path.relative_to(self.folder)}\n" for path in paths))
+        return str(self.folder / "list.txt")
+
+    @property
+    def num_images(self) -> int:
+        """Of one input."""
+        return 3 if self.kind in ("frames", "video") else 1
+
+    def path(self, name: str) -> Path:
+        return self.folder / f"{name}{SUFFIXES[self.kind]}"
+
+    def put(self, name: str, seed: int) -> None:
+        """Except for a video, another seed gives as many bytes."""
+        path, frames = self.path(name), moving_texture(3, 48, 64, seed)
+        if self.kind == "video":
+            write_video(path, frames)
+        elif self.kind == "frames":
+            path.mkdir(exist_ok=True)
+            for number, pixels in enumerate(frames):
+                cv2.imwrite(str(path / f"{number}.bmp"), pixels)
+        else:
+            cv2.imwrite(str(image := path.with_suffix(".bmp")), frames[0])
+        if self.kind == "tar":
+            with tarfile.open(path, "w") as archive:
+                archive.add(image, image.name)
+            image.unlink()
+
+    def change(self, change: str) -> None:
+        dog = self.path("dog")
+        match change:
+            case "touched":
+                shutil.copytree(self.folder, copy := self.folder.with_name("copy"))
+                shutil.rmtree(self.folder)
+                copy.rename(self.folder)
+            case "added":
+                self.put("elk", 2)
+            case "replaced":
+                self.put("dog", 2)
+            case "deleted":
+                dog.rename(self.folder.with_name("trash"))
+            case "moved" | "moved and rerun":
+                dog.rename(self.folder / "sorted" / dog.name)
+        assert self.spec
+
+
+@pytest.mark.parametrize("has_all_formats", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("change", ["touched", "added", "replaced", "deleted", "moved", "moved and rerun"])
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("kind", SUFFIXES)
+def test_an_export_leaves_out_or_names_what_is_out_of_date(
+    kind: str,
+    is_listed: bool,
+    change: str,
+    has_all_formats: bool,
+    stages: Any,
+    segment_stages: Any,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    formats = [*MASK_FORMATS, *FLOW_FORMATS] if has_all_formats else [*QUICK]
+    unfit = {"label_studio"} if kind in ("tar", "video") else set()
+    unfit |= set() if inputs.num_images > 1 else {*OF_VIDEOS, *FLOW_FORMATS}
+    for step in (change, None) if change == "moved and rerun" else (change,):
+        segment_stages.run(segment_stages.config(images=inputs.spec))
+        if inputs.num_images > 1:
+            stages.run(stages.config(videos=inputs.spec))
+        if step:
+            inputs.change(step)
+
+    for name in (each for each in formats if each not in unfit):
+        source = "flow" if name in FLOW_FORMATS else "masks"
+        capsys.readouterr()
+        summary = exported(name, tmp_path / f"as-{name}", **{source: str(tmp_path / source)})
+        said = [line for line in capsys.readouterr().err.splitlines() if "rerun" in line or "elk" in line]
+        is_left_out = name not in OF_TRACKS if change == "replaced" else name in WITH_IMAGES
+        is_left_out &= change in ("replaced", "deleted", "moved")
+        found = summary["videos"] * 3 if name in OF_TRACKS else summary.get("images") or summary["frames"]
+        assert found == (2 - is_left_out) * inputs.num_images, name
+        assert summary.get("errors", 0) == is_left_out * inputs.num_images, name
+        if change == "touched":
+            assert not said
+        elif change != "moved and rerun":
+            assert [line for line in said if ("elk" if change == "added" else "dog") in line], name
+
+
+def test_if_all_inputs_were_moved_an_export_is_refused_and_the_advice_helps(
+    segment_stages: Any, tmp_path: Path
+) -> None:
+    inputs = Inputs(tmp_path / "inputs", "image", is_listed=False)
+    segment_stages.run(config := segment_stages.config(images=inputs.spec))
+    for name in ("cat", "dog"):
+        inputs.path(name).rename(inputs.folder / "sorted" / f"{name}.bmp")
+    with pytest.raises(GwmError, match=r"2 inputs .* deleted or moved .* prune=true\. .* images="):
+        exported("yolo", tmp_path / "yolo", masks=config.output)
+    assert not (tmp_path / "yolo").exists()
+    moved = str(inputs.folder / "sorted")
+    assert exported("yolo", tmp_path / "yolo", masks=config.output, images=moved)["images"] == 2
+
+
+def test_inputs_of_another_run_into_the_output_are_not_taken_for_deleted(
+    segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    inputs = Inputs(tmp_path / "inputs", "image", is_listed=False)
+    for name in ("cat", "dog"):
+        segment_stages.run(config := segment_stages.config(images=str(inputs.folder / f"{name[0]}*.bmp")))
+    assert exported("yolo", tmp_path / "yolo", masks=config.output)["images"] == 2
+    assert "rerun" not in capsys.readouterr().err
+    inputs.put("dog", 2)
+    assert exported("yolo", tmp_path / "yolo", masks=config.output)["outdated"] == 1
+
+
+@pytest.mark.parametrize("truth", ["masks", "boxes", "frames", "stored frames", "tracks"])
+def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_once(
+    truth: str, stages: Any, segment_stages: Any, tmp_path: Path
+) -> None:
+    inputs = Inputs(
+        tmp_path / "inputs", "image" if truth in ("masks", "boxes") else "frames", is_listed=False
+    )
+    data, mask = tmp_path / "truth", np.full((48, 64), 255, np.uint8)
+    for name in ("cat", "dog"):
+        pictures = {
+            "masks": [f"images/{name}.png", f"masks/{name}.png"],
+            "boxes": [f"images/{name}.png"],
+            "tracks": [],
+        }.get(
+            truth, [f"{top}/480p/{name}/{n}.png" for top in ("JPEGImages", "Annotations") for n in range(3)]
+        )
+        texts = {"boxes": {f"labels/{name}.txt": "0 0.5 0.5 1 1"}, "tracks": {f"{name}.txt": "1,1,1,1,9,9,1"}}
+        files = dict.fromkeys(pictures, cv2.imencode(".png", mask)[1].tobytes())
+        for path, content in (
+            files | {key: text.encode() for key, text in texts.get(truth, {}).items()}
+        ).items():
+            (data / path).parent.mkdir(parents=True, exist_ok=True)
+            (data / path).write_bytes(content)
+
+    def rerun() -> dict[str, str]:
+        if truth == "stored frames":
+            stages.run(stages.config(videos=inputs.spec))
+            return {"flow": str(tmp_path / "flow"), "model": segment_stages.model}
+        segment_stages.run(segment_stages.config(images=inputs.spec))
+        return {"masks": str(tmp_path / "masks")}
+
+    def scores() -> bytes:
+        evaluate(config)
+        return (tmp_path / "scores/scores.parquet").read_bytes()
+
+    report = ReportConfig(num_samples=0)
+    config = EvaluateConfig(data=str(data), output=str(tmp_path / "scores"), report=report, **rerun())
+    inputs.change("replaced")
+    with pytest.raises(GwmError, match=r"such as dog.* was changed since, .* out of date: rerun its gwm"):
+        scores()
+    rerun()
+    before = scores()
+    inputs.change("moved")
+    rerun()
+    (tmp_path / "scores/report.html").write_text("of earlier scores")
+    assert scores() == before
+    assert not (tmp_path / "scores/report.html").exists()
+
+
+@pytest.mark.parametrize("corrected", ["truth/masks", "predictions"])
+def test_corrected_masks_are_scored_anew(corrected: str, tmp_path: Path) -> None:
+    mask = np.tri(8, dtype=np.uint8) * 255
+    for folder in ("truth/images", "truth/masks", "predictions"):
+        (tmp_path / folder).mkdir(parents=True)
+        cv2.imwrite(str(tmp_path / folder / "a.png"), mask)
+    places = {"masks": "predictions", "data": "truth", "output": "scores"}
+    config = EvaluateConfig(**{key: str(tmp_path / name) for key, name in places.items()})
+    assert evaluate(config)["j_mean"] == 1
+    cv2.imwrite(str(tmp_path / corrected / "a.png"), mask.T)
+    assert evaluate(config)["j_mean"] == 8 / 64
+    assert ">12.5<" in (tmp_path / "scores/report.html").read_text()
