@@ -270,7 +270,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if message is None:
             raise
         value = getattr(error, "option_name", "").strip("-").replace("-", "_")
-        if any(value in config.__dataclass_fields__ for config in CONFIGS.values()):
+        own = CONFIGS.get(getattr(getattr(error, "ctx", None), "info_name", ""))
+        if any(value in config.__dataclass_fields__ for config in ([own] if own else CONFIGS.values())):
             say(f"gwm: Write {value}=…, not --{value}.")
         else:
             say(f"gwm: {str(message()).strip()} See gwm --help.")

@@ -53,7 +53,7 @@ def with_keys(command: str, words: Sequence[str]) -> list[str]:
     if len(places) > len(free):
         raise GwmError(
             f"'{places[len(free)]}' is one argument too many for gwm {command} {' '.join(PLACES[command])}: any other "
-            "option needs its key, as model=photos-model."
+            "option needs its key and an equals sign before its value."
         )
     return [f"{_key(choice, place)}={_tidy(place)}" for choice, place in zip(free, places, strict=False)] + [
         f"{key}={_tidy(value)}" if key in PATHS and value else f"{key}={value}"

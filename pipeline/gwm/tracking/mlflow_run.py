@@ -235,6 +235,11 @@ class MlflowRun:
                 found = self.client.get_experiment_by_name(description.experiment)
                 if found is None:
                     raise
+        if found.lifecycle_stage == "deleted":
+            raise GwmError(
+                f"its experiment {description.experiment} is deleted: restore it in MLflow, or name another one with "
+                "tracking.experiment=NAME"
+            )
         return str(found.experiment_id)
 
     def _find(self, experiment_id: str, description: RunDescription) -> Any:
@@ -264,7 +269,9 @@ class MlflowRun:
 def is_refusal(error: BaseException) -> bool:
     """Whether the server refused a request, so that repeating it is useless."""
     status = getattr(error, "get_http_status_code", None)
-    return callable(status) and 400 <= int(status()) < 500 and int(status()) != 429
+    return isinstance(error, GwmError) or (
+        callable(status) and 400 <= int(status()) < 500 and int(status()) != 429
+    )
 
 
 def _tags(description: RunDescription) -> dict[str, str]:

@@ -142,7 +142,7 @@ def _find(model: str, tracking: TrackingConfig) -> tuple["FoundModel", str]:
     server = tracking_uri(tracking)
     if server in (None, "", "none"):
         raise GwmError(
-            f"{model} is a name in MLflow's model registry: give the server's address with tracking.uri= or "
+            f"{model} is a name in MLflow's model registry: give the server's address in the environment variable "
             "MLFLOW_TRACKING_URI."
         )
     with _explained(model, server):

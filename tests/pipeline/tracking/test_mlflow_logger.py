@@ -1,5 +1,6 @@
 """A command's run in MLflow, at best effort: the tour has its runs on a server that works."""
 
+import json
 import math
 import re
 from pathlib import Path
@@ -13,6 +14,8 @@ from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, TrackingConfig
 from gwm.engine.job import Job
 from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import open_training_flow
+from gwm.formats.manifest import content_digest
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
@@ -26,9 +29,15 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def start(
-    output: str, uri: str | None = None, *, videos: str = "in", made_by: str = "this", part: str | None = None
+    output: str,
+    uri: str | None = None,
+    *,
+    videos: str = "in",
+    made_by: str = "this",
+    part: str | None = None,
+    experiment: str = "gwm",
 ) -> MlflowLogger:
-    tracking = TrackingConfig(uri=uri, system_metrics="http" in (uri or ""))
+    tracking = TrackingConfig(uri=uri, experiment=experiment, system_metrics="http" in (uri or ""))
     config = PrepareConfig(videos=videos, output=output, tracking=tracking, part=part)
     place = Dataset(url=storage.absolute(output))
     return MlflowLogger.start(
@@ -151,3 +160,38 @@ def test_an_outage_in_the_middle_loses_entries_not_the_job(
         f"gwm: {lost} entries did not reach MLflow at {proxy.endpoint} (Connection refused)"
     )
     assert line.endswith("; the job was not affected.")
+
+
+def test_a_deleted_experiment_is_named_and_both_remedies_help(
+    mlflow_server: str, tiny_model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client, output = MlflowClient(tracking_uri=mlflow_server), str(tmp_path / "out")
+    client.delete_experiment(deleted := client.create_experiment("deleted"))
+    logger = start(output, mlflow_server, experiment="deleted")
+    advice = (
+        "experiment deleted is deleted: restore it in MLflow, or name another one with tracking.experiment="
+    )
+    assert advice in logger.log_segmenter(tiny_model, "0", 1)
+    logger.finish("FINISHED")
+    assert all(advice in line for line in capsys.readouterr().err.splitlines())
+    client.restore_experiment(deleted)
+    for name in ("deleted", "another"):
+        assert start(output, mlflow_server, experiment=name).finish("FINISHED") == 0
+        assert len(client.search_runs([client.get_experiment_by_name(name).experiment_id])) == 1
+
+
+def test_each_flow_dataset_of_a_training_is_an_input_of_its_run(
+    mlflow_server: str, rendered_flow: str, stages: Any, make_video: Any, tmp_path: Path
+) -> None:
+    make_video(num_frames=4)
+    stages.run(other := stages.config())
+    logger = start(output := str(tmp_path / "out"), mlflow_server)
+    logger.log_flow(open_training_flow(f"[{rendered_flow},{other.output}]"))
+    assert logger.finish("FINISHED") == 0
+    (run,) = runs(mlflow_server, output)
+    logged = {
+        json.loads(each.dataset.source)["uri"]: each.dataset.digest for each in run.inputs.dataset_inputs
+    }
+    assert logged == {
+        url: content_digest(Dataset(url=url).entries()) for url in (rendered_flow, other.output)
+    }
