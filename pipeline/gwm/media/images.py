@@ -33,6 +33,7 @@ from gwm_model.decoding import (
     swapped,
 )
 from gwm_model.images import (
+    DOWNSCALED_SIDE_PX,
     Image,
     encode_downscaled,
     encode_image,
@@ -46,6 +47,9 @@ Size = tuple[int, int]
 """An image's height and width in pixels."""
 
 REDUCED = {2: cv2.IMREAD_REDUCED_COLOR_2, 4: cv2.IMREAD_REDUCED_COLOR_4, 8: cv2.IMREAD_REDUCED_COLOR_8}
+LARGE_JPEG_PX = 2 * DOWNSCALED_SIDE_PX
+"""Only a JPEG with so long a side is decoded at a reduced size. That would save a smaller one about a millisecond, and
+its mask would no longer be exactly that of its decoded pixels."""
 HAS_LOCATION = re.compile(rb"\x88\x25\0\x04|\x25\x88\x04\0|GPSLatitude")
 """Matches the GPS tag of EXIF, in both byte orders, and of XMP."""
 
@@ -124,9 +128,9 @@ class _OtherSizeError(Exception):
 def _downscale(
     name: str, encoded: bytes, downscalers: Sequence[Downscaler], decode_whole: Callable[[], Image]
 ) -> tuple[list[Image], Size]:
-    """Downscales a file. A JPEG is decoded at a half, a quarter or an eighth of its size, if that is large enough."""
+    """Downscales a file. A large JPEG is decoded at a half, a quarter or an eighth of its size, if that will do."""
     whole = cache(decode_whole)
-    if (stated := _size_of_jpeg(encoded)) is not None:
+    if (stated := _size_of_jpeg(encoded)) is not None and max(stated) >= LARGE_JPEG_PX:
         height_px, width_px = stated
 
         def read(least: Size) -> Image:

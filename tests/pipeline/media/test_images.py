@@ -124,6 +124,7 @@ FOR_NETWORK = Downscaler(inputs=InputSize((252, 448), 14), removes_bars=True)
     ("width_px", "downscaler", "decoded_px", "kept_px"),
     [
         (854, FOR_NETWORK, 854, 448),
+        (1280, FOR_NETWORK, 1280, 448),
         (1920, FOR_NETWORK, 480, 448),
         (3840, FOR_NETWORK, 480, 448),
         (1920, Downscaler(), 960, 854),
