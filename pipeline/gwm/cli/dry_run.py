@@ -1,14 +1,14 @@
 """`--dry-run`: estimates a command's work by listing its inputs and opening a few videos. Nothing is written.
 
-The estimate includes a duration if an earlier run into the same output recorded its rate.
+It finds the remaining work as the run would, and refuses options that an existing output would refuse. The estimate
+includes a duration if an earlier run into the same output recorded its rate.
 """
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from math import ceil
 from typing import Any
 
 from gwm.cli.status import read_progress
@@ -25,27 +25,44 @@ from gwm.config import (
     TrackingConfig,
     TrainConfig,
 )
-from gwm.engine.progress import units_in_all
 from gwm.engine.resources import with_devices
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import MAX_STEPS, fraction_read, open_training_flow, steps_for
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
-from gwm.inputs.sources import Spread, find_images, find_videos, unpacked
+from gwm.inputs.sources import Spread, unpacked
 from gwm.io import storage
 from gwm.media.video import probe
+from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Input
 from gwm.tracking.registered_model import is_builtin, is_registered, lasting_name
+from gwm_model.config import CONFIG_FILE
 from gwm_model.images import anchor_positions
 
 VIDEOS_OPENED = 8
+
+
+class _Inputs(JobInputs):
+    """A job's inputs, which are counted while the work left is found, so that they need no listing of their own."""
+
+    def __init__(self, config: PrepareConfig | SegmentConfig) -> None:
+        self.counts, self.num_bytes = Counter[str](), 0
+        super().__init__(config, is_dry=True)
+
+    def __iter__(self) -> Iterator[Source]:
+        self.counts, self.num_bytes = Counter(), 0
+        for source in super().__iter__():
+            self.counts[source.kind] += 1
+            self.num_bytes += source.size_bytes or 0
+            yield source
 
 
 def describe(config: object) -> dict[str, Any]:
     """Returns a job's plan: the inputs that were found, and how much work is done and how much remains."""
     if isinstance(config, PrepareConfig | AdaptConfig | SegmentConfig | TrainConfig):
         needs_no_gpu = isinstance(config, PrepareConfig) and not config.estimate_flow.has_network
-        if is_one_machine(ClusterPlacement(address=config.placement.address)):
+        if _runs_here(config):
             # Raises GwmError if the job cannot be placed.
             with_devices(replace(config, device="cpu") if needs_no_gpu else config)
     match config:
@@ -64,18 +81,25 @@ def describe(config: object) -> dict[str, Any]:
 
 def _prepare(config: PrepareConfig) -> dict[str, Any]:
     """Returns the plan of `gwm prepare`, with a sampled estimate of its frames and the fraction that training reads."""
-    some = Spread[Source](VIDEOS_OPENED)
+    from gwm.flow.job import flow_job, with_sampling  # it imports torch
 
-    def noted() -> Iterator[Source]:
-        for source in find_videos(config.videos, frames=config.frames, archives=True, limits=config.decode):
-            some.add(source)
-            yield source
-
-    found, opened = _shards(config.output, noted()), some.chosen()
-    sizes = [source.size_bytes or 0 for source in opened]
-    times = found["bytes"] / sum(sizes) if all(sizes) else sum(found["sources"].values()) / len(opened)
-    in_all = round(times * sum(_num_frames(source, config.decode) for source in opened))
-    num_frames = min(in_all, config.max_frames or in_all)
+    videos = _Inputs(config)
+    config = videos.config = with_sampling(config, videos)
+    if videos.output is not None and _runs_here(config):
+        flow_job(config, videos).check_output(videos.root)
+    found, some = _shards(videos), Spread[Source](VIDEOS_OPENED)
+    videos.shares.say()
+    num_bytes = num_videos = 0
+    for source in (each for each in videos if each.name not in videos.shares.copies):
+        some.add(source)
+        num_bytes, num_videos = num_bytes + (source.size_bytes or 0), num_videos + 1
+    sizes = [source.size_bytes or 0 for source in some.chosen()]
+    times = num_bytes / sum(sizes) if sizes and all(sizes) else num_videos / max(1, len(sizes))
+    num_frames = round(times * sum(_num_frames(source, config.decode) for source in some.chosen()))
+    if config.max_frames is not None:
+        have = videos.shares.num_frames
+        budget = config.max_frames // int((config.part or "1/1").partition("/")[2])
+        num_frames = max(have, min(num_frames, budget)) if videos.shares.clips else have
     batch_size = TrainConfig(flow="", output="").batch_size
     fraction = fraction_read(num_frames, steps_for(num_frames), batch_size)
     if fraction < 1:
@@ -84,6 +108,11 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
             f"max_frames={MAX_STEPS * batch_size} computes only the flow that training reads."
         )
     return {"command": "prepare", **found, "frames": num_frames, "fraction_read": fraction}
+
+
+def _runs_here(config: PrepareConfig | SegmentConfig | AdaptConfig | TrainConfig) -> bool:
+    """Whether a job's devices are known without joining a cluster, as checking its options needs them."""
+    return is_one_machine(ClusterPlacement(address=config.placement.address))
 
 
 def _num_frames(source: Source, decode: DecodeConfig) -> float:
@@ -103,19 +132,34 @@ def _num_frames(source: Source, decode: DecodeConfig) -> float:
 
 
 def _segment(config: SegmentConfig) -> dict[str, Any]:
-    model = "learned first" if config.model is None else _model(config.model, config.tracking)
-    found = _shards(config.output, _inputs(config), config.chunk_images)
-    return {"command": "segment", "model": model, **found}
+    has_own = storage.exists(storage.join(config.output, "model", CONFIG_FILE))
+    own = "learned by an earlier run" if has_own else "learned first"
+    model = own if config.model is None else _model(config.model, config.tracking)
+    images = _Inputs(config)
+    has_model = has_own if config.makes_model else not is_registered(str(config.model))
+    if images.output is not None and has_model and _runs_here(config):
+        from gwm.commands.segment_plan import plan_segment  # it imports torch
+
+        plan_segment(config, images)
+    images.kept_types()
+    return {"command": "segment", "model": model, **_shards(images)}
 
 
 def _adapt(config: AdaptConfig) -> dict[str, Any]:
+    from gwm.extras.adapt.plan import check_rerun, inputs_of  # it imports torch
+
     model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
-    sources = Counter(source.kind for source in _inputs(config))
-    return {"command": "adapt", **model, "sources": {**sources}, "output": storage.absolute(config.output)}
-
-
-def _inputs(config: SegmentConfig | AdaptConfig) -> Iterator[Source]:
-    return find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
+    if read_record(config.output) and not is_registered(config.model or "") and _runs_here(config):
+        check_rerun(config, inputs_of(config))
+    sources = Counter(source.kind for source in inputs_of(config))
+    is_done = int(storage.exists(storage.join(config.output, CONFIG_FILE)))
+    return {
+        "command": "adapt",
+        **model,
+        "sources": {**sources},
+        "output": storage.absolute(config.output),
+        "units": {"done": is_done, "left": 1 - is_done},
+    }
 
 
 def _train(config: TrainConfig) -> dict[str, Any]:
@@ -151,29 +195,39 @@ def _evaluate(config: EvaluateConfig) -> dict[str, Any]:
     }
 
 
-def _shards(output: str, sources: Iterable[Source], chunk_images: int = 1) -> dict[str, Any]:
-    """Counts input files by kind, their bytes and finished shards; estimates the work left from an earlier run."""
-    kinds: Counter[str] = Counter()
-    num_bytes = 0
-    for source in sources:
-        kinds[source.kind] += 1
-        num_bytes += source.size_bytes or 0
-    dataset = Dataset(url=storage.absolute(output))
+def _shards(inputs: _Inputs) -> dict[str, Any]:
+    """Counts input files by kind, their bytes and finished shards, and finds the work left as the run itself would."""
+    dataset = inputs.output or Dataset(url=storage.absolute(inputs.config.output))
     quarantine = storage.list_files(storage.join(dataset.url, "quarantine"))
     units = {"done": sum(1 for _ in dataset.shards()), "quarantined": sum(1 for _ in quarantine)}
-    found = {"sources": dict(sorted(kinds.items())), "bytes": num_bytes, "output": dataset.url}
-    earlier = read_progress(output)
+    earlier = read_progress(dataset.url)
+    to_do, left = _left(inputs, dataset, earlier)
+    found = {"sources": dict(sorted(inputs.counts.items())), "bytes": inputs.num_bytes, "output": dataset.url}
     if not earlier.get("inputs"):
-        return {**found, "units": units}
-    num_inputs = kinds["video"] + kinds["frames"] + kinds["archive"] + ceil(kinds["image"] / chunk_images)
-    in_all = units_in_all(earlier["input_units"], earlier["inputs"], num_inputs)
-    left = max(0, in_all - sum(units.values()))
+        return {**found, "inputs": to_do, "units": units}
     new, seconds = earlier["units_done"], earlier["seconds"]
     return {
         **found,
+        "inputs": to_do,
         "units": {**units, "left": left},
         **({"seconds": round(left * seconds / new)} if new else {}),
     }
+
+
+def _left(inputs: JobInputs, dataset: Dataset, earlier: Mapping[str, Any]) -> tuple[dict[str, int], int]:
+    """Counts the inputs that have work left and those that are gone, and estimates the units of that work."""
+    usual = max(1.0, earlier["input_units"] / earlier["inputs"]) if earlier.get("inputs") else 1.0
+    counts, num_units = {"left": 0, "gone": 0}, 0.0
+    for each in inputs.to_do(dataset, inputs.ledger(), retry=inputs.config.retry_quarantined):
+        if not isinstance(each, Input):
+            counts["gone"] += each.num_gone
+            continue
+        in_all = max((entry.video_units for entry in each.begun), default=usual)
+        own = in_all - len(each.settled) if each.is_video else each.num_chunks
+        own = own if each.max_units is None else min(own, each.max_units)
+        counts["left"] += len(each.sources) * (own > 0)
+        num_units += own
+    return counts, round(num_units)
 
 
 def _model(model: str, tracking: TrackingConfig) -> str:

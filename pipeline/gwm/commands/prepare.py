@@ -31,6 +31,7 @@ def prepare(config: PrepareConfig) -> dict[str, Any]:
     workload = Workload.left_of(job, videos)
     with open_run(job, SharedOptions.of(config), workload) as run:
         summary = compute_flow(run, job, videos, workload)
+    videos.shares.say()
     if not summary["dataset"]["num_shards"] and not summary["units"]["quarantined"] and config.part is None:
         raise GwmError(
             f"No motion was detected in {config.videos}, so all clips were skipped: skip_motionless=false computes "

@@ -19,8 +19,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
-from functools import cache
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from itertools import chain
 from typing import Any
 
@@ -34,7 +34,16 @@ from gwm.common.fingerprint import Scalar
 from gwm.formats import manifest
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, unit_of, with_rows
-from gwm.formats.record import FILE, DatasetRecord, Kind, Naming, encode_record, parse_record, read_record
+from gwm.formats.record import (
+    FILE,
+    DatasetRecord,
+    Kind,
+    Naming,
+    encode_record,
+    parse_record,
+    read_record,
+    update_record,
+)
 from gwm.formats.shard_index import INDEXED, ListedUnits, ShardIndex, ShardTable
 from gwm.io import storage
 from gwm.io.listing import in_order
@@ -103,6 +112,9 @@ class Dataset:
         if not storage.create_bytes(storage.join(storage.absolute(url), FILE), encoded):
             found = read_record(url) or new
         found.check_same(new, url)
+        if new.inputs and not found.is_shared and not found.is_made_of(new.inputs):
+            update_record(url, found.values, shared=True)
+            found = replace(found, is_shared=True)
         if found.method != new.method:
             say_once(
                 f"gwm: {url} was started by an earlier version of gwm, whose masks are less accurate. New masks use "
@@ -157,6 +169,11 @@ class Dataset:
             storage.delete_all(self._quarantine_urls())
         return Ledger(rows=self._updated_rows())
 
+    def read_ledger(self, *, retry: bool = False) -> Ledger:
+        """Returns the index that `take_up` would, and writes nothing."""
+        folders = self._folders(has_quarantine=not retry)
+        return Ledger(rows=chain(self._known_rows(folders), self._new_rows(folders, deletes=False)))
+
     def rewrite_ledger(self) -> None:
         """Compacts the manifest (the index of finished work) into one file, dropping the rows of deleted work units."""
         deque(self._updated_rows(merges=True), maxlen=0)
@@ -164,9 +181,7 @@ class Dataset:
     def _updated_rows(self, *, merges: bool = False) -> Iterator[pa.RecordBatch]:
         """Yields a manifest row per done, skipped or failed work unit. Also completes and compacts the manifest."""
         parts = manifest.list_parts(self.url)
-        failed = ((url, 0) for url in self._quarantine_urls() if url == self.quarantine_url(unit_of(url)))
-        folders = [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
-        shards, skipped, quarantine = folders
+        folders = self._folders()
         merges |= len(parts) > manifest.MAX_PARTS
         with ExitStack() as stack:
             new_part = cache(lambda: stack.enter_context(manifest.new_part(self.url)))
@@ -174,16 +189,24 @@ class Dataset:
                 if merges:
                     new_part()(rows)
                 yield rows
-            records = in_order(
-                _read_record, (self.quarantine_url(unit) for unit, _ in quarantine.unclaimed())
-            )
-            new = chain(
-                _read_shards(shards, self.shard_url), _read_shards(skipped, self.skipped_url), records
-            )
-            for rows in manifest.batches_of(filter(None, new)):
+            for rows in self._new_rows(folders):
                 new_part()(rows)
                 yield rows
         storage.delete_all(parts if merges else ())
+
+    def _folders(self, *, has_quarantine: bool = True) -> list[ListedUnits]:
+        """Lists the done, the skipped and the failed work units."""
+        urls = self._quarantine_urls() if has_quarantine else ()
+        failed = ((url, 0) for url in urls if url == self.quarantine_url(unit_of(url)))
+        return [*map(ListedUnits, (self.shard_sizes(), self.shard_sizes(SKIPPED), failed))]
+
+    def _new_rows(self, folders: Sequence[ListedUnits], *, deletes: bool = True) -> Iterator[pa.RecordBatch]:
+        """Yields manifest rows for the files of `_folders` that `_known_rows` has had none for."""
+        shards, skipped, quarantine = folders
+        urls = (self.quarantine_url(unit) for unit, _ in quarantine.unclaimed())
+        records = in_order(partial(_read_record, deletes=deletes), urls)
+        new = chain(_read_shards(shards, self.shard_url), _read_shards(skipped, self.skipped_url), records)
+        yield from manifest.batches_of(filter(None, new))
 
     def _known_rows(
         self, folders: Sequence[ListedUnits], parts: Mapping[str, int] | None = None
@@ -392,11 +415,12 @@ def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
     )
 
 
-def _read_record(url: str) -> ShardEntry | None:
+def _read_record(url: str, *, deletes: bool = True) -> ShardEntry | None:
     """Reads a failure report as a manifest row. Deletes it and returns None if damaged or not the input's fault."""
     with suppress(ValueError, KeyError, TypeError, RecursionError):
         record = json.loads(storage.read_bytes(url))
         if OWN_FAULT in record["traceback"]:
             return quarantine_entry(record)
-    storage.delete(url)
+    if deletes:
+        storage.delete(url)
     return None

@@ -1,5 +1,6 @@
 """An in-memory index from input files to the work units that processed them: a sorted array, 24 bytes per input."""
 
+import posixpath
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -13,8 +14,9 @@ import pyarrow.compute as pc
 from gwm.common.console import say_once
 from gwm.formats.manifest import ANY_SIZE, HAS_ERROR, KEY, VERSION, ShardEntry, batches_of, name_digest
 from gwm.formats.shard_index import ShardTable
-from gwm.inputs.checksums import UNKNOWN, checksum, stamp
-from gwm.inputs.kinds import Source
+from gwm.inputs.checksums import UNKNOWN, checksum, stamp, stamp_of
+from gwm.inputs.kinds import MISSING, Source
+from gwm.io import storage
 from gwm.io.listing import in_order
 
 RECORD = np.dtype(
@@ -60,6 +62,12 @@ class Ledger:
         self._records = np.frombuffer(content, RECORD)
         self._records.view(AS_BYTES).sort()
         self._is_restamped = np.zeros(len(self.entries), np.bool_)
+        self._is_changed = np.zeros(len(self), np.bool_)  # it takes no memory until it is written
+        self._looked_up: tuple[list[str], Places] = [], np.empty(0, np.int64)
+        self._keeps_columns: bool | None = None
+        self._described: dict[int, list[Source]] = {}
+        self.archives_to_reread: set[str] = set()
+        """The archives whose members may have other `keep_columns` by now, as `verify` has found."""
 
     def __len__(self) -> int:
         """Returns the number of (input, unit) pairs."""
@@ -72,7 +80,7 @@ class Ledger:
         own = self._records[places.start : places.stop]
         entries, found = self.entries.take(own["holder"].tolist()), []
         for place, entry, size in zip(places, entries, own["size"].tolist(), strict=True):
-            is_current = size_bytes is None or size % HAS_ERROR in (ANY_SIZE, size_bytes % ANY_SIZE)
+            is_current = _fits(size, size_bytes) and not self._is_changed[place]
             found.append(Held(entry, is_current, size >= HAS_ERROR, place))
         return found
 
@@ -84,11 +92,25 @@ class Ledger:
         """Returns an input's recorded checksum, or UNKNOWN if there is none, as in outputs of earlier versions."""
         return next((int(self._records[place]["checksum"]) for place in self._places(name)), UNKNOWN)
 
+    def has_lost(self, source: Source) -> bool:
+        """Whether a listed file is missing from its folder, though this machine saw it when it was processed.
+
+        If its whole folder is missing, that may be a disk which is not mounted.
+        """
+        if source.version != MISSING or not (places := self._places(source.name)):
+            return False
+        was_seen = self._records[places[0]]["stamp"] not in (UNKNOWN, stamp_of(source))
+        is_known = self.checksum_of(source.name) != UNKNOWN
+        return was_seen and is_known and storage.is_folder(posixpath.dirname(source.url))
+
     def first_places(self, names: Sequence[str]) -> Places:
         """Returns each input name's first position in the index, or -1 if it is new. Ten times faster than `find`."""
         if not len(self):
             return np.full(len(names), -1)
-        return self._first_places(np.frombuffer(b"".join(map(name_digest, names)), "<u8"))
+        if names != self._looked_up[0]:  # a batch of inputs is verified, and then looked up
+            hashes = np.frombuffer(b"".join(map(name_digest, names)), "<u8")
+            self._looked_up = [*names], self._first_places(hashes)
+        return self._looked_up[1].copy()
 
     def plain_places(self, names: Sequence[str], sizes: Sequence[int | None]) -> Places:
         """Returns each image's index position if it was segmented exactly once and has the same file size; else -1."""
@@ -96,29 +118,67 @@ class Ledger:
         if len(self):
             own, following = self._records[first], self._records[(first + 1).clip(max=len(self) - 1)]
             is_alone = (following["name"] != own["name"]) | (first == len(self) - 1)
-            first[~is_alone | (own["size"] != _as_kept(sizes))] = -1
+            first[~is_alone | (own["size"] != _as_kept(sizes)) | self._is_changed[first]] = -1
         return first
+
+    def watch_rows(self, *, keeps_columns: bool) -> None:
+        """Makes `verify` also note the inputs whose key or `keep_columns` may have been corrected, as for masks."""
+        self._keeps_columns = keeps_columns
 
     def verify(self, sources: Sequence[Source]) -> None:
         """Checksums the inputs that were rewritten at the same size, and marks the changed ones as not current."""
-        if not len(self) or not (sources := [source for source in sources if source.version]):
+        if not len(self) or not (sources := [s for s in sources if s.version or self._is_described(s)]):
             return
         own = self._records[first := self.first_places([source.name for source in sources])]
-        is_same_size = own["size"] % HAS_ERROR == _as_kept([source.size_bytes for source in sources])
-        is_rewritten = own["stamp"] != [stamp(source.version) for source in sources]
-        is_doubtful = (first >= 0) & is_same_size & is_rewritten & (own["checksum"] != UNKNOWN)
-        doubtful = [sources[number] for number in np.flatnonzero(is_doubtful)]
+        is_rewritten = (first >= 0) & (own["stamp"] != [*map(stamp_of, sources)]) & ~self._is_changed[first]
+        doubtful = []
+        for number in np.flatnonzero(is_rewritten).tolist():
+            source, (_, _, size, expected, stamped) = sources[number], own[number].item()
+            if not _fits(size, source.size_bytes) or source.name in self.archives_to_reread:
+                continue
+            if expected == UNKNOWN and stamped == stamp(MISSING) ^ source.row_hash:  # it is there now
+                self._is_changed[self._places(source.name)] = True
+            elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
+                doubtful.append(source)
+            elif self._is_described(source):
+                self._settle(source, UNKNOWN)
         if len(doubtful) >= MANY_TO_READ:
             say_once(
                 "gwm: many inputs were copied or touched since the last run, so their checksums are compared once."
             )
         for source, found in zip(doubtful, in_order(checksum, doubtful), strict=True):
-            for place in self._places(source.name) if found != UNKNOWN else ():
-                record = self._records[place]
-                if record["checksum"] == found:
-                    record["stamp"], self._is_restamped[record["holder"]] = stamp(source.version), True
-                elif record["size"] % HAS_ERROR == (source.size_bytes or 0) % ANY_SIZE:
-                    record["size"] = ((source.size_bytes or 0) + 1) % ANY_SIZE
+            if found != UNKNOWN:
+                self._settle(source, found)
+
+    def _is_described(self, source: Source) -> bool:
+        """Whether an input's rows hold values from a list, a metadata file or an archive's other files."""
+        return bool(self._keeps_columns) or (
+            self._keeps_columns is not None and source.key is not None and source.kind != "archive"
+        )
+
+    def _settle(self, source: Source, found: int) -> None:
+        """Marks an input as changed, or gives it its new stamp, by its checksum; UNKNOWN if its file is unchanged."""
+        for place in self._places(source.name):
+            record = self._records[place]
+            if found not in (UNKNOWN, record["checksum"]):
+                self._is_changed[place] = True
+            elif source.kind == "archive" and self._is_described(source):
+                self.archives_to_reread.add(source.name)  # the worker that does so records the stamp
+            else:
+                record["stamp"], self._is_restamped[record["holder"]] = stamp_of(source), True
+                if self._is_described(source):
+                    self._described.setdefault(int(record["holder"]), []).append(source)
+
+    def take_described(self) -> list[tuple[ShardEntry, list[Source]]]:
+        """Returns the shards whose inputs' rows may have been corrected, as found since the last call, with these.
+
+        The caller writes their manifest rows, so `take_restamped` leaves them out.
+        """
+        described, self._described = self._described, {}
+        pairs = zip(described, self.entries.take(described), strict=True)
+        shards = {holder: entry for holder, entry in pairs if entry.num_rows}
+        self._is_restamped[[*shards]] = False
+        return [(entry, described[holder]) for holder, entry in shards.items()]
 
     def take_restamped(self) -> dict[str, int]:
         """Returns shard sizes by unit ID, for work units with files found merely touched since the last call."""
@@ -128,14 +188,19 @@ class Ledger:
 
     def stamped(self, entry: ShardEntry) -> ShardEntry:
         """Returns a copy of a manifest row with updated storage versions for the files whose checksums still match."""
-        if not entry.versions or not len(self):
+        if not entry.keys or not len(self):
             return entry
-        versions = np.frombuffer(entry.versions, VERSION).copy()
-        own = self._records[first := self._first_places(np.frombuffer(entry.keys, KEY)["name"])]
+        names = np.frombuffer(entry.keys, KEY)["name"]
+        versions = np.frombuffer(entry.versions or bytes(len(names) * VERSION.itemsize), VERSION).copy()
+        own = self._records[first := self._first_places(names)]
         np.copyto(
             versions["stamp"], own["stamp"], where=(first >= 0) & (own["checksum"] == versions["checksum"])
         )
-        return replace(entry, versions=versions.tobytes())
+        return (
+            replace(entry, versions=versions.tobytes())
+            if entry.versions or versions["stamp"].any()
+            else entry
+        )
 
     def units_at(self, places: Places) -> list[ShardEntry]:
         """Returns the distinct work units that processed the input files at these positions of the index."""
@@ -175,6 +240,10 @@ class Ledger:
         digest, records = name_digest(name), self._records.view(AS_BYTES)
         bounds = np.array([digest, digest.ljust(RECORD.itemsize, b"\xff")], AS_BYTES)
         return range(*np.searchsorted(records, bounds).tolist())
+
+
+def _fits(recorded: int, size_bytes: int | None) -> bool:
+    return size_bytes is None or recorded % HAS_ERROR in (ANY_SIZE, size_bytes % ANY_SIZE)
 
 
 def _as_kept(sizes: Sequence[int | None]) -> npt.NDArray[np.uint32]:

@@ -24,7 +24,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
-from gwm.inputs.checksums import stamp
+from gwm.inputs.checksums import stamp_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, Source, suffix_of
 from gwm.io import storage
@@ -188,9 +188,7 @@ def with_errors(keys: bytes, has_error: Sequence[bool]) -> bytes:
 
 def input_versions(checksums: Iterable[int], sources: Iterable[Source]) -> bytes:
     """Packs each input file's checksum and the hash of its storage version into bytes, to detect later changes."""
-    return np.array(
-        [*zip(checksums, (stamp(each.version) for each in sources), strict=True)], VERSION
-    ).tobytes()
+    return np.array([*zip(checksums, map(stamp_of, sources), strict=True)], VERSION).tobytes()
 
 
 def shard_metadata(keys: bytes, video_units: int, versions: bytes = b"") -> dict[bytes, bytes]:

@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar
 
+from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
@@ -80,6 +81,10 @@ class DatasetRecord:
     """False if training was started by a version whose default number of steps ignored the batch size."""
     listing: str = ""
     """For a model trained from images or videos: a digest of the names and sizes of the first run's inputs."""
+    stamps: str = ""
+    """For such a model: a digest of the versions of those inputs; empty once they have moved."""
+    is_shared: bool = False
+    """Whether runs with other `inputs` have written here too. True if the output was started by an earlier version."""
     has_old_frames: bool = False
     """Whether the output was started by a version that numbered the frames of some videos differently."""
     has_old_times: bool = False
@@ -104,6 +109,10 @@ class DatasetRecord:
         return {
             key.partition(".")[2]: each for key, each in self.values.items() if key.startswith(f"{name}.")
         }
+
+    def is_made_of(self, spec: str) -> bool:
+        """Whether `spec` is the first run's `images` or `videos`."""
+        return without_secrets(storage.absolute(spec)) == (self.inputs and storage.absolute(self.inputs))
 
     def list_options(self, limits: Limits) -> Limits:
         """Returns `limits` with unset options for reading list files, such as `url_column`, taken from dataset.json."""
@@ -154,7 +163,7 @@ def encode_record(
     if kind == "model":
         content |= {"probe": True, "steps_follow_batch": True}
     else:
-        content |= {"frames_as_shown": True, "times_as_shown": True}
+        content |= {"frames_as_shown": True, "times_as_shown": True, "shared": False}
     if kind == "flow":
         content |= {"keyframes": True}
     if kind == "masks":
@@ -195,6 +204,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         samples_keyframes="keyframes" in found,
         steps_follow_batch="steps_follow_batch" in found,
         listing=str(found.get("listing", "")),
+        stamps=str(found.get("stamps", "")),
+        is_shared=bool(found.get("shared", True)),
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),
         has_roi="regions" in values,
@@ -213,8 +224,8 @@ def read_record(output: str) -> DatasetRecord | None:
         raise GwmError(f"{url} is damaged.") from error
 
 
-def update_record(output: str, values: Mapping[str, Scalar], **fields: str) -> None:
-    """Rewrites the dataset.json of an output whose inputs have moved, or whose training was extended."""
+def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -> None:
+    """Rewrites an output's dataset.json, as when its inputs have moved or its training was extended."""
     url = storage.join(storage.absolute(output), FILE)
     content = json.loads(storage.read_bytes(url)) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))

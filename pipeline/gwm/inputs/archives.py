@@ -18,7 +18,7 @@ from typing import IO, BinaryIO, NamedTuple, cast
 from gwm.common.console import printable
 from gwm.common.errors import UnitError
 from gwm.inputs.columns import kept
-from gwm.inputs.kinds import KINDS, SIDE_FILES, Columns, Kind, suffix_of
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, METADATA_NAMES, SIDE_FILES, Columns, Kind, suffix_of
 
 BROKEN = (tarfile.TarError, zipfile.BadZipFile, gzip.BadGzipFile, zlib.error, lzma.LZMAError, EOFError)
 """The exceptions that the standard library raises for a damaged archive."""
@@ -61,7 +61,11 @@ class Index:
     seek_cost: int = 1
     """The most entries that must be read to reach one."""
     notes: list[str] = field(default_factory=list)
-    """Messages for the user, such as which fields of the samples were chosen."""
+    """Messages for the user, such as which column was chosen."""
+    field_notes: Callable[[Collection[str]], list[str]] = lambda _: []
+    """Returns messages on the fields of a tar's samples that are left out, apart from the members with these names."""
+    metadata: Mapping[str, int] = field(default_factory=dict)
+    """The positions of the metadata files among the members, by their names."""
     paths_elsewhere: Sequence[str] = ()
     """The file paths in a Parquet file whose rows may refer to files instead of holding their bytes."""
     images: Sequence[Entry] = ()
@@ -160,11 +164,19 @@ class _Samples:
 
     def __init__(self, keep: Sequence[str], *, keys_are_stems: bool) -> None:
         self._keep, self._keys_are_stems = keep, keys_are_stems
-        self._fields = defaultdict[str, dict[str, object]](dict)
+        self._fields: dict[str, dict[str, list[dict[str, object]]]] = {}
+        """The values by the sample or stem that they describe, then by sidecar file, of which a name may recur."""
+        self.metadata: dict[str, int] = {}
         self.found: list[tuple[Entry, str]] = []
         self.described = set[str]()
         """The stems of the JSON files."""
-        self.notes: list[str] = []
+        self.notes: dict[str, None] = {}
+
+    @property
+    def lacks_columns(self) -> bool:
+        """Whether `keep_columns` are wanted, and no file so far has any."""
+        values = (each for files in self._fields.values() for own in files.values() for each in own)
+        return bool(self._keep) and not self.metadata and not any(values)
 
     def add(
         self, position: int, given: str, size_bytes: int, opened: Callable[[], IO[bytes]]
@@ -179,17 +191,25 @@ class _Samples:
             self.found.append((Entry(position, name, kind, printable(key)), sample))
             return self.found[-1][0]
         stem, suffix = posixpath.splitext(name)
+        if posixpath.basename(name) in METADATA_NAMES:
+            self.metadata[name] = position
+        elif suffix_of(name) in ARCHIVE_SUFFIXES:
+            self.notes[
+                f"gwm: {suffix_of(name)} files inside archives are left out; unpack them to have them read."
+            ] = None
         if suffix == ".json":
             self.described.add(stem)
         field_name = ending if ending in self._keep else suffix[1:]
         if self._keep and (suffix == ".json" or field_name in self._keep):
             owner = sample if field_name == ending else stem
             try:
-                self._fields[owner] |= self._read(opened, size_bytes, field_name, is_json=suffix == ".json")
+                values = self._read(opened, size_bytes, field_name, is_json=suffix == ".json")
             except (UnitError, ValueError, RecursionError, *BROKEN):
-                self.notes = [
+                values = {}
+                self.notes[
                     f"gwm: some {suffix} files in archives are damaged or over 1 MiB, so their keep_columns are empty."
-                ]
+                ] = None
+            self._fields.setdefault(owner, {}).setdefault(name, []).append(values)
         return None
 
     def _read(
@@ -205,9 +225,11 @@ class _Samples:
     def entries(self) -> list[Entry]:
         """Returns the images and videos, with metadata from their own sidecar files or their WebDataset sample.
 
-        `ball.json` describes `ball.jpg` and `ball.depth.png`, but not a `ball.1.jpg` next to them.
+        `ball.json` describes `ball.jpg` and `ball.depth.png`, but not a `ball.1.jpg` next to them. Where names recur,
+        as in joined shards, the n-th image gets the n-th sidecar, and the last one gets the last.
         """
         plain = {sample for entry, sample in self.found if posixpath.splitext(entry.name)[0] == sample}
+        in_all, seen = Counter(entry.name for entry, _ in self.found), Counter[str]()
 
         def columns(entry: Entry, sample: str) -> Columns:
             stem = posixpath.splitext(entry.name)[0]
@@ -215,10 +237,11 @@ class _Samples:
                 stem in self.described or NUMBERED.search(split_field(entry.name)[1])
             )
             owners = (stem, entry.name) if is_other else (sample, stem, entry.name)
-            return kept(
-                {name: value for each in owners for name, value in self._fields.get(each, {}).items()},
-                self._keep,
-            )
+            seen[entry.name] += 1
+            number, is_last = seen[entry.name], seen[entry.name] == in_all[entry.name]
+            sidecars = (own for each in owners for own in self._fields.get(each, {}).values())
+            chosen = (own[-1] if is_last else own[:number][-1] for own in sidecars)
+            return kept({name: value for each in chosen for name, value in each.items()}, self._keep)
 
         return [entry._replace(columns=columns(entry, sample)) for entry, sample in self.found]
 
@@ -244,12 +267,18 @@ class TarReader:
                 entry = samples.add(member.offset, member.name, file.size, partial(_open_in_tar, tar, file))
                 if at_most is not None and entry and _is_wanted(split_field(entry.name)[1], tar_field):
                     begun.add(split_field(entry.name)[0])
-                    if len(begun) > at_most + SAMPLES_COMPARED:
+                    # A metadata file may be the last member.
+                    if len(begun) > at_most + SAMPLES_COMPARED and not samples.lacks_columns:
                         break
         except (*BROKEN, ValueError, RecursionError):
             found.damage = "is cut off or damaged"
         entries, notes = one_of_each_sample(every := samples.entries(), tar_field, samples.described)
-        found.notes = [*notes, *samples.notes]
+
+        def field_notes(but: Collection[str]) -> list[str]:
+            others = [entry for entry in every if entry.name not in but]
+            return one_of_each_sample(others, tar_field, samples.described)[1] if but else notes
+
+        found.notes, found.field_notes, found.metadata = [*samples.notes], field_notes, samples.metadata
         found.images = [entry for entry in every if entry.kind == "image"]
         if samples.found and not entries:
             found.damage = found.damage or f"has no sample with the field {tar_field} (decode.tar_field)"
@@ -332,9 +361,8 @@ class ZipReader:
             if not member.filename.endswith("/"):
                 samples.add(number, member.filename, member.file_size, partial(self._open, member))
         entries = samples.entries()
-        return Index(
-            entries=entries, notes=samples.notes, images=[each for each in entries if each.kind == "image"]
-        )
+        images = [each for each in entries if each.kind == "image"]
+        return Index(entries=entries, notes=[*samples.notes], images=images, metadata=samples.metadata)
 
     def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
         """Returns an open member and its size, which bounds decompression. Raises UnitError if it has another name."""

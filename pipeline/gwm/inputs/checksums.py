@@ -1,7 +1,8 @@
 """Checksums of inputs, which distinguish a changed file from one that was only copied or touched.
 
 A job records the checksum of each input that it reads, and a `stamp` of the file's version in the storage listing. A
-rerun checksums an input again only if its size is the same and its stamp differs.
+rerun checksums an input again only if its size is the same and its stamp differs. The stamp also covers what a list or
+a metadata file says of the input, so a correction is found without a request and without more memory.
 """
 
 import hashlib
@@ -30,6 +31,11 @@ _lists_md5: dict[str, bool] = {}
 def stamp(version: str) -> int:
     """Returns a 32-bit hash of a file's version string in the storage listing, or UNKNOWN if that is empty."""
     return (zlib.crc32(version.encode()) or 1) if version else UNKNOWN
+
+
+def stamp_of(source: Source) -> int:
+    """Returns a value that changes when an input is written, or its row in a list or metadata file is corrected."""
+    return stamp(source.version) ^ source.row_hash
 
 
 def checksum_of_bytes(content: bytes) -> int:

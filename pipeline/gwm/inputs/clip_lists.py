@@ -17,8 +17,8 @@ PAIRS = (
 )
 IN_FRAMES = ("start_frame", "end_frame")
 COLUMNS = (CLIPS, *(name for pair in (*PAIRS, IN_FRAMES) for name in pair))
-TIME = r"\d{1,9}(?::\d\d?){0,2}(?:\.\d*)?"
-"""The pattern of a time: seconds, MM:SS or HH:MM:SS, with an optional fraction."""
+TIME = r"(?:\d{1,9}(?::\d\d?){1,2}(?:\.\d*)?|(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:[eE](?:-\d{1,3}|\+?0*\d(?!\d)))?)"
+"""The pattern of a time: MM:SS or HH:MM:SS with an optional fraction, or seconds, also as NumPy writes them (5e-01)."""
 UNREADABLE = (math.nan, math.nan)
 Span = tuple[float, float]
 

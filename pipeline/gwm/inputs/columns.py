@@ -1,6 +1,7 @@
 """Carries columns of the user's tables into the mask shards: the key, and `keep_columns`."""
 
 import json
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 
 import pyarrow as pa
@@ -17,6 +18,11 @@ TYPES = ("bool", "int64", "uint64", "double")
 def kept(row: Mapping[str, object], names: Sequence[str]) -> Columns:
     """Returns the (name, value) pairs of the named columns that a row has."""
     return tuple((name, plain(row[name])) for name in names if name in row)
+
+
+def hash_of(*said: object) -> int:
+    """Returns a `Source.row_hash`: 32 bits that are not all zero, and are the same in every process."""
+    return zlib.crc32(ascii(said).encode()) or 1
 
 
 def plain(value: object) -> Value:

@@ -3,6 +3,7 @@
 import json
 import os
 import posixpath
+import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,7 @@ import pyarrow as pa
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import BadUrlError, GwmError, ProxyError, UnitError, as_reason
 from gwm.config import DecodeLimits
-from gwm.inputs.archives import ALL_FIELDS, BROKEN, Entry, Index, TarReader, ZipReader
+from gwm.inputs.archives import ALL_FIELDS, BROKEN, Entry, Index, TarReader, ZipReader, split_field
 from gwm.inputs.kinds import (
     A_SUFFIX,
     ARCHIVE_SUFFIXES,
@@ -38,6 +39,7 @@ from gwm.inputs.kinds import (
 from gwm.inputs.layouts import FRAMES_SUFFIX, annotation_members, frames_by_video, video_of_member
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
 from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
+from gwm.inputs.recordings import repeated_sequences
 from gwm.inputs.tiff import TIFF_MARK, is_stack
 from gwm.inputs.web import fetch_all, too_large
 from gwm.io import storage
@@ -221,6 +223,8 @@ class Contents(NamedTuple):
     seek_cost: int
     notes: Sequence[str] = ()
     """Messages for the user, each to be shown once even if many archives produce it."""
+    metadata: Sequence[str] = ()
+    """The URLs of the metadata files in the archive."""
 
 
 def read_contents(
@@ -237,16 +241,15 @@ def read_contents(
     """
     with _errors_of(archive.url), storage.open_read(archive.url) as file:
         reader = _reader(archive.url, file)
-        index = reader.index(keep_columns, at_most, limits.tar_field)
-        if (
-            frames is not False
-            and index.images
-            and (frames or all(each.kind == "image" for each in index.entries))
-        ):
-            _join_frames(
-                index if at_most is None else (index := reader.index(keep_columns, None, limits.tar_field)),
-                frames,
-            )
+        wanted = limits.url_column if isinstance(reader, ParquetReader) else limits.tar_field
+        index = reader.index(keep_columns, at_most, wanted)
+        has_videos = any(each.kind != "image" for each in index.entries)
+        joins = bool(index.images) and (frames or (frames is None and not has_videos))
+        if joins and at_most is not None:
+            index = reader.index(keep_columns, None, wanted)
+        if not archive.has_all_resolutions:
+            _keep_one_resolution(index)
+        index.notes += index.field_notes(_join_frames(index, frames) if joins else ())
         index.entries = [*_with_stacks(reader, index)]
     reach = Reach(_folder_of(archive.url), limits.trust_lists)
     for path in index.paths_elsewhere:
@@ -262,9 +265,26 @@ def read_contents(
             columns=entry.columns,
         )
     notes = [*index.notes, *[LEADS_OUTSIDE] * reach.leads_outside]
-    return Contents(
-        [*members.values()], index.damage and f"{archive.name} {index.damage}", index.seek_cost, notes
-    )
+    if frames is None and len({each.kind == "image" for each in index.entries}) > 1:
+        notes.append("gwm: still images in archives get no flow; frames=true treats numbered ones as videos.")
+    metadata = [Member(archive.url, position, name).url for name, position in index.metadata.items()]
+    damage = index.damage and f"{archive.name} {index.damage}"
+    return Contents([*members.values()], damage, index.seek_cost, notes, metadata)
+
+
+def _keep_one_resolution(index: Index) -> None:
+    """Takes the sequences out of an archive's listing that it has in a lower resolution too."""
+    left_out: dict[str, str] = {}
+    if repeated := repeated_sequences((each.name for each in index.images), left_out):
+        index.entries, index.images = (
+            [each for each in own if posixpath.dirname(each.name) not in repeated]
+            for own in (index.entries, index.images)
+        )
+        index.notes += [
+            f"gwm: in an archive, {other} is left out, as {lowest} has the same sequences in another resolution; to "
+            "have it read, unpack the archive and name that folder."
+            for other, lowest in left_out.items()
+        ]
 
 
 def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[Entry]], set[str]]:
@@ -275,31 +295,33 @@ def _videos_among(index: Index, *, is_told: bool) -> tuple[dict[str, list[Entry]
     return {video: [by_name[name] for name in names] for video, names in videos.items()}, annotations
 
 
-def _join_frames(index: Index, is_told: bool | None) -> None:
-    """Replaces, in an archive's listing, each sequence of frame images by a single video."""
+def _join_frames(index: Index, is_told: bool | None) -> set[str]:
+    """Replaces each sequence of frames in an archive's listing by one video; returns the images that this settles."""
     videos, annotations = _videos_among(index, is_told=bool(is_told))
-    if videos:
-        others = [
-            each
-            for each in index.entries
-            if each.kind != "image"
-            or (each.name not in annotations and video_of_member(each.name) not in videos)
-        ]
-        joined = (
-            own[0]._replace(name=name, kind="frames", key=name.removesuffix(FRAMES_SUFFIX))
-            for name, own in videos.items()
+    if not videos:
+        return set()
+    beside = {each.name for each in index.images if video_of_member(each.name) in videos} - annotations
+    joined = (
+        own[0]._replace(name=name, kind="frames", key=name.removesuffix(FRAMES_SUFFIX))
+        for name, own in videos.items()
+    )
+    settled = beside | annotations
+    index.entries = [*(each for each in index.entries if each.name not in settled), *joined]
+    if not is_told:
+        index.notes.append(
+            "gwm: numbered images in archives are treated as videos; frames=false reads them as still images."
         )
-        index.entries = [*others, *joined]
-        index.notes = (
-            []
-            if is_told
-            else [
-                "gwm: numbered images in archives are treated as videos; frames=false reads them as still images."
-            ]
+    if annotations:
+        index.notes.append("gwm: the annotations (masks) beside the frames in archives are left out.")
+    if others := beside.difference(each.name for own in videos.values() for each in own):
+        # Without its sample's name and its number, the note is the same for every shard of a corpus.
+        like = re.sub(r"\d", "0", split_field(first := min(others))[1])
+        like = f"*.{like}" if "." in like else re.sub(r"\d", "0", posixpath.basename(first))
+        index.notes.append(
+            f"gwm: in archives, images named like {like} are left out, as they lie among the frames of another "
+            "sequence; to have them read, give each sequence a folder of its own."
         )
-        index.notes += ["gwm: the annotations (masks) beside the frames in archives are left out."] * bool(
-            annotations
-        )
+    return settled
 
 
 def frames_in_archive(url: str) -> list[str]:

@@ -66,6 +66,10 @@ A_SUFFIX = re.compile(r"\.\w*[a-z]\w*")
 FIRST_BYTES = 256
 SIDE_FILES = re.compile(r"(?:^|/)(?:\.|(?:@eaDir|__MACOSX|#recycle|\$RECYCLE\.BIN)/)")
 """Matches paths to skip: hidden files and folders, NAS thumbnails, macOS metadata and recycle bins."""
+METADATA_NAMES = ("metadata.jsonl", "metadata.csv", "metadata.parquet")
+"""The names of the files that describe a Hugging Face image or video folder, in order of preference."""
+MISSING = "missing"
+"""The `version` of a local file that a list names, and that is not there."""
 MEMBER_MARK = "#member="
 _MEMBER = re.compile(rf"(.+?){MEMBER_MARK}(\d+)/(.+)", re.DOTALL)
 
@@ -84,9 +88,15 @@ class Source:
     """The input's key in its list or archive, without secrets."""
     columns: Columns = ()
     version: str = field(default="", compare=False)
-    """The file's version in the storage listing (`io.listing.File`); empty for entries of a list file."""
+    """The file's version in the storage listing (`io.listing.File`); empty for remote entries of a list file."""
+    row_hash: int = field(default=0, compare=False)
+    """A hash of what a list or a metadata file says of the input, which shows a correction; 0 if it says nothing."""
     span_s: tuple[float, float] | None = None
     """The start and end in seconds of the clip that a list row selects; NaN if they cannot be parsed."""
+    metadata: tuple[str, ...] = ()
+    """For an archive, the URLs of the metadata files in and above its folder, nearest first."""
+    has_all_resolutions: bool = False
+    """Whether an archive's sequences are read in each of their resolutions, as earlier versions did."""
 
 
 class Member(NamedTuple):

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -13,11 +14,12 @@ import numpy.typing as npt
 from gwm.common.console import REFUSED, say_once, split_mark
 from gwm.config import DecodeLimits
 from gwm.inputs.clip_lists import clips_of
-from gwm.inputs.columns import KEY, kept, plain
+from gwm.inputs.columns import KEY, hash_of, kept, plain
 from gwm.inputs.files import READ_AT_ONCE, is_doubtful, is_nameless, with_kinds
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
     KINDS,
+    MISSING,
     Kind,
     Source,
     is_web,
@@ -29,6 +31,7 @@ from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
 from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
+from gwm.io.listing import on_disk, version_on_disk
 
 ADDRESSES_TRIED = 8
 """The number of suffix-less URLs whose content is checked. If all are of the expected kind, no others are checked."""
@@ -78,9 +81,16 @@ class ListedSources:
                 say_once(LEADS_OUTSIDE)
             kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
             for url, name, (entry, row) in some:
-                key = public_url(entry) if row.get(KEY) is None else row[KEY]
+                own_key, columns = plain(row.get(KEY)), kept(row, self._keep)
+                is_described = self._usual == "image" and (own_key is not None or bool(columns))
                 source = Source(
-                    url=url, name=name, kind=kinds[url], key=str(plain(key)), columns=kept(row, self._keep)
+                    url=url,
+                    name=name,
+                    kind=kinds[url],
+                    key=str(plain(public_url(entry)) if own_key is None else own_key),
+                    columns=columns,
+                    version=_version_on_disk(url, kinds[url]),
+                    row_hash=hash_of(own_key, columns) if is_described else 0,
                 )
                 sources += (
                     clips_of(source, row, self._clip_column)
@@ -141,6 +151,21 @@ def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[st
     url, is_relative = located(entry, folder)
     name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
     return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])
+
+
+def _version_on_disk(url: str, kind: Kind) -> str:
+    """Returns a local file's `version`, as a folder's listing has it. Others get none: each would cost a request."""
+    if "://" in url or member_at(url):
+        return ""
+    try:
+        found = os.stat(url)  # noqa: PTH116  a Path takes longer than the call
+        if kind != "frames":
+            return version_on_disk(found)
+        return str(hash_of(*(file.version for file in on_disk(Path(url), is_deep=False))))
+    except (FileNotFoundError, NotADirectoryError):
+        return MISSING
+    except (OSError, ValueError):  # the stage that reads it says why
+        return ""
 
 
 @lru_cache(maxsize=1)  # a command begins to read its list several times

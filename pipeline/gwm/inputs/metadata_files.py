@@ -1,18 +1,37 @@
-"""Reads per-file columns from the metadata.jsonl, .csv or .parquet of a Hugging Face image or video folder."""
+"""Reads per-file columns from the metadata.jsonl, .csv or .parquet of a Hugging Face image or video folder.
+
+Such a file describes the files in and below its folder, also those in archives there. It may itself lie in an archive.
+"""
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple, cast
 
-from gwm.common.console import printable, say_once
+from gwm.common.console import say_once
+from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.columns import kept
-from gwm.inputs.kinds import Columns, Source
-from gwm.inputs.tables import read_rows
+from gwm.inputs.columns import hash_of, kept
+from gwm.inputs.files import Contents, shown
+from gwm.inputs.kinds import METADATA_NAMES, PARQUET, Columns, Member, Source, member_at, suffix_of
+from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.tables import BadListError, read_metadata
 from gwm.io import storage
+from gwm.io.listing import File
 
-NAMES = ("metadata.jsonl", "metadata.csv", "metadata.parquet")
+NOT_COPIED = (
+    "gwm: the columns of the metadata file are not copied to the masks; "
+    "keep_columns=[NAME] of gwm segment does that."
+)
+
+
+class _Table(NamedTuple):
+    """The `keep_columns` in a metadata file by the paths that it names, and messages about it."""
+
+    rows: dict[str, Columns]
+    notes: list[str]
 
 
 class MetadataFiles:
@@ -20,35 +39,128 @@ class MetadataFiles:
 
     def __init__(self, root: str, keep_columns: Sequence[str], limits: DecodeLimits) -> None:
         self._root, self._keep, self._limits = root, keep_columns, limits
+        self._file_in = lru_cache(maxsize=32)(_file_in)
         self._rows_in = lru_cache(maxsize=32)(self._read)
 
     def described(self, source: Source) -> Source:
         """Returns an input file with its `keep_columns` values filled in, if a metadata file has a row for it."""
-        folder, lacking = posixpath.dirname(source.url), ""
-        while f"{folder}/".startswith(f"{self._root.rstrip('/')}/"):
+        lacking = ""
+        for folder in self._folders_above(source):
             file, rows = self._rows_in(folder)
             if (columns := rows.get(source.url[len(folder) + 1 :])) is not None:
-                return replace(source, columns=columns)
+                return replace(source, columns=columns, row_hash=hash_of(columns))
             lacking = lacking or file
-            if folder == (folder := posixpath.dirname(folder)):
-                break
         if lacking:
-            say_once(
-                f"gwm: {printable(lacking)} has no row for some files beside it, so their keep_columns are empty."
-            )
+            say_once(_lacks_rows(lacking))
         return source
 
+    def beside(self, archive: Source, listed: Mapping[str, File] | None) -> Source:
+        """Returns an archive with the metadata files that may describe its members, of the `listed` ones if given."""
+        found = (
+            self._file_in(folder) if listed is None else _preferred(folder, listed)
+            for folder in self._folders_above(archive)
+        )
+        if not (files := [*filter(None, found)]):
+            return archive
+        versions = ((file.size_bytes, file.version) for file in files)
+        return replace(archive, metadata=tuple(file.url for file in files), row_hash=hash_of(*versions))
+
+    def _folders_above(self, source: Source) -> Iterator[str]:
+        folder = posixpath.dirname(source.url)
+        while f"{folder}/".startswith(f"{self._root.rstrip('/')}/"):
+            yield folder
+            if folder == (folder := posixpath.dirname(folder)):
+                return
+
     def _read(self, folder: str) -> tuple[str, dict[str, Columns]]:
-        files = [url for name in NAMES if storage.exists(url := storage.join(folder, name))]
-        if files[1:]:
-            say_once(
-                f"gwm: keep_columns are read from {printable(files[0])}, and not from {posixpath.basename(files[1])}."
-            )
-        rows: dict[str, Columns] = {}
-        for entry, row in read_rows(files[0], self._limits, self._keep) if files else ():
-            path, columns = posixpath.normpath(entry.replace("\\", "/")), kept(row, self._keep)
-            if rows.setdefault(path, columns) != columns:
-                say_once(
-                    f"gwm: {printable(files[0])} has several rows for some files; the first one is used."
-                )
-        return "".join(files[:1]), rows
+        if (file := self._file_in(folder)) is None:
+            return "", {}
+        table = _read_table(file.url, self._keep, self._limits)
+        for note in table.notes:
+            say_once(note)
+        return file.url, table.rows
+
+
+def _file_in(folder: str) -> File | None:
+    if folder.partition("://")[0] in storage.S3:  # one request, where each name would take two
+        files = storage.list_details(folder, is_deep=False, begins_with="metadata.")
+        return _preferred(folder, {file.url: file for file in files})
+    urls = (url for name in METADATA_NAMES if storage.exists(url := storage.join(folder, name)))
+    return _preferred(folder, {url: storage.details(url) for url in urls})
+
+
+def _preferred(folder: str, listed: Mapping[str, File]) -> File | None:
+    urls = [url for name in METADATA_NAMES if (url := storage.join(folder, name)) in listed]
+    if urls[1:]:
+        say_once(f"gwm: keep_columns are read from {urls[0]}, and not from {posixpath.basename(urls[1])}.")
+    return listed[urls[0]] if urls else None
+
+
+def _lacks_rows(file: str) -> str:
+    return (
+        f"gwm: {shown(file)} has no row for some files beside it, so their keep_columns are empty. A row names its "
+        "file in the column file_name, or in decode.url_column."
+    )
+
+
+def _read_table(url: str, keep: Sequence[str], limits: DecodeLimits) -> _Table:
+    table = _Table({}, [])
+    for entry, row in read_metadata(url, limits, keep):
+        path, columns = posixpath.normpath(entry.replace("\\", "/")), kept(row, keep)
+        if table.rows.setdefault(path, columns) != columns:
+            table.notes[:] = [f"gwm: {shown(url)} has several rows for some files; the first one is used."]
+    return table
+
+
+@lru_cache(maxsize=4)  # a worker opens many archives beside one metadata file
+def _table_beside(url: str, _version: int, keep: tuple[str, ...], limits: DecodeLimits) -> _Table:
+    return _read_table(url, keep, limits)
+
+
+def _table_inside(url: str, keep: Sequence[str], limits: DecodeLimits) -> _Table:
+    try:
+        return sandboxed(limits, _read_table, url, keep, limits)
+    except (BadListError, UnitError) as error:  # a bad archive does not end the job
+        return _Table(
+            {}, [f"gwm: the keep_columns in {shown(url)} are left empty: {str(error).rstrip('.')}."]
+        )
+
+
+def described_members(
+    archive: Source, contents: Contents, keep: Sequence[str], limits: DecodeLimits
+) -> Contents:
+    """Adds to an archive's members the `keep_columns` of its row in a list, and of metadata files in and beside it."""
+    if not keep:
+        return contents._replace(notes=[*contents.notes, *[NOT_COPIED] * bool(contents.metadata)])
+    if suffix_of(archive.url) == PARQUET:  # there, the option names the column of pictures
+        limits = replace(limits, url_column=None)
+    inside = sorted(
+        contents.metadata, key=lambda url: (-url.count("/"), METADATA_NAMES.index(posixpath.basename(url)))
+    )
+    tables = {url: _table_inside(url, keep, limits) for url in inside}
+    if any({*keep} - {name for name, _ in each.columns} for each in contents.members):
+        tables |= {url: _table_beside(url, archive.row_hash, (*keep,), limits) for url in archive.metadata}
+    notes, members = (
+        dict.fromkeys([*contents.notes, *(note for each in tables.values() for note in each.notes)]),
+        [],
+    )
+    for member in contents.members:
+        rows = (table.rows.get(path) for url, table in tables.items() for path in _paths_of(member, url))
+        row = next((each for each in rows if each is not None), None)
+        if row is None and tables and not member.columns:
+            notes[_lacks_rows(next(iter(tables)))] = None
+        members.append(replace(member, columns=(*archive.columns, *(row or ()), *member.columns)))
+    return contents._replace(members=members, notes=[*notes])
+
+
+def _paths_of(source: Source, metadata: str) -> list[str]:
+    """The paths by which a metadata file may name an archive's member, the most definite one first."""
+    member = cast("Member", member_at(source.url))
+    path = member.name.removeprefix(f"~{member.position}/")
+    path = path.removesuffix(FRAMES_SUFFIX) if source.kind == "frames" else path
+    if inside := member_at(metadata):
+        folder = inside.name[: inside.name.rfind("/") + 1]
+        return [path.removeprefix(folder)] if path.startswith(folder) else []
+    archive = member.archive[metadata.rfind("/") + 1 :]
+    folders = archive, archive[: -len(suffix_of(archive))], posixpath.dirname(archive), ""
+    return [posixpath.join(folder, path) for folder in folders]

@@ -4,7 +4,7 @@ import io
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from itertools import accumulate, chain, islice
+from itertools import accumulate, islice
 from typing import IO, Any, BinaryIO
 
 import pyarrow as pa
@@ -61,12 +61,38 @@ class ParquetReader:
 
     @cached_property
     def bytes_column(self) -> str | None:
-        """The name of the column with embedded images or videos; None for a list of files and for gwm's own shards."""
+        """The likeliest column with embedded images or videos; None for a list of files and for gwm's own shards."""
+        return next(self._bytes_columns(), None)
+
+    def _bytes_columns(self) -> Iterator[str]:
         if {b"source", b"inputs"} <= (self._file.schema_arrow.metadata or {}).keys():
-            return None
+            return
         found = [field.name for field in self._file.schema_arrow if _holds_bytes(field.type)]
-        named = (name for wanted in BYTES_COLUMNS for name in found if name.lower() == wanted)
-        return next(chain(named, filter(self._kind_by_content, found)), None)
+        yield from (name for wanted in BYTES_COLUMNS for name in found if name.lower() == wanted)
+        yield from (
+            name for name in found if name.lower() not in BYTES_COLUMNS and self._kind_by_content(name)
+        )
+
+    def holds_text(self, column: str) -> bool:
+        """Whether a column has strings, or lists of them."""
+        kind = next(field.type for field in self._file.schema_arrow if field.name == column)
+        kind = getattr(kind, "value_type", kind)
+        return bool(
+            pa.types.is_string(kind) or pa.types.is_large_string(kind) or pa.types.is_string_view(kind)
+        )
+
+    def _chosen_column(self, wanted: str | None) -> tuple[str, list[str]]:
+        """Returns the column to read, and notes on the other columns with images or videos."""
+        if not (columns := [*self._bytes_columns()]):
+            raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
+        chosen = next((name for name in columns if name.lower() == (wanted or "").lower()), None)
+        notes = [f"gwm: a part of a Parquet file is left out: {why}."] if (why := self.why_no_files()) else []
+        if chosen is None and columns[1:]:
+            notes.append(
+                f"gwm: of a Parquet file, the column {columns[0]} is read, and not {' or '.join(columns[1:])}; "
+                "decode.url_column chooses another column, for another output."
+            )
+        return chosen or columns[0], notes
 
     def why_no_files(self) -> str | None:
         """Returns an error message if a column has several images or videos per row, else None."""
@@ -87,11 +113,13 @@ class ParquetReader:
                 return kind
         return None
 
-    def index(self, keep: Sequence[str], at_most: int | None, tar_field: str | None) -> Index:  # noqa: ARG002
-        """Lists each row's embedded image or video, named by its path, key or row number, without reading its bytes."""
-        column = self.bytes_column
-        if column is None:
-            raise UnitError(self.why_no_files() or "it has no column with the bytes of images or videos")
+    def index(self, keep: Sequence[str], at_most: int | None, wanted: str | None) -> Index:
+        """Lists each row's embedded image or video, named by its path, key or row number, without reading its bytes.
+
+        The files of a `wanted` column other than the likeliest one lie in a folder that is named after it.
+        """
+        column, notes = self._chosen_column(wanted)
+        folder = "" if column == self.bytes_column else f"{_folder_for(column)}/"
         suffix = f".{column.lower()}"
         if suffix not in KINDS:
             suffix = ".mp4" if suffix == ".video" else ".jpg"
@@ -112,9 +140,11 @@ class ParquetReader:
             name = clean_name(str(path or key or number).rpartition("/")[2]) or str(number)
             name += "" if suffix_of(name) in KINDS else suffix
             key = None if key is None else str(key)
-            entries.append(Entry(number, name, KINDS[suffix_of(name)], key, kept(row, keep)))
+            entries.append(Entry(number, folder + name, KINDS[suffix_of(name)], key, kept(row, keep)))
         elsewhere = paths if paths and self._lacks_bytes(column) else []
-        return Index(entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere)
+        return Index(
+            entries=entries, seek_cost=max(self._sizes, default=1), paths_elsewhere=elsewhere, notes=notes
+        )
 
     def _lacks_bytes(self, column: str) -> bool:
         """Whether, judging by the footer's statistics, some row may have only a path and no bytes."""
@@ -133,9 +163,12 @@ class ParquetReader:
         batches = self._file.iter_batches(ROWS_AT_ONCE, columns=columns, use_threads=False)
         return (row for batch in batches for row in batch.to_pylist())
 
-    def open(self, position: int, name: str) -> tuple[IO[bytes], int]:  # noqa: ARG002
+    def open(self, position: int, name: str) -> tuple[IO[bytes], int]:
         """Returns the image or video embedded in a Parquet row as an open file, and its size in bytes."""
-        rows = self.rows_from(position, [self.bytes_column], FILES_AT_ONCE) if self.bytes_column else None
+        folder = name.removeprefix(f"~{position}/").rpartition("/")[0]
+        named = (each for each in self.names if _folder_for(each) == folder)
+        column = next(named, None) if folder else self.bytes_column
+        rows = self.rows_from(position, [column], FILES_AT_ONCE) if column else None
         if rows is None:
             raise UnitError("its archive has changed")
         content, path = _content_and_path(rows.column(0)[0].as_py())
@@ -144,6 +177,10 @@ class ParquetReader:
                 ElsewhereError(path) if path and isinstance(path, str) else UnitError("its row has no bytes")
             )
         return io.BytesIO(content), len(content)
+
+
+def _folder_for(column: str) -> str:
+    return clean_name(column) or "_"
 
 
 def _holds_bytes(kind: pa.DataType) -> bool:

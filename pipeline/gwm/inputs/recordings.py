@@ -1,10 +1,16 @@
 """Tells which videos are one recording: clips of one file, a sequence in several resolutions, and identical copies."""
 
+import posixpath
 import re
-from collections.abc import Hashable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from itertools import groupby, islice
+from typing import TypeVar
 
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, suffix_of
 from gwm.inputs.layouts import FRAMES_SUFFIX
+
+T = TypeVar("T")
 
 CLIP = re.compile(r"(.+)/(?:[\d.]+|nan)-(?:[\d.]+|inf|nan)(\.\w+)", re.DOTALL)
 """Matches the name that `clip_lists.clips_of` gives a clip; the groups are its video and its suffix."""
@@ -18,12 +24,23 @@ RESOLUTION = re.compile(
 _IN_NAME = re.compile(
     rf"(?<![^/])(?:{RESOLUTION.pattern})/|[-_. ](?:{RESOLUTION.pattern})(?![a-z\d])", re.IGNORECASE
 )
+IN_RESOLUTION = re.compile(
+    rf"((?:.*/)?JPEGImages)/({RESOLUTION.pattern})/(.+/[^/]+)", re.IGNORECASE | re.DOTALL
+)
+"""Matches a frame in DAVIS's layout; the groups are the folder of all resolutions, the frame's own, and the rest."""
+MOST_COMPARED = 1_000_000
+"""The most files that are held back at once, to see which of them exist in two resolutions."""
+
+
+def without_resolution(name: str) -> str:
+    """Returns a video's name without the resolutions in it: `walk.mp4` for `480p/walk.mp4` and `walk_720p.mp4`."""
+    return _IN_NAME.sub("", name)
 
 
 def recording_of(name: str) -> str:
     """Returns a video's name without a clip's times and without resolutions: `walk.mp4` for `480p/walk.mp4/0-2.mp4`."""
     clip = CLIP.fullmatch(name)
-    return _IN_NAME.sub("", clip[1] if clip and _is_video(clip[1], clip[2]) else name)
+    return without_resolution(clip[1] if clip and _is_video(clip[1], clip[2]) else name)
 
 
 def _is_video(parent: str, clip_suffix: str) -> bool:
@@ -54,3 +71,46 @@ def recordings_of(contents: Mapping[str, Hashable]) -> dict[str, str]:
             if one != other:
                 joined[other] = one
     return {name: first(recording) for name, recording in names.items()}
+
+
+def in_one_resolution(
+    files: Iterable[T], path_of: Callable[[T], str], left_out: dict[str, str]
+) -> Iterator[T]:
+    """Yields the files, but each sequence of DAVIS's layout in its lowest resolution only. It needs no request.
+
+    `left_out` gets the folders of resolutions that lose files, each with the one that is read instead.
+    """
+
+    def parent(file: T) -> str | None:
+        found = "JPEGImages/" in (path := path_of(file)) and IN_RESOLUTION.fullmatch(path)
+        return found[1] if found else None
+
+    for folder, group in groupby(files, parent):
+        own = iter(group)
+        if folder is not None:
+            some = [*islice(own, MOST_COMPARED)]
+            repeated = repeated_sequences(map(path_of, some), left_out) if len(some) < MOST_COMPARED else ()
+            yield from (file for file in some if posixpath.dirname(path_of(file)) not in repeated)
+        yield from own
+
+
+def repeated_sequences(paths: Iterable[str], left_out: dict[str, str]) -> set[str]:
+    """Returns the folders of frames that a lower resolution has too. `left_out` is as in `in_one_resolution`."""
+    frames = defaultdict[tuple[str, str], defaultdict[str, set[str]]](lambda: defaultdict(set))
+    for found in filter(None, map(IN_RESOLUTION.fullmatch, paths)):
+        sequence, _, name = found[3].rpartition("/")
+        frames[found[1], sequence][found[2]].add(posixpath.splitext(name)[0])
+    repeated = set()
+    for (folder, sequence), own in frames.items():
+        lowest, *others = sorted(own, key=_height)
+        for other in (each for each in others if own[each] <= own[lowest]):
+            repeated.add(f"{folder}/{other}/{sequence}")
+            left_out[f"{folder}/{other}"] = f"{folder}/{lowest}"
+    return repeated
+
+
+def _height(resolution: str) -> int:
+    """About how many rows a frame of this resolution has."""
+    if found := re.search(r"(\d+)[pi]|x(\d+)|(\d)k", resolution.lower()):
+        return int(found[1] or found[2] or 540 * int(found[3]))
+    return 0 if resolution.lower().startswith("low") else 1080

@@ -6,19 +6,21 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 
 from gwm.common.console import printable, say_once, without_secrets
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs import clip_lists, metadata_files
+from gwm.inputs import clip_lists
 from gwm.inputs.columns import KEY
-from gwm.inputs.files import with_kinds, with_size
+from gwm.inputs.files import present, with_kinds
 from gwm.inputs.frame_names import are_counted, are_one_sequence, frames_among, pattern_of
 from gwm.inputs.image_files import are_unlike, look_at_image
 from gwm.inputs.kinds import (
     ARCHIVE_SUFFIXES,
     FRAME_SUFFIXES,
     KINDS,
+    METADATA_NAMES,
     PARQUET,
     SIDE_FILES,
     Kind,
@@ -28,8 +30,10 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.layouts import ANNOTATIONS, AnnotationFolders
 from gwm.inputs.lists import ListedSources
+from gwm.inputs.metadata_files import MetadataFiles
 from gwm.inputs.patterns import BRACES, WILDCARD, expand_braces, has_glob, literal_start, matcher, split_glob
 from gwm.inputs.reach import Reach
+from gwm.inputs.recordings import RESOLUTION, in_one_resolution
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import LIST_SUFFIXES, BadListError, has_bytes, read_rows
 from gwm.inputs.web import public_url
@@ -123,6 +127,12 @@ class Search:
     archives: bool = False
     keep_columns: Sequence[str] = ()
     limits: DecodeLimits
+    all_resolutions: bool = False
+    """Whether a sequence that DAVIS's layout has in several resolutions is read in each."""
+    other_resolutions: dict[str, str] = field(default_factory=dict)
+    """The folders of resolutions that were skipped, each with the one that is read instead."""
+    metadata: dict[str, File] = field(default_factory=dict)
+    """The metadata files that the listing has shown, by URL, whether or not they match the pattern."""
     annotations: AnnotationFolders = field(default_factory=AnnotationFolders)
     with_metadata: set[str] = field(default_factory=set)
     """Folders with a Hugging Face metadata file, whose numbered images are not taken for video frames."""
@@ -147,11 +157,13 @@ class Search:
         searched = searched_by(spec)
         if searched is not None:
             folder, pattern = searched
-            metadata = metadata_files.MetadataFiles(folder, self.keep_columns, LISTING_LIMITS)
             files = self._matching(folder, pattern)
-            for source in self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None):
+            if not (self.all_resolutions or RESOLUTION.search(pattern)):
+                files = in_one_resolution(files, attrgetter("url"), self.other_resolutions)
+            found = self._group(files, folder, takes_all=SIDE_FILES.search(pattern) is not None)
+            for source in self._described(found, folder, is_listed=not literal_start(pattern)):
                 self.tables = None
-                yield metadata.described(source) if self.keep_columns and source.kind != "archive" else source
+                yield source
             lists = [
                 each
                 for each in self.tables or ()
@@ -173,7 +185,27 @@ class Search:
                 yield from self._of_lists([table], input_root(spec), is_one=True)
             else:
                 ((_, file, kind),) = with_kinds([(url, storage.details(url))])
-                yield from self._one(file, name, kind)
+                found = self._one(file, name, kind)
+                yield from (
+                    found if is_web(url) else self._described(found, posixpath.dirname(url), is_listed=False)
+                )
+
+    def _described(self, sources: Iterable[Source], root: str, *, is_listed: bool) -> Iterator[Source]:
+        """Gives inputs their `keep_columns` from metadata files; `is_listed` if the listing shows all of these.
+
+        Archives then come last, when it is known without a request which metadata files lie beside them.
+        """
+        if not self.keep_columns:
+            yield from sources
+            return
+        limits = replace(LISTING_LIMITS, url_column=self.limits.url_column)
+        metadata, archives = MetadataFiles(root, self.keep_columns, limits), []
+        for source in sources:
+            if source.kind == "archive":
+                archives.append(source)
+            else:
+                yield metadata.described(source)
+        yield from (metadata.beside(each, self.metadata if is_listed else None) for each in archives)
 
     def _matching(self, folder: str, pattern: str) -> Iterator[File]:
         """Yields the files that match a pattern, except annotations. Warns if files named by braces are missing."""
@@ -182,6 +214,8 @@ class Search:
         start = len(folder.rstrip("/"))
         skips = not (self.limits.read_annotations or ANNOTATIONS.search(f"/{pattern}/"))
         for file in storage.list_details(folder, begins_with=literal_start(pattern)):
+            if self.keep_columns and file.url.endswith(METADATA_NAMES):
+                self.metadata[file.url] = file
             if is_matched(file.url, folder, pattern) and not (
                 skips and self.annotations.hold(file.url, start)
             ):
@@ -208,7 +242,7 @@ class Search:
             self.unread -= Counter([suffix_of(table.url)])
             try:
                 if self.archives and suffix_of(table.url) == PARQUET and has_bytes(table.url, LISTING_LIMITS):
-                    yield with_size(table)
+                    yield from self._described([_with_details(table)], root, is_listed=is_web(table.url))
                     continue
                 clips = [self.limits.clip_column] if self.limits.clip_column else clip_lists.COLUMNS
                 reading = replace(LISTING_LIMITS, url_column=self.limits.url_column)
@@ -236,9 +270,9 @@ class Search:
             yield source
         elif source not in self.broken[-1:]:
             folder, _, last = url.rpartition("/")
-            if last in metadata_files.NAMES:
+            if last in METADATA_NAMES:
                 self.with_metadata.add(folder)
-            if not (last in metadata_files.NAMES and self.keep_columns):
+            if not (last in METADATA_NAMES and self.keep_columns):
                 self.unread[suffix_of(url)] += 1
             if self.tables is not None and suffix_of(url) in LIST_SUFFIXES:
                 self.tables.append(source)
@@ -324,6 +358,15 @@ class Search:
         }
         parts = [f"{count:,} file{'s' * (count > 1)} {why}" for why, count in reasons.items() if count]
         return f"left out {' and '.join(parts)}" if parts else ""
+
+
+def _with_details(table: Source) -> Source:
+    """Returns a Parquet file that was named by itself with its size and version, as a listing would have them."""
+    if table.size_bytes is None:
+        with suppress(UnitError), present(table.url):
+            _, size_bytes, version = storage.details(table.url)
+            return replace(table, size_bytes=size_bytes, version=version)
+    return table
 
 
 def _are_frames(urls: list[str]) -> bool:

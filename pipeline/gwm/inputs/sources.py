@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Generic, TypeVar
 
 from gwm.common.console import ANYWHERE, printable, say_once, split_mark, with_mark, without_secrets
@@ -15,6 +16,7 @@ from gwm.inputs.kinds import (
     is_web,
     member_at,
 )
+from gwm.inputs.metadata_files import NOT_COPIED, described_members
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import (
     LISTING_LIMITS,
@@ -28,6 +30,8 @@ from gwm.io import storage
 from gwm_model.images import anchor_positions
 
 T = TypeVar("T")
+
+KEYS_COMPARED = 32
 
 
 class Spread(Generic[T]):
@@ -58,6 +62,7 @@ def find_videos(
     archives: bool = False,
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
+    all_resolutions: bool = False,
 ) -> Iterator[Source]:
     """Yields the videos that `videos=` names: video files, and folders of frames (sources of kind `frames`).
 
@@ -67,12 +72,16 @@ def find_videos(
 
     With `archives`, each tar, zip and Parquet file with embedded files is a source too, and is not opened. List files
     in a folder count only if it has no other inputs, since they otherwise describe those. `limits` is the config's
-    `decode` section, which says how lists are read; without it, `trust_lists` does.
+    `decode` section, which says how lists are read; without it, `trust_lists` does. A sequence that DAVIS's layout has
+    in several resolutions is taken in the lowest, unless `all_resolutions` is set.
 
     Names are relative to `root` if given, else to the input's folder. Raises GwmError if no video is found.
     """
     limits = limits or DecodeLimits(trust_lists=trust_lists)
-    return _find(spec, root, Search(images=False, frames=frames, archives=archives, limits=limits))
+    search = Search(
+        images=False, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
+    )
+    return _find(spec, root, search)
 
 
 def find_images(
@@ -84,14 +93,14 @@ def find_images(
     keep_columns: Sequence[str] = (),
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
+    all_resolutions: bool = False,
 ) -> Iterator[Source]:
     """Yields each still image and video that `images=` names. The arguments are as in `find_videos`."""
     limits = limits or DecodeLimits(trust_lists=trust_lists)
-    return _find(
-        spec,
-        root,
-        Search(images=True, frames=frames, archives=archives, keep_columns=keep_columns, limits=limits),
+    search = Search(
+        images=True, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
     )
+    return _find(spec, root, replace(search, keep_columns=keep_columns))
 
 
 def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
@@ -99,7 +108,12 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
     other_root = root if root and root != input_root(spec) else None
     images, source = search.images, None
     for source in map(_escaped, search.sources(spec)):
-        yield _named_from(other_root, source) if other_root else source
+        named = _named_from(other_root, source) if other_root else source
+        yield (
+            replace(named, has_all_resolutions=True)
+            if search.all_resolutions and named.kind == "archive"
+            else named
+        )
     left_out = search.left_out_in_words()
     if source is None:
         what = "image or video" if images else "video"
@@ -123,10 +137,13 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
             f"gwm: left out {folders[0]}{others} as annotations (masks) of the images beside them; "
             "decode.read_annotations=true reads them too."
         )
-    if search.with_metadata and images and search.tables is None and not search.keep_columns:
+    for other, lowest in islice(search.other_resolutions.items(), 1):
         say_once(
-            "gwm: the columns of the metadata file are not copied to the masks; keep_columns=[NAME] does that."
+            f"gwm: left out {other}, as {lowest} has the same sequences in another resolution; name that folder "
+            "itself to have it read."
         )
+    if search.with_metadata and images and search.tables is None and not search.keep_columns:
+        say_once(NOT_COPIED)
     if search.unlike:
         say_once(
             f"gwm: the images in {search.unlike} differ in names and sizes, so they are read as still images, not as "
@@ -159,9 +176,20 @@ def unpacked(
             continue
         with suppress(UnitError):
             contents = sandboxed(limits, read_contents, source, keep_columns, at_most, limits, frames)
+            contents = described_members(source, contents, keep_columns, limits) if keep_columns else contents
             for note in contents.notes:
                 say_once(note)
             yield from contents.members
+
+
+def say_repeated_keys(one: Source, other: Source, limits: DecodeLimits) -> None:
+    """Warns if two archives begin with some of the same keys, as shards do that each count from 0."""
+    keys, others = ({each.key for each in unpacked([own], limits, KEYS_COMPARED)} for own in (one, other))
+    if repeated := [key for key in keys & others if key is not None]:
+        say_once(
+            f"gwm: keys repeat across archives, as {min(repeated)} does in {one.name} and {other.name}. Each sample "
+            "gets its own mask, so join the masks with your tables by archive and key, or by source."
+        )
 
 
 def matched_by(spec: str) -> Callable[[str], bool]:

@@ -5,8 +5,9 @@ import csv
 import io
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache, partial
 from itertools import chain, count, islice
 from typing import Any, BinaryIO, cast
 
@@ -15,8 +16,8 @@ import pyarrow.parquet as pq
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import held_reader, parser_errors
-from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, PARQUET, suffix_of
+from gwm.inputs.files import held_reader, open_input, parser_errors, shown
+from gwm.inputs.kinds import ARCHIVE_SUFFIXES, KINDS, PARQUET, member_at, suffix_of
 from gwm.inputs.parquet import ParquetReader
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -27,6 +28,9 @@ LIST_COLUMNS = (
     *("filename", "file_name", "filepath", "file_path", "image_path", "video_path"),
 )
 """The names of columns that hold file paths, in order of preference. Case is ignored."""
+FILE_NAMES = re.compile(r"(?:\w*_)?file_names?", re.IGNORECASE)
+"""Matches the columns by which the rows of a Hugging Face metadata file name their files."""
+LIKE_PICTURES = re.compile(r"image|img|photo|picture|video|thumb|frame|camera", re.IGNORECASE)
 LIKE_A_HEADER = re.compile(r"[\w ]*(url|uri|link|path|file|name|image|photo|video)s?", re.IGNORECASE)
 ROWS_ABOVE = 5
 """The number of leading rows that are searched for the header, since a table may start with a title."""
@@ -61,7 +65,7 @@ def read_rows(
     rows = (
         _parquet_rows(url, limits, columns)
         if suffix_of(url) == PARQUET
-        else _text_rows(url, limits.url_column)
+        else _text_rows(url, partial(storage.open_read, url), limits.url_column)
     )
     for entry, row in rows:
         line = "" if entry is None else str(entry).strip()
@@ -75,8 +79,40 @@ def read_rows(
             )
 
 
-def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
-    with storage.open_read(url) as file:
+def read_metadata(
+    url: str, limits: DecodeLimits, columns: Sequence[str]
+) -> Iterator[tuple[str, Mapping[str, object]]]:
+    """Yields each file that a metadata file names, with at least these `columns` of its row. May raise BadListError.
+
+    Files are named by decode.url_column, or else by all FILE_NAMES. A metadata file inside an archive is parsed in this
+    process, which should then be the sandbox.
+    """
+    wanted = limits.url_column or FILE_NAMES.pattern
+    if suffix_of(url) != PARQUET:
+        rows = _text_rows(url, partial(open_input, url), wanted)
+    else:
+        rows = _member_rows(url, wanted) if member_at(url) else _parquet_rows(url, limits, columns, wanted)
+    is_naming = cache(lambda name: not limits.url_column and FILE_NAMES.fullmatch(_plain(name)) is not None)
+    for entry, row in rows:
+        for cell in [value for name, value in row.items() if is_naming(name)] or [entry]:
+            paths = cell if isinstance(cell, list) else [cell]
+            yield from ((path.strip(), row) for path in paths if isinstance(path, str) and path.strip())
+
+
+def _member_rows(url: str, wanted: str) -> Iterator[Row]:
+    with _errors_of(shown(url)), open_input(url) as file, parser_errors():
+        table = pq.ParquetFile(io.BytesIO(file.read())).read(use_threads=False)
+        rows = table.to_pylist()
+    if rows:
+        name = table.column_names[_said_column(table.column_names, [[*rows[0].values()]], wanted)]
+        yield from ((row[name], row) for row in rows)
+
+
+def _text_rows(
+    url: str, opened: Callable[[], AbstractContextManager[BinaryIO]], wanted: str | None
+) -> Iterator[Row]:
+    with opened() as file:
+        url = shown(url) if member_at(url) else url
         lines = _lines(url, file)
         first = [*islice(lines, ROWS_COMPARED)]
         if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
@@ -148,6 +184,11 @@ def _table_rows(url: str, first: list[str], others: Iterable[str], wanted: str |
         names, num_above = sample[0], 1
     if names:
         column = _said_column(names, sample[num_above:], wanted)
+    elif others_with_files := _other_pictures([""] * max(map(len, sample), default=0), sample, column):
+        say_once(
+            f"gwm: the inputs are read from the list's column {column + 1}, and not from column "
+            f"{others_with_files[0] + 1}; if the list has a header, decode.url_column chooses another column."
+        )
     rows = csv.reader(chain(first, others), delimiter=mark, quoting=quoting)
     for number in count():
         try:
@@ -189,6 +230,9 @@ def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
 
 def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted: str | None) -> int:
     """Returns the index of decode.url_column, or else detects the file column and warns if there is a second one."""
+    if wanted == FILE_NAMES.pattern:
+        naming = (place for place, name in enumerate(names) if FILE_NAMES.fullmatch(_plain(name)))
+        return next(naming, _file_column(names, rows))
     if wanted is not None:
         if _plain(wanted) not in (plain := [*map(_plain, names)]):
             raise BadListError(
@@ -196,15 +240,30 @@ def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted:
             )
         return plain.index(_plain(wanted))
     column = _file_column(names, rows)
-    for other, name in enumerate(names):
-        files = (row[other] for row in rows if len(row) > other and isinstance(row[other], str))
-        if other != column and 2 * sum(suffix_of(str(each).strip()) in KINDS for each in files) > len(rows):
-            say_once(
-                f"gwm: the inputs are read from the list's column {printable(names[column])}, and not from "
-                f"{printable(name)}; decode.url_column chooses another column."
-            )
-            break
+    if others := _other_pictures(names, rows, column):
+        say_once(
+            f"gwm: the inputs are read from the list's column {names[column]}, and not from "
+            f"{' or '.join(names[other] for other in others)}; decode.url_column chooses another column."
+        )
     return column
+
+
+def _other_pictures(names: Sequence[str], rows: Sequence[Sequence[object]], column: int) -> list[int]:
+    """Returns the columns besides `column` in which most cells that are not empty name images or videos."""
+
+    def has_pictures(other: int) -> bool:
+        texts = [text.strip() for row in rows if len(row) > other and (text := _first_text(row[other]))]
+        is_picture = (
+            _names_a_file if LIKE_PICTURES.search(names[other]) else lambda text: suffix_of(text) in KINDS
+        )
+        return 2 * sum(map(is_picture, texts)) > len(texts)
+
+    return [other for other in range(len(names)) if other != column and has_pictures(other)]
+
+
+def _first_text(cell: object) -> str | None:
+    cell = cell[0] if isinstance(cell, list) and cell else cell
+    return cell if isinstance(cell, str) else None
 
 
 def _file_column(names: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
@@ -237,14 +296,19 @@ def has_bytes(url: str, limits: DecodeLimits) -> bool:
         return sandboxed(limits, _bytes_column, url) is not None
 
 
-def _parquet_rows(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Iterator[Row]:
+def _parquet_rows(
+    url: str, limits: DecodeLimits, columns: Sequence[str], wanted: str | None = None
+) -> Iterator[Row]:
     with _errors_of(url):
-        names, first = sandboxed(limits, _head_of_parquet, url, limits.url_column)
-        name, number = names[_said_column(names, first, limits.url_column)], 0
+        wanted = wanted or limits.url_column
+        names, first = sandboxed(limits, _head_of_parquet, url, wanted)
+        name, number = names[_said_column(names, first, wanted)], 0
+        is_metadata = wanted == FILE_NAMES.pattern
+        columns = [*columns, *filter(FILE_NAMES.fullmatch, names if is_metadata else ())]
         while rows := sandboxed(limits, _rows_of_parquet, url, number, [*dict.fromkeys((name, *columns))]):
             if any(isinstance(row[name], dict | bytes) for row in rows):
                 raise UnitError(f"its column {name} holds images, not file names")
-            if any(isinstance(row[name], list) for row in rows):
+            if not is_metadata and any(isinstance(row[name], list) for row in rows):
                 raise UnitError(f"its column {name} has a list in each row: give each image a row of its own")
             yield from ((row[name], row) for row in rows)
             number += len(rows)
@@ -265,13 +329,13 @@ def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list
         names = [
             name
             for name in reader.names
-            if wanted or not is_named or LIKE_A_HEADER.fullmatch(name) or _plain(name) in LIST_COLUMNS
+            if wanted or not is_named or _plain(name) in LIST_COLUMNS or reader.holds_text(name)
         ]
         first = None if wanted or (is_named and not names[1:]) else reader.rows_from(0, names, ROWS_ABOVE)
         rows = [] if first is None else [[*row.values()] for row in first.to_pylist()]
         if not is_named and not any(map(_names_a_file, chain(*rows))) and (why := reader.why_no_files()):
             raise UnitError(why)
-        return names, [[each if isinstance(each, str) else None for each in row] for row in rows]
+        return names, [[*map(_first_text, row)] for row in rows]
 
 
 def _rows_of_parquet(url: str, first: int, columns: Sequence[str]) -> list[dict[str, Any]]:

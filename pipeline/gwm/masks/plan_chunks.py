@@ -25,18 +25,20 @@ from gwm.engine.planning import (
 )
 from gwm.engine.stage import Stage
 from gwm.formats.dataset import unit_id
-from gwm.formats.manifest import ShardEntry, input_key, input_versions
+from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, overlay_url
-from gwm.inputs.checksums import checksum
+from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import frames_by_video
+from gwm.inputs.metadata_files import described_members
 from gwm.io import storage
 from gwm.masks.chunks import Chunk, ImageChunk, VideoChunk
 from gwm.masks.routing import Router
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.runs import MOST_UNITS, RUN_FRAMES, WINDOW_CHUNKS, keyframes_before
+from gwm.resume.corrections import corrected_shard
 from gwm.resume.units import Input, InputVideo, Outcome, Unit
 from gwm.roi import RegionsOfInterest
 
@@ -72,13 +74,17 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         )
         plans = self._plans_as_begun(source, whole, unit.begun)
         remove_outdated(self._output, unit, plans)
+        if source.kind == "archive" and self._output.record.kept_types:
+            self._correct_archive(whole, unit.begun, plans)
         left = [chunk for chunks, _, _ in plans for chunk in chunks if chunk.unit not in unit.settled]
         # A whole video would not fit into memory.
         if any(isinstance(chunk, VideoChunk) and chunk.chunk_images == WHOLE_VIDEO for chunk in left):
             self._output.remove(dict.fromkeys(entry.unit for entry in unit.begun))
             unit, plans = replace(unit, settled={}), self._plans_as_begun(source, whole, ())
         videos = ([each for each in chunks if isinstance(each, VideoChunk)] for chunks, _, _ in plans)
-        deferred = [own[0].inputs[0] for own in videos if own and not self._is_routed(own, whole.keys)]
+        deferred = [
+            own[0].inputs[0] for own in videos if left and own and not self._is_routed(own, whole.keys)
+        ]
         if deferred:
             waiting = [InputVideo(video, whole.keys) for video in deferred]
             yield [Outcome(status="skipped", num_units=0, waiting=waiting)]
@@ -87,6 +93,23 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             if any(chunk.is_video and chunk.unit not in unit.settled for chunk in chunks):
                 self._delete_overlays(chunks[0].inputs[0])
         yield from in_runs(self.name(), whole, plans, unit.settled)
+
+    def _correct_archive(
+        self, whole: Unit, begun: Sequence[ShardEntry], plans: Sequence[Plan[Chunk]]
+    ) -> None:
+        """Gives an archive's shards today's `keep_columns`, if it or a file that describes it was written since."""
+        members = {chunk.unit: chunk.inputs for chunks, _, _ in plans for chunk in chunks}
+        failed = {failure.unit.unit for _, failures, _ in plans for failure in failures}
+        outdated = [entry for entry in begun if entry.versions != whole.versions]
+        known = [entry for entry in outdated if entry.unit in members or not entry.num_rows]
+        corrected = (corrected_shard(self._output, entry, members.get(entry.unit, ())) for entry in known)
+        write_part(
+            self._output.url, [replace(entry, versions=whole.versions) for entry in corrected if entry]
+        )
+        if (
+            not failed
+        ):  # members were renamed, and neither the archive's size nor its sampled checksum shows it
+            self._output.remove({entry.unit: None for entry in outdated if entry.unit not in members})
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
         """Splits a video or archive into chunks of the size that earlier runs used, so that results do not overlap."""
@@ -113,6 +136,8 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             some = Input(sources=unit.sources[start : start + size])
             keys = b"".join(input_key(source.name, source.size_bytes) for source in some.sources)
             chunks.append(replace(self._photographs(some.sources, some.name), keys=keys))
+            if any(source.row_hash for source in some.sources):  # `LoadChunk` records nothing of web images
+                chunks[-1].versions = input_versions([UNKNOWN] * len(some.sources), some.sources)
         chunks[0].input_units, chunks[0].ahead = len(chunks), [source.url for source in unit.sources[size:]]
         return chunks
 
@@ -132,7 +157,8 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         contents, plans = opened(
             self.name(), whole, archive, config.decode, config.keep_columns, bool(config.frames)
         )
-        members = [replace(each, columns=(*archive.columns, *each.columns)) for each in contents.members]
+        contents = described_members(archive, contents, config.keep_columns, config.decode)
+        members, whole.notes = contents.members, contents.notes
         photographs = [member for member in members if member.kind == "image"]
         chunks: list[Chunk] = [
             self._photographs(photographs[start : start + config.chunk_images], archive.name, archive.name)

@@ -32,7 +32,9 @@ LEVELS = 3
 """How many parent folders are searched for a moved root, and how many trailing path components it may have kept."""
 
 
-def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger]) -> Dataset:
+def follow_move(
+    output: Dataset, spec: str, limits: DecodeLimits, ledger: Callable[[], Ledger], *, writes: bool = True
+) -> Dataset:
     """Returns the output dataset, with its input folder updated if `spec` names the same files in a new location."""
     if not output.root or is_web(spec) or without_secrets(storage.absolute(spec)) == output.record.inputs:
         return output
@@ -59,7 +61,9 @@ def follow_move(output: Dataset, spec: str, limits: DecodeLimits, ledger: Callab
         if _are_same(pairs, known, output.root):
             if root != output.root:
                 moved = _moved(output, root, storage.absolute(spec) if root == folder else None)
-                update_record(output.url, moved.record.values, root=root)
+                if not writes:
+                    return moved
+                update_record(output.url, moved.record.values, root=root, shared=moved.record.is_shared)
                 say_once(
                     f"gwm: the inputs of {output.url} have moved from {output.root} to {root}.", logging.INFO
                 )
@@ -90,7 +94,9 @@ def nearby(path: str, output: str) -> str:
     )
 
 
-def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dataset | None = None) -> bool:
+def follow_inputs(
+    model: str, images: str, sources: Iterable[Source], masks: Dataset | None = None, *, writes: bool = True
+) -> bool:
     """Updates the image path in a model's dataset.json if its training images moved to `images`; True if they did.
 
     `masks` is an existing output of the same images, whose record was already updated for the move.
@@ -99,14 +105,29 @@ def follow_inputs(model: str, images: str, sources: Iterable[Source], masks: Dat
     if record is None or record.kind != "model" or record.inputs in ("", now):
         return False
     is_same = (masks is not None and masks.record.inputs == now) or record.listing == listing_digest(sources)
-    if is_same := is_same or (not record.listing and _has_moved(record.inputs, now)):
-        update_record(model, {**record.values, "images": now})
+    is_same = is_same or (not record.listing and _has_moved(record.inputs, now))
+    if is_same and writes:
+        update_record(model, {**record.values, "images": now}, stamps="")
     return is_same
 
 
 def listing_digest(sources: Iterable[Source]) -> str:
     """Hashes the names and sizes of the first input files, so that they can be recognised after a move."""
     return digest({source.name: source.size_bytes for source in islice(sources, READ_AT_ONCE)})
+
+
+def stamps_digest(sources: Iterable[Source]) -> str:
+    """Hashes the versions of the first input files, which change whenever one of them is written."""
+    return digest({source.name: source.version for source in islice(sources, READ_AT_ONCE)})
+
+
+def change_since_training(model: DatasetRecord, images: str, sources: Iterable[Source]) -> str:
+    """Says in a phrase how the first inputs differ from those that a model was trained on; empty if they do not."""
+    first = [*islice(sources, READ_AT_ONCE)]
+    if model.listing and model.listing != listing_digest(first):
+        return f"inputs in {images} were added, removed or changed"
+    is_touched = model.stamps and model.is_made_of(images) and model.stamps != stamps_digest(first)
+    return f"inputs in {images} were changed or touched" if is_touched else ""
 
 
 def with_moved_files(values: Mapping[str, Scalar], begun: DatasetRecord) -> dict[str, Scalar]:
@@ -132,7 +153,10 @@ def _moved(output: Dataset, root: str, inputs: str | None = None) -> Dataset:
         key: without_secrets(inputs) if key in INPUTS else value
         for key, value in output.record.values.items()
     }
-    return replace(output, root=root, record=replace(output.record, root=root, inputs=inputs, values=values))
+    # A list of another name may be another list, which has some of the same entries.
+    is_shared = output.record.is_shared or output.record.inputs[len(output.root) :] != inputs[len(root) :]
+    record = replace(output.record, root=root, inputs=inputs, values=values, is_shared=is_shared)
+    return replace(output, root=root, record=record)
 
 
 def _places_near(place: str, former: str) -> Iterator[str]:

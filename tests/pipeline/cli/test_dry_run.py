@@ -15,7 +15,7 @@ from gwm.formats.manifest import ShardEntry
 @pytest.fixture
 def flow(tmp_path: Path) -> Dataset:
     """A flow dataset of one shard with three frames, and of one unit in quarantine."""
-    config = PrepareConfig(videos="in", output=str(tmp_path / "flow"))
+    config = PrepareConfig(videos=str(tmp_path / "in"), output=str(tmp_path / "flow"))
     dataset = resolve("prepare", config, None).begin().output
     dataset.write_shard("u", pa.table({"x": [1, 2, 3]}).replace_schema_metadata({"source": "a"}))
     dataset.quarantine(ShardEntry(unit="v", source="b"), stage="decode_clip", reason="broken")
@@ -29,11 +29,15 @@ def test_inputs_and_what_is_done_of_them_are_counted(flow: Dataset, tmp_path: Pa
         path.write_bytes(b"12")
     config = PrepareConfig(videos=str(tmp_path / "in"), output=flow.url)
     found = {"command": "prepare", "sources": {"frames": 1, "video": 2}, "bytes": 10, "output": flow.url}
-    found |= {"frames": 0, "fraction_read": 1.0}  # none of the files can be opened
+    found |= {
+        "inputs": {"left": 3, "gone": 0},
+        "frames": 0,
+        "fraction_read": 1.0,
+    }  # none of the files can be opened
     assert describe(config) == found | {"units": {"done": 1, "quarantined": 1}}
     progress = {"inputs": 2, "input_units": 8, "units_done": 1, "seconds": 30.0}
     (tmp_path / "flow" / "progress.json").write_text(json.dumps(progress))
-    left = {"units": {"done": 1, "quarantined": 1, "left": 10}, "seconds": 300}  # three inputs of four units
+    left = {"units": {"done": 1, "quarantined": 1, "left": 12}, "seconds": 360}  # three inputs of four units
     assert describe(config) == found | left
     (tmp_path / "flow" / "progress.json").write_text("{")
     assert "seconds" not in describe(config)

@@ -1,14 +1,31 @@
 """Clips of one file, a sequence in two resolutions and identical copies are one recording."""
 
+import json
 import shutil
 import tarfile
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from gwm.commands.prepare import prepare
+from gwm.common.console import say_once
+from gwm.config import AdaptConfig, DecodeLimits, PrepareConfig
+from gwm.extras.adapt.plan import chosen_inputs, inputs_of
 from gwm.formats.dataset import Dataset
 from gwm.inputs.recordings import recording_of, recordings_of
+from gwm.inputs.sources import find_images, find_videos, unpacked
+from gwm.resume.to_do import JobInputs
+from tests.pipeline.inputs.test_published import FRAMES, Said, pack, put, rows
+
+pytestmark = pytest.mark.usefixtures("without_ray")
+
+
+@pytest.fixture(autouse=True)
+def _nothing_said_yet() -> None:
+    say_once.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -63,3 +80,117 @@ def test_a_flow_dataset_knows_its_copies(stages: Any, make_video: Any, tmp_path:
         "b.mp4": "b.mp4",
         **{f"{tar}.tar/{name}": f"x.tar/{name}" for tar in "xy" for name in ("1.mp4", "2.mp4")},
     }
+
+
+DAVIS = {
+    f"DAVIS/JPEGImages/{sequence}/{number:05d}.jpg": frame
+    for sequence in ("1080p/bear", "1080p/only", "480p/bear", "Full-Resolution/bear")
+    for number, frame in enumerate(FRAMES)
+}
+
+
+@pytest.mark.parametrize("find", [find_videos, find_images])
+@pytest.mark.parametrize("spec", ["", "DAVIS", "DAVIS/JPEGImages", "DAVIS/JPEGImages/*/*", "a.zip", "a.tar"])
+def test_davis_is_read_in_one_resolution(spec: str, find: Any, tmp_path: Path, capsys: Said) -> None:
+    if spec.startswith("a."):
+        pack(tmp_path / spec, DAVIS)
+    else:
+        put(tmp_path, DAVIS)
+    found = unpacked(find(str(tmp_path / spec), archives=True), DecodeLimits(), 9, frames=True)
+    assert sorted(each.name.removesuffix(".frames").split("/")[-2:] for each in found) == [
+        ["1080p", "only"],
+        ["480p", "bear"],
+    ]
+    assert "JPEGImages/480p has the same sequences in another resolution" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("spec", ["1080p", "{480p,1080p}/bear"])
+def test_a_resolution_that_is_named_is_read(spec: str, tmp_path: Path, capsys: Said) -> None:
+    assert len([*find_videos(f"{put(tmp_path, DAVIS)}/DAVIS/JPEGImages/{spec}")]) == 2
+    assert "resolution" not in capsys.readouterr().err.replace(str(tmp_path), "")
+
+
+def as_released(stages: Any, config: PrepareConfig) -> None:
+    """Begins an output as a version did that knew no recordings."""
+    stages.job(config)
+    record = json.loads((path := Path(config.output, "dataset.json")).read_text())
+    path.write_text(json.dumps({key: value for key, value in record.items() if key != "recordings"}))
+
+
+@pytest.mark.parametrize("archive", ["", "a.zip"])
+def test_an_earlier_output_goes_on_with_all_resolutions(archive: str, stages: Any, tmp_path: Path) -> None:
+    if archive:
+        pack(tmp_path / "videos" / archive, DAVIS)
+    else:
+        put(tmp_path / "videos", DAVIS)
+    as_released(stages, config := stages.config())
+    assert prepare(config)["dataset"]["num_videos"] == 4
+
+
+def sampled(stages: Any, max_frames: int, videos: Path) -> PrepareConfig:
+    return replace(stages.config(videos=str(videos), decode={"clip_frames": 32}), max_frames=max_frames)
+
+
+@pytest.mark.parametrize(
+    "twin",
+    [
+        "copy",
+        "resolution",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("listed copy", "frames", "archive")),
+    ],
+)
+def test_a_copy_gets_no_share_of_the_budget(
+    twin: str, stages: Any, make_video: Any, make_frame_folder: Any, tmp_path: Path, capsys: Said
+) -> None:
+    make_video("other.mp4", num_frames=13)
+    if twin == "frames":
+        shutil.copytree(make_frame_folder("walk", num_frames=12), tmp_path / "videos/x")
+    else:
+        video = make_video("walk.mp4", num_frames=12)
+        if twin == "resolution":
+            make_video("walk_1080p.mp4", num_frames=12, height_px=96, width_px=128)
+        elif twin == "archive":
+            shutil.copy(
+                pack(video.with_name("walk.tar"), {"1.mp4": video.read_bytes()}).url, video.with_name("x.tar")
+            )
+            video.unlink()
+        else:
+            shutil.copy(video, video.with_name("x.mp4"))
+    put(tmp_path, {"videos/list.txt": "other.mp4\nwalk.mp4\nx.mp4\n"})
+    config = sampled(stages, 8, tmp_path / ("videos/list.txt" if twin == "listed copy" else "videos"))
+    prepare(config := replace(config, frames=True))
+    assert Counter(row["video"][:5].strip(".") for row in rows(config.output)) == {"other": 4, "walk": 4}
+    said = capsys.readouterr().err
+    assert ("1 input got no share" in said, "used up" in said) == (True, False)
+    assert prepare(config)["rows"] == 0
+
+
+@pytest.mark.parametrize(
+    ("is_new", "expected"), [(True, [12, 12]), pytest.param(False, [18, 6], marks=pytest.mark.slow)]
+)
+def test_the_clips_of_a_file_have_one_share_of_the_budget(
+    is_new: bool, expected: list[int], stages: Any, make_video: Any, tmp_path: Path
+) -> None:
+    make_video("a.mp4", num_frames=75)
+    make_video("b.mp4", num_frames=40)
+    put(tmp_path, {"videos/list.csv": 'path,clips\na.mp4,"[[0,1],[1,2],[2,3]]"\nb.mp4,\n'})
+    config = sampled(stages, 24, tmp_path / "videos/list.csv")
+    if not is_new:
+        as_released(stages, config := replace(config, decode=replace(config.decode, spread_frames=6)))
+    prepare(config)
+    assert [*Counter(recording_of(row["video"]) for row in rows(config.output)).values()] == expected
+    assert len({row["video"] for row in rows(config.output)}) == 4
+    assert prepare(replace(config, max_frames=10**30))["dataset"]["num_rows"] == 115
+
+
+def test_adapt_takes_every_file_before_further_clips_and_keeps_their_times(
+    stages: Any, tmp_path: Path
+) -> None:
+    clips = "".join(f"a.mp4,{start},{start + 1}\n" for start in range(80))
+    put(tmp_path, {"list.csv": f"path,start,end\nb.mp4,5,6\n{clips}c.mp4,,\n"})
+    config = AdaptConfig(images=str(tmp_path / "list.csv"), output=str(tmp_path / "model"), max_frames=80)
+    _, videos = chosen_inputs(config, inputs_of(config))
+    assert Counter(recording_of(each.name) for each in videos) == {"a.mp4": 3, "b.mp4": 1, "c.mp4": 1}
+    for_flow = [*JobInputs(stages.config(videos=config.images), videos)]
+    assert [each.span_s for each in for_flow] == [each.span_s for each in videos]
+    assert len({each.name for each in for_flow}) == 5

@@ -42,7 +42,7 @@ def contents_of(tar: Path, at_most: int | None = None, tar_field: str | None = N
 )
 def test_which_field_stands_for_a_sample(names: str, taken: str, tmp_path: Path) -> None:
     tar = write_tar(tmp_path / "a.tar", dict.fromkeys(names.split(), b"x"))
-    members, _, _, notes = contents_of(tar)
+    members, _, _, notes, _ = contents_of(tar)
     assert [member.name[1:] for member in members] == taken.split()
     assert len({member.key for member in members}) == len(members)
     assert bool(notes) == (names != taken)

@@ -41,7 +41,7 @@ def still(num_frames: int, noise: float = 3.0) -> np.ndarray:
 
 def test_a_budget_takes_single_frames_from_all_over_every_video(make_video: Any, tmp_path: Path) -> None:
     for number in range(6):
-        make_video(f"{number}.mp4", num_frames=60)
+        make_video(f"{number}.mp4", num_frames=60, keyframe_every=12 + number)
     summary, first = prepare(tmp_path, "max_frames=24")
     assert first == {(f"{number}.mp4", frame) for number in range(6) for frame in (5, 20, 35, 50)}
     assert summary["dataset"]["num_shards"] == 6
@@ -65,7 +65,7 @@ def test_a_budget_takes_single_frames_from_all_over_every_video(make_video: Any,
 def test_a_small_budget_reaches_a_video_with_each_frame(
     in_archive: bool, make_video: Any, tmp_path: Path
 ) -> None:
-    videos = [make_video(f"{number}.mp4", num_frames=12) for number in range(9)]
+    videos = [make_video(f"{number}.mp4", num_frames=12, keyframe_every=12 + number) for number in range(9)]
     if in_archive:
         with tarfile.open(tmp_path / "videos/some.tar", "w") as archive:
             for video in videos[:7]:
@@ -98,7 +98,7 @@ def test_a_budget_of_consecutive_clips_is_spread_and_a_larger_one_adds_to_it(
     make_video: Any, tmp_path: Path
 ) -> None:
     for name, num_frames in {"a.mp4": 160, "b.mp4": 160, "short.mp4": 8}.items():
-        make_video(name, num_frames=num_frames)
+        make_video(name, num_frames=num_frames, b_frames=1 + (name == "a.mp4"))
     write_video(str(tmp_path / "videos/still.mp4"), still(16))
     summary, first = prepare(tmp_path, "max_frames=72", "decode.clip_frames=8")
     assert Counter(video for video, _ in first) == {"a.mp4": 32, "b.mp4": 32, "short.mp4": 8}
@@ -165,7 +165,8 @@ def test_dry_runs_and_training_say_which_fraction_is_read(
     assert "training reads 10 % of the 20 frames" in said.err
 
     make_video(num_frames=40)
-    monkeypatch.setattr("gwm.formats.flow_reader.MAX_STEPS", 1)
+    for bound in ("MIN_STEPS", "MAX_STEPS"):
+        monkeypatch.setattr(f"gwm.formats.flow_reader.{bound}", 1)
     for more, expected in (([], (40, 0.2)), (["max_frames=16"], (16, 0.5))):
         assert main(["prepare", str(tmp_path / "videos"), str(tmp_path / "flow"), "--dry-run", *more]) == 0
         plan = json.loads(capfd.readouterr().out)

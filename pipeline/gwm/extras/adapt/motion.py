@@ -107,9 +107,10 @@ def flow_of_videos(
             decode=decode,
             estimate_flow=flow_estimator(config),
             max_frames=config.max_frames,
+            prune=True,  # the inputs of an interrupted run may have changed
         )
     )
-    if is_useless(prepare):
+    if is_useless(prepare, videos):
         storage.delete_folder(work)
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
@@ -121,10 +122,10 @@ def flow_of_videos(
     max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
     storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
 
-    urls = [video.url for video in videos]  # with the signatures that no file may hold
-    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), urls)
+    # Unlike that file, `videos` have their clips' times, and the signatures that no file may hold.
+    add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), videos)
     storage.delete_folder(storage.join(prepare.output, SKIPPED))  # these clips come first now
-    output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), urls)
+    output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), videos)
     if next(output.shards(), None) is None:
         first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])
         raise GwmError(
@@ -142,9 +143,9 @@ def are_sampled(videos: Sequence[Source], config: AdaptConfig) -> bool:
     return min(found) >= LONG_FRAMES or (gets_two and float(np.mean(found)) * len(videos) > num_frames)
 
 
-def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:
+def add_flow(run: Run, config: PrepareConfig, videos: Sequence[Source]) -> Dataset:
     """Computes the flow of more clips of these videos, if `max_frames` allows any."""
-    inputs = JobInputs(config, urls)
+    inputs = JobInputs(config, videos)
     job = flow_job(config, inputs).begin(inputs.root)
     RegionsOfInterest.given(config.decode).keep_in(job.output)
     if inputs.clips_allowed(job.output.take_up()):
@@ -152,14 +153,17 @@ def add_flow(run: Run, config: PrepareConfig, urls: Sequence[str]) -> Dataset:
     return job.output
 
 
-def is_useless(prepare: PrepareConfig) -> bool:
+def is_useless(prepare: PrepareConfig, videos: Sequence[Source]) -> bool:
     """Whether the flow that an earlier run left is to be computed anew, so that today's `decode` options hold.
 
-    That is so if all of it failed, perhaps for too low a limit, or if an earlier version ignored `value_range`.
+    That is so if all of it failed, perhaps for too low a limit, or if an earlier version ignored `value_range` or the
+    times of clips.
     """
     begun = Dataset.found(prepare.output)
     if begun is None:
         return False
+    if not begun.record.knows_recordings and any(video.span_s for video in videos):
+        return True
     differs = bool(prepare.decode.value_range) and begun.record.value_range != tuple(
         prepare.decode.value_range
     )

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from gwm.common.console import inform
 from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.engine.job import Job
@@ -9,7 +10,7 @@ from gwm.engine.run import SharedOptions
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.masks.job import own_model
-from gwm.resume.moves import follow_inputs
+from gwm.resume.moves import change_since_training, follow_inputs
 from gwm.resume.to_do import JobInputs
 
 if TYPE_CHECKING:
@@ -18,15 +19,21 @@ if TYPE_CHECKING:
 
 def check_learned(config: SegmentConfig, images: JobInputs) -> None:
     """GwmError if the output's own model has learned from other images, or has started from another model."""
-    learned_from = Dataset.read(own_model(config), kind="model").record.inputs
+    record = Dataset.read(own_model(config), kind="model").record
+    learned_from = record.inputs
     if learned_from != storage.absolute(config.images) and not follow_inputs(
-        own_model(config), config.images, images, masks=images.output
+        own_model(config), config.images, images, masks=images.output, writes=not images.is_dry
     ):
         raise GwmError(
             f"{config.output}/model was trained on {learned_from}: add model={config.output}/model to use it for "
             f"{config.images}, or choose another output."
         )
-    if config.model is not None:
+    if change := change_since_training(record, config.images, images):
+        inform(
+            f"gwm: {change} since {config.output}/model was trained. That model makes the new masks too; another "
+            "output gets one that is trained on today's inputs."
+        )
+    if config.model is not None and not images.is_dry:
         learning_plan(config, images)
 
 

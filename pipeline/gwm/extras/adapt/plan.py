@@ -1,10 +1,11 @@
 """What learning will start from and learn from, found out and checked before anything is written."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, islice
 
+from gwm.common.console import say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, EstimateFlowConfig
@@ -18,16 +19,18 @@ from gwm.flow.estimate_flow import load_estimator
 from gwm.formats.annotations import ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_precision, fresh_segmenter, with_original_architecture
-from gwm.formats.record import read_record
+from gwm.formats.record import DatasetRecord, read_record
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
+from gwm.inputs.recordings import recording_of
 from gwm.inputs.sources import Spread, find_images, unpacked
 from gwm.io import storage
-from gwm.resume.moves import follow_inputs, listing_digest
+from gwm.resume.moves import change_since_training, follow_inputs, listing_digest, stamps_digest
 from gwm.roi import RegionsOfInterest
 from gwm.tracking.registered_model import model_folder
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig
 from gwm_model.extras.adapt.examples import Example
+from gwm_model.images import anchor_positions
 
 ARCHIVES_OPENED = 32
 """Archives to learn from, spread over all; with fewer, more members of each are looked at."""
@@ -51,7 +54,8 @@ class LearningPlan:
     is_finished: bool = False
     """By an earlier run; then no inputs were chosen."""
     listing: str = ""
-    """As in `DatasetRecord`."""
+    stamps: str = ""
+    """This and `listing` are as in `DatasetRecord`."""
 
     @property
     def only_fits_examples(self) -> bool:
@@ -68,15 +72,15 @@ def plan_learning(
     config: AdaptConfig, sources: Iterable[Source] | None = None, *, needs_flow: bool = True
 ) -> LearningPlan:
     """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
-    if sources is None:
-        sources = find_images(config.images, frames=config.frames, archives=True, limits=config.decode)
-    given = iter(sources)
+    given = iter(inputs_of(config) if sources is None else sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
     job, objective = open_job(config, masks, first)
     follow_inputs(job.output.url, config.images, first)
     job.check_output()
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
+        if sources is None:
+            say_if_outdated(job.config, first)
         return LearningPlan(job=job, objective=objective, is_finished=True)
     search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
     photographs, videos = chosen_inputs(job.config, search.watch(every) if masks else every)
@@ -89,10 +93,41 @@ def plan_learning(
         videos=videos,
         examples=examples,
         listing=listing_digest(first),
+        stamps=stamps_digest(first),
     )
     if not plan.only_fits_examples:
         check(job, photographs, videos if needs_flow or photographs else ())
     return plan
+
+
+def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
+    """GwmError if the output was begun with other options or inputs; says if it is outdated. Writes nothing."""
+    first = [*islice(sources, READ_AT_ONCE)]
+    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
+    job, _ = open_job(config, masks, first)
+    job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
+    if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
+        say_if_outdated(job.config, first)
+
+
+def inputs_of(config: AdaptConfig) -> Iterator[Source]:
+    """The inputs that `images` names, read as an earlier run into this output has read them."""
+    begun = read_record(config.output) or DatasetRecord()
+    limits = begun.list_options(config.decode) if begun.knows_layouts else config.decode
+    every = not begun.knows_recordings
+    return find_images(
+        config.images, frames=config.frames, archives=True, limits=limits, all_resolutions=every
+    )
+
+
+def say_if_outdated(config: AdaptConfig, sources: Iterable[Source]) -> None:
+    """Warns if a finished model's inputs have changed, since a rerun does not train it again."""
+    begun = read_record(config.output)
+    if begun and (change := change_since_training(begun, config.images, sources)):
+        say_once(
+            f"gwm: {change} since {config.output} was trained, and that model stays as it is; to train on today's "
+            "inputs, choose another output."
+        )
 
 
 def open_job(
@@ -121,18 +156,29 @@ def open_job(
 
 
 def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[Source], list[Source]]:
-    """Photographs and videos to learn from, each spread evenly over all that there are."""
-    photographs = Spread[Source](config.max_photographs)
-    videos = Spread[Source](max(1, config.max_frames // CLIP_FRAMES))
-    archives = Spread[Source](ARCHIVES_OPENED)
+    """Photographs and videos to learn from, each spread evenly over all that there are.
+
+    Further clips of a file get only the places that other videos leave.
+    """
+    num_videos, begun = (
+        max(1, config.max_frames // CLIP_FRAMES),
+        read_record(config.output) or DatasetRecord(),
+    )
+    photographs, videos = Spread[Source](config.max_photographs), Spread[Source](num_videos)
+    archives, further, cut = Spread[Source](ARCHIVES_OPENED), Spread[Source](num_videos), set[int]()
     for source in sources:
-        {"image": photographs, "archive": archives}.get(source.kind, videos).add(source)
+        recording = hash(recording_of(source.name)) if source.span_s and begun.knows_recordings else None
+        of_videos = further if recording in cut else videos
+        {"image": photographs, "archive": archives}.get(source.kind, of_videos).add(source)
+        cut.update(() if recording is None else [recording])
     members_each = ARCHIVES_OPENED * config.max_photographs // max(1, len(archives.chosen()))
     for source in unpacked(archives.chosen(), config.decode, members_each, frames=bool(config.frames)):
         (photographs if source.kind == "image" else videos).add(source)
     if not photographs.chosen() and not videos.chosen():
         raise GwmError(f"There is no image or video that can be read in {config.images}.")
-    return photographs.chosen(), videos.chosen()
+    chosen, clips = videos.chosen(), further.chosen()
+    places = anchor_positions(len(clips), num_videos - len(chosen)) if len(chosen) < num_videos else ()
+    return photographs.chosen(), [*chosen, *(clips[place] for place in places)]
 
 
 def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence[Source]) -> None:

@@ -65,6 +65,8 @@ def has_small_objects(videos: Sequence[Source], segmenter: Segmenter, decode: Fr
             if math.prod(size_px) < LEAST_PIXELS:
                 return False
             kept = index.selected(decode)
+            if video.span_s and len(kept):  # a clip's background is its own
+                frames, kept = frames.pick(range(kept[0], kept[-1] + 1)), kept - kept[0]
             wanted = kept[anchor_positions(len(kept), FRAMES_MEASURED)].tolist()
             largest = [
                 _largest(each.label) for each in sample_motion(frames, wanted, size_px, segmenter, decode)

@@ -65,7 +65,7 @@ def learn(
         inform(f"gwm: {forecast(plan.job.config, len(plan.photographs), len(plan.videos))}")
     began, job = time.monotonic(), plan.job.begin()
     if plan.listing and not job.output.record.listing:
-        update_record(job.output.url, job.output.record.values, listing=plan.listing)
+        update_record(job.output.url, job.output.record.values, listing=plan.listing, stamps=plan.stamps)
     plan, learned = replace(plan, job=job), Learned(model=job.model)
     for step in steps or steps_of(plan):
         learned = step(run, plan, learned)

@@ -1,17 +1,20 @@
 """Learning finds the motion in a long video, and the masks of a given model are checked against motion."""
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import cv2
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
+from gwm.cli.dry_run import describe
 from gwm.cli.main import main
-from gwm.common.errors import DONE
-from gwm.config import AdaptConfig, FrameSelection, TrainConfig
+from gwm.common.errors import DONE, GwmError
+from gwm.config import AdaptConfig, FrameSelection, ReportConfig, TrainConfig
 from gwm.extras.adapt import motion, plan
 from gwm.extras.adapt.adapt import adapt
 from gwm.extras.adapt.sampled_motion import has_small_objects
@@ -52,6 +55,39 @@ def test_learning_takes_the_rare_motion_of_a_long_video_and_frames_without(
     assert 16 in taken[0]
     assert len(taken[0]) == 4
     assert taken[0][-1] > 32  # long after the visit
+
+
+@pytest.mark.slow
+def test_learning_sees_only_the_clips_of_a_list_and_says_when_these_have_changed(
+    tiny_model: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_video("walk.mp4", render_scene(5, num_frames=72, height_px=48, width_px=64).frames)
+    Path("clips.csv").write_text("path,start,end\nwalk.mp4,0.5,1\nwalk.mp4,2,2.5\n")
+    config = AdaptConfig(images="clips.csv", output="model", model=tiny_model, estimator="dis", num_steps=2)
+    config, seen, train = (
+        replace(config, report=ReportConfig(num_samples=0)),
+        set[int](),
+        motion.train_segmenter,
+    )
+
+    def noting(*arguments: Any) -> Any:
+        seen.update(pq.read_table("model/work/flow/shards")["frame_index"].to_pylist())
+        return train(*arguments)
+
+    monkeypatch.setattr(motion, "train_segmenter", noting)
+    adapt(config)
+    assert seen == {*range(12, 24), *range(48, 60)}
+    adapt(config)
+    assert "stays as it is" not in capsys.readouterr().err
+
+    os.utime("walk.mp4")
+    adapt(config)
+    assert "were changed or touched since" in capsys.readouterr().err
+    Path("clips.csv").write_text("path,start,end\nwalk.mp4,0.5,1\n")
+    assert describe(config)["units"] == {"done": 1, "left": 0}
+    assert "that model stays as it is; to train on today's inputs" in capsys.readouterr().err
+    with pytest.raises(GwmError, match="num_steps=2"):
+        describe(replace(config, num_steps=3))
 
 
 @pytest.mark.slow

@@ -1,0 +1,233 @@
+"""Compares a job's inputs with what earlier runs did: what is finished, what is outdated, and what is gone."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import chain
+
+import numpy as np
+
+from gwm.common.errors import UnitError
+from gwm.formats.dataset import Dataset
+from gwm.formats.input_index import Held, Ledger
+from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls, name_hash
+from gwm.formats.names import delete_files
+from gwm.formats.side_files import SideFiles
+from gwm.inputs.files import present
+from gwm.inputs.kinds import MISSING, Source, is_web
+from gwm.inputs.lists import name_today
+from gwm.inputs.sources import frame_urls
+from gwm.inputs.web import is_signed, public_url
+from gwm.io import storage
+from gwm.resume.corrections import correct_rows
+from gwm.resume.units import Input, Outcome, Settled, Status
+
+
+@dataclass(slots=True)
+class Findings:
+    """How a job's inputs differ from its output, besides the work that is left."""
+
+    num_gone: int = 0
+    """The number of inputs of earlier runs that the job would name if they still existed."""
+    num_of_others: int = 0
+    """The number of inputs of earlier runs that the job does not name, and that may belong to other jobs."""
+    has_list: bool = False
+    has_unchecked: bool = False
+    """Whether a list names finished inputs that are remote, so that it is not known if they have changed."""
+
+
+class Known:
+    """Looks up input files in the index of earlier runs' results; counts finished work and notes outdated results."""
+
+    def __init__(self, dataset: Dataset, ledger: Ledger, *, retry: bool, is_dry: bool = False) -> None:
+        self._dataset, self._ledger, self._retry, self._is_dry = dataset, ledger, retry, is_dry
+        self.findings = Findings()
+        self._was_found = np.zeros(len(ledger), np.bool_)
+        self._outdated: dict[str, set[int] | None] = {}
+        """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
+        self._side_files, self._outdated_videos = SideFiles(dataset), list[ShardEntry]()
+        self._counted: set[int] = set()
+        """Hashes of the units of still images that have been counted."""
+        self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
+        """Counts of earlier runs' units, by status, that the next `flush` yields."""
+
+    def without_plain(self, sources: Sequence[Source]) -> Iterator[Source]:
+        """Yields the input files except images that are done and unchanged, and listed files that were deleted."""
+        sources = [s for s in sources if s.version != MISSING or not self._ledger.has_lost(s)]
+        self._ledger.verify(sources)
+        names, sizes = [source.name for source in sources], [source.size_bytes for source in sources]
+        if None in sizes:
+            self.findings.has_list = True
+            if len(self._ledger) and not self.findings.has_unchecked:
+                remote = [
+                    source.name for source in sources if source.size_bytes is None and not source.version
+                ]
+                self.findings.has_unchecked = bool((self._ledger.first_places(remote) >= 0).any())
+        places = self._ledger.plain_places(names, sizes)
+        for number, source in enumerate(sources):
+            if source.kind != "image":
+                places[number] = -1
+        plain = places[places >= 0]
+        self._was_found[plain] = True
+        self._count_units(self._ledger.units_at(plain))
+        yield from (source for source, place in zip(sources, places, strict=True) if place < 0)
+
+    def as_before(self, source: Source) -> Source:
+        """Returns an input URL with the name (maybe signed) and the kind (image or video) that earlier runs gave it."""
+        if source.size_bytes is not None or not len(self._ledger) or not is_web(source.url):
+            return source
+        if public_url(source.url) != source.url and not self._ledger.knows(source.name):
+            source = replace(source, name=self._former_names.get(source.name, source.name))
+        is_video = source.kind == "image" and any(unit.entry.video_units for unit in self._find(source))
+        return replace(source, kind="video") if is_video else source
+
+    @cached_property
+    def _former_names(self) -> dict[str, str]:
+        """Maps the names of web inputs to the names that older gwm versions gave them, which kept the URL's query."""
+        entries = self._ledger.entries
+        names = [entry.input_name for entry in entries if entry.video_units]
+        if not self._dataset.record.has_keys:
+            with ThreadPoolExecutor(READERS) as threads:
+                of_photographs = (entry for entry in entries if not entry.video_units)
+                names += chain.from_iterable(threads.map(self._dataset.photographs_in, of_photographs))
+        return {name_today(name): name for name in names if "?" in name or "@" in name}
+
+    def has_photograph(self, source: Source) -> bool:
+        """Whether an earlier run processed this version of the image. Marks its other results for removal.
+
+        A signed URL that has failed is tried again, because it may have a new signature.
+        """
+        if not (held := self._find(source)):
+            return False
+        held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done))
+        has_it = held[0].is_current and not (held[0].has_error and (self._retry or is_signed(source.url)))
+        for unit in held[has_it:]:
+            self._take_out(source, unit.entry)
+        if has_it:
+            self._count_units([held[0].entry], num_errors=int(held[0].has_error))
+        return has_it
+
+    def _count_units(self, entries: Sequence[ShardEntry], num_errors: int = 0) -> None:
+        """Adds chunks of still images that earlier runs processed to the progress counts, each chunk only once."""
+        new = [entry for entry in entries if hash(entry.unit) not in self._counted]
+        self._counted.update(hash(entry.unit) for entry in new)
+        self._count(new, num_inputs=len(new), num_errors=num_errors)
+
+    def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
+        """Returns the remaining work of a video or archive, or None. Marks a replaced file's results for removal."""
+        begun = []
+        for unit in self._find(source):
+            if not unit.entry.video_units:  # a stack, of which the first page was taken for a photograph
+                self._take_out(source, unit.entry)
+            elif unit.is_current:
+                begun.append(unit.entry)
+            else:
+                self._outdated[unit.entry.unit] = None
+                self._outdated_videos += [unit.entry] * unit.entry.is_video
+        if source.kind == "frames" and not begun and self._dataset.record.has_old_frames:
+            self._take_out_frames(source)
+        entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
+        has_videos = source.kind != "archive" or any(entry.is_video for entry in begun)
+        is_unchecked = self._dataset.record.has_old_frames and (
+            checked_url(self._dataset.url, source.name) not in self._checked
+        )
+        has_all = max_units == 0 or (entries and len(entries) >= max(each.video_units for each in entries))
+        is_reread = bool(begun) and source.name in self._ledger.archives_to_reread
+        if has_all and not (is_unchecked and has_videos and begun) and not is_reread:
+            self._count(entries, num_inputs=1, num_errors=sum(entry.num_errors for entry in entries))
+            return None
+        settled: Settled = {entry.unit: (_status_of(entry), entry.num_errors) for entry in entries}
+        return Input(
+            sources=[source], settled=settled, begun=begun, max_units=max_units, is_unchecked=is_unchecked
+        )
+
+    @cached_property
+    def _checked(self) -> set[str]:
+        return checked_urls(self._dataset.url)
+
+    def _take_out(self, photograph: Source, entry: ShardEntry) -> None:
+        hashes = self._outdated.setdefault(entry.unit, set())
+        if hashes is not None:
+            hashes.add(name_hash(photograph.name))
+
+    def _take_out_frames(self, folder: Source) -> None:
+        """Marks for removal the results of a folder's frames that an older gwm wrongly read as still images."""
+        with suppress(UnitError), present(folder.url):  # a stage says that it is missing
+            for url in frame_urls(folder):
+                frame = Source(url=url, name=storage.path_from(url, self._dataset.root), kind="image")
+                for unit in self._find(frame):
+                    self._take_out(frame, unit.entry)
+
+    def _find(self, source: Source) -> list[Held]:
+        held = self._ledger.find(source.name, source.size_bytes)
+        for unit in held:
+            self._was_found[unit.place] = True
+        return held
+
+    def look_for_gone(
+        self, is_mine: Callable[[int], bool], is_named: Callable[[str], bool], *, prune: bool
+    ) -> None:
+        """Counts the inputs that no longer exist. With `prune`, also marks their results for removal."""
+        counted = set[int]()
+        for entry, missing in self._ledger.not_found(self._was_found):
+            mine = {hashed for hashed in missing if is_mine(hashed)} - counted
+            if prune and (own := {*filter(is_mine, missing)}):
+                gone = self._prune(entry, own, is_named) - counted
+            else:  # a unit's photographs lie between those two, and so within what the job names
+                names = [entry.input_name] if entry.video_units else entry.source.split(" to ")
+                gone = mine if mine and all(map(is_named, names)) else set()
+            self._counts["skipped"].update(gone=len(gone))
+            self.findings.num_gone += len(gone)
+            self.findings.num_of_others += len(mine - gone)
+            counted |= mine if entry.video_units else set()
+
+    def _prune(self, entry: ShardEntry, missing: set[int], is_named: Callable[[str], bool]) -> set[int]:
+        """Removes the results of deleted input files that the job's input path covers; returns their names' hashes."""
+        names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
+        gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
+        if gone:
+            self._outdated[entry.unit] = None if entry.video_units else {*gone}
+        names = [*gone.values()]
+        if names and entry.video_units:
+            self._outdated_videos += [entry] * entry.is_video
+            names = [] if entry.is_video else self._dataset.photographs_in(entry)
+        for name in names:
+            delete_files(name, self._dataset.url, self._dataset.naming, is_video=False)
+        return {*gone}
+
+    def flush(self, *, tidy: bool) -> Iterator[Outcome]:
+        """Yields counts of earlier runs' work seen since the last call, after it has corrected their `keep_columns`.
+
+        With `tidy`, it first deletes outdated results.
+        """
+        if (described := self._ledger.take_described()) and not self._is_dry:
+            correct_rows(self._dataset, described, self._ledger)
+        if tidy and self._outdated_videos:
+            self._side_files.remove(self._outdated_videos)
+        if tidy and self._outdated:
+            self._dataset.remove(self._outdated, self._ledger)
+        self._outdated, self._outdated_videos = {}, []
+        for status, counts in self._counts.items():
+            if any(counts.values()):
+                yield Outcome(
+                    status=status,
+                    num_units=counts["units"],
+                    num_inputs=counts["inputs"],
+                    input_units=counts["units"],
+                    num_errors=counts["errors"],
+                    num_gone=counts["gone"],
+                )
+                counts.clear()
+
+    def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
+        for entry in entries:
+            self._counts[_status_of(entry)].update(units=1)
+        of_input = _status_of(entries[0]) if entries else "skipped"
+        self._counts[of_input].update(inputs=num_inputs, errors=num_errors)
+
+
+def _status_of(entry: ShardEntry) -> Status:
+    return "skipped" if entry.is_done else "quarantined"
