@@ -14,9 +14,10 @@ MIN_WAIT_S = 30.0
 """No advice is given if the GPUs waited for fewer seconds than this in total."""
 _MORE_CPUS = "add CPU machines, or lower placement.{stage}.num_cpus if the CPUs are reserved but idle"
 _MORE_REQUESTS = "lower placement.{stage}.num_cpus, so that more requests to the storage run at once"
+_IN_PARTS = "split a job of gwm prepare or gwm segment with part=1/2 and part=2/2"
 ADVICE = {
-    "driver": "raise chunk_images (decode.clip_frames in gwm prepare), or split the job with part=1/2 and part=2/2",
-    "listing": "name the inputs in a list or pack them into tars, or split the job with part=1/2 and part=2/2",
+    "driver": f"raise chunk_images of gwm segment or decode.clip_frames of gwm prepare, or {_IN_PARTS}",
+    "listing": f"name the inputs in a list or pack them into tars, or {_IN_PARTS}",
     "decode_clip": f"{_MORE_CPUS}; smaller videos with more keyframes decode faster",
     "load_chunk": _MORE_CPUS,
     "refine_masks": f"{_MORE_CPUS}; refine.method=none skips this stage's work",

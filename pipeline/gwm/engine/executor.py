@@ -252,5 +252,6 @@ def _with_failure_limit(results: Iterator[Any], watched_units: int) -> Iterator[
             raise GwmError(
                 f"{sum(failures)} of the last {watched_units} units failed, the latest for this reason: "
                 f"{result.reason.rstrip('.')}. The cause may not be the inputs. Completed shards are saved: rerun with "
-                "retry_quarantined=true to try these units again, or with placement.watched_units=0 to ignore failures."
+                "placement.watched_units=0 to ignore failures. In gwm prepare and gwm segment, retry_quarantined=true "
+                "tries these units again."
             )

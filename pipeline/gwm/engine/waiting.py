@@ -59,8 +59,9 @@ def wait_for_first_machine(device: str, timeout_s: float) -> None:
             waited_s = time.monotonic() - began_s
             if 0 < timeout_s < waited_s:
                 raise GwmError(
-                    f"The Ray cluster did not get {what} within {timeout_s:g} s (placement.no_progress_timeout_s): add "
-                    "one, or check the worker groups of its autoscaler."
+                    f"The Ray cluster did not get {what} within {timeout_s:g} s: add one, or check the worker groups "
+                    "of its autoscaler. The limit is placement.no_progress_timeout_s in gwm prepare, gwm segment, "
+                    "gwm adapt and gwm evaluate."
                 )
             for name in wanted[len(demands) : 1 + (waited_s > GPU_HEAD_START_S)]:
                 task: Any = ray.remote(lambda: None)
