@@ -36,7 +36,7 @@ WORKERS_OF_A_GPU = {"estimate_flow": 2, "see_photographs": 4, "segment_images": 
 """The most workers that share a GPU, by stage: while one uses its CPUs, another uses the GPU. Flow takes a third as
 long to encode as to compute. Measured on a CPU, a worker's tensors take 1 GB for masks and 2 GB for flow."""
 CPUS_OF_A_WORKER = 2
-"""The fewest CPUs that must be available for each worker if several workers share a GPU."""
+"""The fewest CPUs that must be available for each worker if several share a GPU; for masks, one is enough."""
 
 
 def with_devices(config: Config) -> Config:
@@ -52,13 +52,14 @@ def with_devices(config: Config) -> Config:
     if not is_alone and place.num_gpus is None:
         machines = _with_first_machine(machines, command.device, command.placement)
     num_gpus = _gpus_for_each(place.num_gpus, command.device, machines, is_alone=is_alone)
+    only_predicts = isinstance(config, SegmentConfig)
     if num_gpus and isinstance(place, StagePlacement) and place.num_gpus is place.num_actors is None:
-        num_gpus /= _workers_of_a_gpu(WORKERS_OF_A_GPU[name], place.num_cpus, machines)
+        each_needs = place.num_cpus or (1 if only_predicts else CPUS_OF_A_WORKER)
+        num_gpus /= _workers_of_a_gpu(WORKERS_OF_A_GPU[name], each_needs, machines)
     num_cpus = place.num_cpus
     if num_cpus is None and isinstance(config, TrainConfig):
         num_cpus = _cpus_for_training(config.num_workers, num_gpus, machines)
     elif num_cpus is None:
-        only_predicts = isinstance(config, SegmentConfig)
         num_cpus = _cpus_beside_gpus(num_gpus, machines) if num_gpus and not only_predicts else 1.0
     place = replace(place, num_cpus=num_cpus, num_gpus=num_gpus)
     if is_alone and isinstance(place, StagePlacement):
@@ -153,9 +154,9 @@ def _sum(machines: Machines, resource: str) -> float:
     return sum(machine.get(resource, 0) for machine in machines)
 
 
-def _workers_of_a_gpu(at_most: int, stated_cpus: float | None, machines: Machines) -> int:
+def _workers_of_a_gpu(at_most: int, cpus_of_each: float, machines: Machines) -> int:
     """Returns how many workers share a GPU, within half of its CPUs: 1, 2 or 4, whose shares Ray counts exactly."""
-    room = _cpus_of_each_gpu(machines) / 2 / (stated_cpus or CPUS_OF_A_WORKER)
+    room = _cpus_of_each_gpu(machines) / 2 / cpus_of_each
     return next(count for count in (4, 2, 1) if count <= min(at_most, max(1, room)))
 
 

@@ -137,6 +137,8 @@ def test_workers_share_a_gpu_that_has_cpus_for_them(
     )
     flow = with_devices(PrepareConfig(videos="v", output="o")).placement.estimate_flow
     assert flow.num_gpus == (1 if num_cpus == 4 else 0.5)
+    masks = with_devices(SegmentConfig(images="i", output="o")).placement.segment_images
+    assert (masks.num_gpus, masks.num_cpus) == (0.5 if num_cpus == 4 else 0.25, 1)
 
 
 class HasNetwork(Stage[int, int]):
