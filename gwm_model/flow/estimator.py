@@ -12,6 +12,8 @@ from gwm_model.config import FlowNetwork, Precision
 
 Pair = tuple[int, int]
 """The indices of two frames of a clip; the flow leads from the first to the second."""
+CPU_PAIRS, GPU_PAIRS = 8, 64
+"""The pairs in a batch of a flow network. A GPU is not busy with fewer."""
 DIS_MIN_SIDE_PX = 16
 """Smaller frames are padded by repeating the last row and column; OpenCV refuses them."""
 
@@ -46,6 +48,11 @@ class FlowEstimator:
     def precision(self) -> Precision:
         """The floating-point precision in which the flow is computed: float32 or bfloat16."""
         return self._pair_flow.precision
+
+    @property
+    def pairs_per_batch(self) -> int:
+        """The most pairs of frames that are estimated at once; 1 for a method without batches."""
+        return getattr(self._pair_flow, "pairs_per_batch", 1)
 
     def __call__(
         self,
@@ -121,7 +128,7 @@ def load_flow_estimator(
     if name == "dis":
         return FlowEstimator(DisFlow())
     if pairs_per_batch is None:
-        pairs_per_batch = 8 if torch.device(device).type == "cpu" else 64
+        pairs_per_batch = CPU_PAIRS if torch.device(device).type == "cpu" else GPU_PAIRS
     options: dict[str, Any] = {"device": device, "precision": precision, "pairs_per_batch": pairs_per_batch}
     # torchvision and ptlflow take seconds to import.
     if name != "raft_large" and name != "raft_small":

@@ -1,15 +1,17 @@
 """gwm prepare: its decoding beside PyAV alone, and its pipeline beside a bare loop in one process on the same cores.
 
-    python infra/benchmarks/prepare.py [decoding] [dis] [raft_small]
+    python infra/benchmarks/prepare.py [decoding] [budget] [dis] [raft_small]
 
 The pipeline's start-up does not count. Its rows also give the share of time in which the flow workers compute, and the
-most memory that Ray's object store held.
+most memory that Ray's object store held. `budget` counts what a frame budget decodes, and the pairs in RAFT's batches.
 """
 
 import copy
 import io
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from threading import Event, Thread
 from typing import Any
@@ -32,6 +34,7 @@ from common import (
     write_video,
 )
 
+from gwm.commands.prepare import prepare
 from gwm.config import DecodeConfig, DecodeLimits, EstimateFlowConfig, PrepareConfig
 from gwm.engine.executor import Executor
 from gwm.engine.job import Job
@@ -45,10 +48,13 @@ from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.input_index import Ledger
 from gwm.inputs.kinds import Source
 from gwm.io import storage
+from gwm.media.ffmpeg import streams
 from gwm.media.ffmpeg.pixels import EXACT
 from gwm.media.frames import all_frames
 from gwm.media.video import Frames, probe
 from gwm.resume.to_do import JobInputs
+from gwm_model.flow.estimator import load_flow_estimator
+from gwm_model.flow.raft import Raft
 
 VIDEOS, REPEATS = 4, 2
 HEIGHT_PX, WIDTH_PX = 240, 428
@@ -97,6 +103,76 @@ def decoding(folder: Path) -> None:
     spent = rounded(pyav_s=runs.reference_s, gwm_s=runs.ours_s)
     report(
         "prepare", "160 of them, 1 thread", "times the frames/s of PyAV", runs.ratio, at_least=0.9, **spent
+    )
+
+
+def write_minute(path: Path, number: int) -> None:
+    """A minute of a small moving texture as H.264, with a keyframe every 250 frames."""
+    texture = np.random.default_rng(number).integers(0, 256, (6, 8, 3), np.uint8).repeat(8, 0).repeat(8, 1)
+    with av.open(str(path), "w") as container:
+        stream: Any = container.add_stream(
+            "libx264", 25, {"x264-params": "scenecut=0", "preset": "superfast"}
+        )
+        stream.width, stream.height = 64, 48
+        for shift in range(1500):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(np.roll(texture, shift, 1))))
+        container.mux(stream.encode())
+
+
+def budget(folder: Path) -> None:
+    """Counts the frames that a budget decodes, and the pairs in a batch of RAFT if batches are as large as a GPU's.
+
+    Each packet that a decoder gets counts as a frame, and so does each opening of a file, for which FFmpeg decodes one.
+    """
+    (folder / "videos").mkdir()
+    for number in range(20):
+        write_minute(folder / "videos" / f"{number}.mp4", number)
+    packets, pairs = list[object](), list[int]()
+    decoder_of, refine = streams.decoder_of, Raft._refine
+
+    def counting(stream: Any) -> Callable[[Any], Any]:
+        decode = decoder_of(stream)
+        return lambda packet: (packets.append(packet), decode(packet))[1]
+
+    def here(_: object, function: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        return function(*given, **named)
+
+    def run(max_frames: int) -> int:
+        flow = EstimateFlowConfig(estimator="raft_small", weights=WEIGHTS["raft_small"], iterations=1)
+        places: Any = {"videos": str(folder / "videos"), "output": str(folder / str(max_frames))}
+        decode = DecodeConfig(short_side_px=None)
+        config = PrepareConfig(**places, max_frames=max_frames, decode=decode, estimate_flow=flow)
+        return int(prepare(config)["rows"])
+
+    with (
+        mock.patch.dict(sys.modules, ray=None),
+        mock.patch("gwm.media.frames.sandboxed", here),
+        mock.patch("gwm.engine.planning.sandboxed", here),
+        mock.patch(
+            "gwm.flow.estimate_flow.load_flow_estimator", partial(load_flow_estimator, pairs_per_batch=64)
+        ),
+        mock.patch.object(streams, "decoder_of", counting),
+        mock.patch.object(Raft, "_refine", lambda *given: (pairs.append(len(given[1])), refine(*given))[1]),
+        mock.patch.object(av, "open", wraps=av.open) as opened,
+    ):
+        num_kept = run(32)
+        num_decoded = len(packets) - packets.count(None) + opened.call_count
+        pairs.clear()
+        run(20)
+    case = "20 videos of a minute, a keyframe every 250"
+    report(
+        "prepare",
+        f"{case}, max_frames=32",
+        "frames decoded for each one kept",
+        num_decoded / num_kept,
+        at_most=30,
+    )
+    report(
+        "prepare",
+        f"{case}, one frame of each",
+        "pairs in a batch of RAFT",
+        sum(pairs) / len(pairs),
+        at_least=32,
     )
 
 
@@ -181,4 +257,4 @@ def raft_small(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    run_cases(decoding, dis, raft_small)
+    run_cases(decoding, budget, dis, raft_small)

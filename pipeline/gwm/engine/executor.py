@@ -20,8 +20,8 @@ from gwm.common.errors import GwmError
 from gwm.common.placement import ClusterPlacement, StagePlacement, TaskPlacement
 from gwm.engine.device_faults import after_device_fault, is_fault_of_device
 from gwm.engine.resources import torch_device
-from gwm.engine.stage import Stage
-from gwm.resume.units import Ended, Outcome, Postponed
+from gwm.engine.stage import Stage, kept_together
+from gwm.resume.units import Ended, Outcome, Postponed, unbundled
 
 Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
 """The units to process, or a function that lists the remaining ones. Only a function allows retries."""
@@ -98,7 +98,7 @@ class Executor:
             return
         for stage, resources in placed:
             units = _LocalWorker(stage, resources).run(units)
-        yield from units
+        yield from unbundled(units)
 
     def _resources_of(self, stage: Stage[Any, Any]) -> TaskPlacement | StagePlacement:
         """Returns a stage's placement, by default one CPU. Raises ValueError if a stage with a network has none."""
@@ -145,7 +145,10 @@ class _LocalWorker:
         try:
             if not isinstance(unit, Ended):
                 self._load()
-            yield from self._stage(unit)
+            # Without Ray, nothing is gained by a bundle after the network, and single results show progress sooner.
+            yield from (
+                self._stage(unit) if self._stage.has_network else kept_together(unit, self._stage(unit))
+            )
         except Exception as error:
             if not (self._stage.has_network and is_fault_of_device(error)):
                 raise

@@ -3,7 +3,7 @@
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, TypeVar
 
@@ -19,7 +19,7 @@ from gwm.engine.resources import network_stage
 from gwm.formats.manifest import PartWriter, ShardEntry
 from gwm.formats.manifest import totals as sums_of
 from gwm.resume.to_do import JobInputs
-from gwm.resume.units import WAITING, Outcome
+from gwm.resume.units import WAITING, Input, Outcome
 from gwm.tracking.mlflow_logger import MlflowLogger
 
 T = TypeVar("T")
@@ -47,8 +47,16 @@ class JobRun:
     _stage_seconds: Counter[str] = field(default_factory=Counter)
     """The seconds by stage spent within `units`. Unlike `totals`, it excludes the steps that follow."""
 
-    def units(self, stages: Stages, inputs: JobInputs) -> Iterator[Outcome]:
-        """Processes the unfinished inputs; yields each unit of work's outcome, after adding it to the manifest."""
+    def units(
+        self,
+        stages: Stages,
+        inputs: JobInputs,
+        grouped: Callable[[Iterator[Input | Outcome]], Iterable[Any]] = iter,
+    ) -> Iterator[Outcome]:
+        """Processes the unfinished inputs; yields each unit of work's outcome, after adding it to the manifest.
+
+        `grouped` turns the listed inputs into what the first stage takes.
+        """
         config: PrepareConfig | SegmentConfig = self.job.config
         ledger, sent_s, reached = PartWriter(self.job.output.url), -math.inf, 0
 
@@ -59,7 +67,7 @@ class JobRun:
             known = inputs.take_up(self.job.output, retry=retry)
             self.totals.plan_anew()
             left = inputs.to_do(self.job.output, known, retry=retry, tidy=True)
-            return self.progress.counted(self.totals, self._timed(left))
+            return grouped(self.progress.counted(self.totals, self._timed(left)))
 
         began_s, cpu_s = time.monotonic(), time.process_time()
         try:

@@ -11,16 +11,19 @@ A job is a list of stages, and the executor passes the units through them, on Ra
 import re
 import time
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.formats.dataset import Dataset
-from gwm.resume.units import Ended, Failure, Outcome, Timed, Unit, bare, unit_of
+from gwm.resume.units import Bundle, Ended, Failure, Outcome, Timed, Unit, add_seconds, bare, unit_of
 
 In = TypeVar("In")
 Out = TypeVar("Out")
+
+BUNDLE_S = 60.0
+"""After this many seconds, the finished units of a bundle go on without the others."""
 
 
 class Stage(Generic[In, Out]):
@@ -53,10 +56,16 @@ class Stage(Generic[In, Out]):
         """
         raise NotImplementedError
 
-    def __call__(self, unit: In | Ended) -> Iterator[Any]:
-        """Runs and times `work` on a unit of work. Finished, failed and postponed units pass through unchanged."""
+    def work_together(self, units: Sequence[In]) -> None:
+        """Does what is faster for all units of a bundle at once, before `work` gets each. It raises no UnitError."""
+
+    def __call__(self, unit: In | Ended | Bundle) -> Iterator[Any]:
+        """Runs and times `work` on a unit of work, or on each of a bundle. Ended units pass through unchanged."""
         if isinstance(unit, Ended):
             yield unit
+            return
+        if isinstance(unit, Bundle):
+            yield from self._each_of(unit)
             return
         began = time.monotonic()
         for result in self._work_or_failure(unit):
@@ -67,6 +76,15 @@ class Stage(Generic[In, Out]):
             yield result
             began = time.monotonic()
 
+    def _each_of(self, bundle: Bundle) -> Iterator[Any]:
+        began = time.monotonic()
+        self.work_together([unit for unit in bundle.units if not isinstance(unit, Ended)])
+        shared_s, is_counted = time.monotonic() - began, False
+        for unit in bundle.units:
+            for result in self(unit):
+                is_counted = is_counted or add_seconds([result], self.name(), shared_s)
+                yield result
+
     def _work_or_failure(self, unit: In) -> Iterator[Any]:
         try:
             yield from self.work(unit)
@@ -74,6 +92,21 @@ class Stage(Generic[In, Out]):
             if (work := unit_of(unit)) is None:
                 raise
             yield failed(work, self.name(), error)
+
+
+def kept_together(unit: object, results: Iterable[Any]) -> Iterator[Any]:
+    """Yields a stage's results for a unit of work; those for a bundle are a bundle again, or several after BUNDLE_S."""
+    if not isinstance(unit, Bundle):
+        yield from results
+        return
+    made, since_s = [], time.monotonic()
+    for result in results:
+        made.append(result)
+        if time.monotonic() - since_s > BUNDLE_S:
+            yield Bundle(made)
+            made, since_s = [], time.monotonic()
+    if made:
+        yield Bundle(made)
 
 
 def failed(unit: Unit, stage: str, error: UnitError) -> Failure:
@@ -95,7 +128,7 @@ class LastStage(Stage[In, Outcome]):
     def __init__(self, output: Dataset) -> None:
         self.output = output
 
-    def __call__(self, unit: In | Ended) -> Iterator[Any]:
+    def __call__(self, unit: In | Ended | Bundle) -> Iterator[Any]:
         """Yields a unit of work's `Outcome`; if it failed, first writes the reason to the quarantine folder."""
         for result in super().__call__(unit):
             yield self._quarantined(result) if isinstance(result, Failure) else result

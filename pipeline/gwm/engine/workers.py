@@ -29,9 +29,9 @@ from gwm.engine.feed import Feed
 from gwm.engine.progress_relay import ProgressRelay
 from gwm.engine.resources import cpus_of, fitted_to_machine, torch_device, torch_threads
 from gwm.engine.shared_state import num_restarts
-from gwm.engine.stage import Stage
+from gwm.engine.stage import Stage, kept_together
 from gwm.engine.waiting import Need, saying_what_is_missing
-from gwm.resume.units import WAITING, Ended, Failure, Postponed, Timed, unit_of
+from gwm.resume.units import WAITING, Bundle, Ended, Failure, Postponed, add_seconds, unbundled
 
 Place = TaskPlacement | StagePlacement
 Row = dict[str, Any]
@@ -80,7 +80,7 @@ def run_on_ray(
                     feed.note_result(int(row["position"]))
                 if row["has_reported"]:
                     receive()
-                yield from pickle.loads(row["units"])  # noqa: S301  as all others here, made by `_row`
+                yield from unbundled(pickle.loads(row["units"]))  # noqa: S301  as all here, made by `_row`
 
 
 @contextmanager
@@ -148,7 +148,8 @@ def _on_ray(
         stage.load("cpu", max(1, int(cpus_of(place))))
         for unit in pickle.loads(row["units"]):  # noqa: S301
             with relay.sending() as has_sent:
-                yield from (_row(made, row, has_reported=has_sent()) for made in stage(unit))
+                for made in kept_together(unit, stage(unit)):
+                    yield _row(made, row, has_reported=has_sent())
 
     operator.__name__ = operator.__qualname__ = stage.name()
     return dataset.flat_map(operator, **tasks(place))
@@ -246,7 +247,7 @@ class DeviceWorker:
             time.sleep(min(2.0**self._num_faults, self.longest_wait_s))
         try:
             self._load()
-            (made,) = self._stage(unit)
+            (made,) = [Bundle([*self._stage(unit)])] if isinstance(unit, Bundle) else self._stage(unit)
         except Exception as error:
             if not is_fault_of_device(error):
                 raise
@@ -309,8 +310,7 @@ class _NetworkWorker(DeviceWorker):
         waited_s = 0.0 if self._idle_since_s is None else time.monotonic() - self._idle_since_s
         with self._relay.sending() as has_sent:
             made = [self.do(unit) for unit in pickle.loads(row["units"])]  # noqa: S301
-        if isinstance(timed := unit_of(made[-1]) or made[-1], Timed):
-            timed.seconds[WAITING] = timed.seconds.get(WAITING, 0.0) + waited_s
+        add_seconds(made, WAITING, waited_s)
         self._idle_since_s = time.monotonic()
         return _row(made, row, has_reported=has_sent())
 

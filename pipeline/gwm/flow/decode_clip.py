@@ -10,7 +10,7 @@ from gwm.common.errors import NothingToDoError
 from gwm.config import PrepareConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
-from gwm.flow.plan_clips import context_of
+from gwm.flow.plan_clips import context_of, decoded_span
 from gwm.formats.flow_record import ContextFrame
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, SampledClip
@@ -51,6 +51,7 @@ class DecodeClip(Stage[Clip, Clip]):
         unit.shot = np.maximum.accumulate(np.where(begins, unit.frame_index, 0), dtype=np.int32)
         if isinstance(unit, SampledClip):
             self._keep_moving_frames(unit, unit.frames)
+            _keep_pairs(unit, unit.frames, unit.shot, self._gaps)
         elif not begins.all() and self._is_motionless(unit, unit.frames, unit.shot.tolist()):
             raise NothingToDoError("nothing moves in it")
         yield unit
@@ -83,6 +84,15 @@ class DecodeClip(Stage[Clip, Clip]):
         clip.background = [encoded(place_of[position]) for position in clip.background_positions]
         clip.nearby = [[encoded(places[0]), encoded(places[-1])] for places in windows.values()]
         clip.sampled = [*windows]
+
+
+def _keep_pairs(clip: SampledClip, frames: Frames, shot: npt.NDArray[np.int32], gaps: Sequence[int]) -> None:
+    """Drops the frames that a clip's flow does not need, which are most: the next stage may be on another machine."""
+    spans = (decoded_span(position, position + 1, clip.positions[-1] + 1, gaps) for position in clip.sampled)
+    needed = sorted({position for span in spans for position in range(*span)})
+    places = np.searchsorted(clip.positions, needed).tolist()
+    clip.positions, clip.frames, clip.shot = needed, frames[places], shot[places]
+    clip.frame_index, clip.pts_s = [clip.frame_index[t] for t in places], [clip.pts_s[t] for t in places]
 
 
 def _shot_starts(clip: Clip, frames: Frames) -> npt.NDArray[np.bool_]:

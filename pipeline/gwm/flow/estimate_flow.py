@@ -1,6 +1,6 @@
 """The stage that runs the flow estimator: it computes the optical flow from a clip's frames to their neighbours."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import cast, get_args
 
@@ -18,9 +18,9 @@ from gwm.engine.stage import Stage
 from gwm.flow.flow_files import FlowFiles, FlowPx
 from gwm.formats.flow_record import encode_flow
 from gwm.io import storage
-from gwm.media.video import fitted_size
+from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, ClipFlow
-from gwm_model.flow.estimator import FlowEstimator, load_flow_estimator
+from gwm_model.flow.estimator import CPU_PAIRS, FlowEstimator, load_flow_estimator
 
 
 def load_estimator(
@@ -82,6 +82,31 @@ class EstimateFlow(Stage[Clip, Clip]):
         set_up_torch(num_threads, device)
         self._source = open_flow_source(self._config, device)
 
+    def work_together(self, units: Sequence[Clip]) -> None:
+        """Estimates the flow of all clips of one frame size in common batches, if these are as large as a GPU's.
+
+        A CPU gains nothing by it, and a clip's flow would depend in its last bits on the clips beside it.
+        """
+        if isinstance(self._source, FlowFiles) or self._source.pairs_per_batch <= CPU_PAIRS:
+            return
+        by_size: dict[tuple[int, ...], list[tuple[Clip, Frames]]] = {}
+        for clip in units:
+            if clip.frames is not None:
+                by_size.setdefault(clip.frames.shape[1:], []).append((clip, clip.frames))
+        for clips in by_size.values():
+            own, num_before = list[int](), 0
+            for clip, frames in clips:
+                own += [num_before + place for place in clip.own_places]
+                num_before += len(frames)
+            # At a video's end, a pair reaches into the next clip. `work` stores no flow there.
+            joined = torch.from_numpy(np.concatenate([frames for _, frames in clips]))
+            found = self._source(joined, self._config.estimate_flow.gaps, only=own)
+            parts = {
+                gap: flow.split([len(clip.own_places) for clip, _ in clips]) for gap, flow in found.items()
+            }
+            for number, (clip, _) in enumerate(clips):
+                clip.flow_px = {gap: each[number].numpy() for gap, each in parts.items()}
+
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
         frames, shot = unit.frames, unit.shot
@@ -99,7 +124,9 @@ class EstimateFlow(Stage[Clip, Clip]):
                 f"{unit.source} has a cut between all its frames, so there is no motion to train on"
             )
         found: dict[int, Tensor] | dict[int, FlowPx]
-        if isinstance(self._source, FlowFiles):
+        if unit.flow_px is not None:
+            found, unit.flow_px = unit.flow_px, None
+        elif isinstance(self._source, FlowFiles):
             found = self._source(unit, exists)
         else:
             found = self._source(torch.from_numpy(np.ascontiguousarray(frames)), gaps, only=own)

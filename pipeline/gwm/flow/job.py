@@ -1,6 +1,8 @@
 """The flow job turns videos into flow shards. `gwm prepare` runs it, and so does `gwm adapt` for videos."""
 
+from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from gwm.common.console import say
@@ -10,8 +12,10 @@ from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import resolve
+from gwm.engine.resources import num_cpus_at
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
+from gwm.flow.bundles import VideoGroup, in_groups
 from gwm.flow.decode_clip import DecodeClip
 from gwm.flow.estimate_flow import EstimateFlow, with_shared_weights
 from gwm.flow.plan_clips import PlanClips
@@ -19,6 +23,7 @@ from gwm.flow.write_flow_shard import WriteFlowShard
 from gwm.formats.dataset import Dataset
 from gwm.formats.record import read_record
 from gwm.resume.to_do import JobInputs
+from gwm.resume.units import Input, Outcome
 
 SHORT_CLIP_FRAMES = 8
 """Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""
@@ -71,11 +76,22 @@ def compute_flow(run: Run, job: Job[PrepareConfig], videos: JobInputs, workload:
 def _add_clips(running: JobRun, stages: Stages, videos: JobInputs) -> bool:
     """Decodes unfinished clips and computes and writes their flow; returns whether any was written or skipped."""
     has_added = False
-    for clip in running.units(stages, videos):
+    for clip in running.units(stages, videos, partial(_grouped, running)):
         has_added |= clip.entry is not None
         if clip.reason:
             say(f"{clip.source}: {clip.reason}")
     return has_added
+
+
+def _grouped(running: JobRun, videos: Iterable[Input | Outcome]) -> Iterable[Input | VideoGroup | Outcome]:
+    """Gathers the videos into groups if they give single frames, of which one video may have too few for a task."""
+    config: PrepareConfig = running.job.config
+    if config.decode.spread_frames is None:
+        return videos
+    place = config.placement.estimate_flow
+    if place.num_gpus or not running.executor.on_ray:
+        return in_groups(videos, config.decode)
+    return in_groups(videos, config.decode, place.num_actors or max(1, int(num_cpus_at(config.placement))))
 
 
 def _has_budget_left(job: Job[PrepareConfig], videos: JobInputs) -> bool:

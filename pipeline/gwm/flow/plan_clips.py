@@ -24,6 +24,7 @@ from gwm.engine.planning import (
     spread,
 )
 from gwm.engine.stage import Stage
+from gwm.flow.bundles import Planned, VideoGroup, in_bundles
 from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import input_key, input_versions
@@ -35,7 +36,7 @@ from gwm.media.frames import all_frames
 from gwm.media.runs import Numbers, keyframes_before
 from gwm.media.video import fitted_size
 from gwm.resume.budget import passes
-from gwm.resume.units import Clip, Input, SampledClip, Unit
+from gwm.resume.units import Bundle, Clip, Ended, Input, SampledClip, Unit
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import anchor_positions
 
@@ -55,6 +56,17 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     def __init__(self, job: Job[PrepareConfig]) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
         self._roi = RegionsOfInterest.of(job.output)
+
+    def __call__(self, unit: Input | VideoGroup | Ended | Bundle) -> Iterator[Any]:
+        """Plans an input; or each video of a group, whose clips it yields in bundles."""
+        if isinstance(unit, VideoGroup):
+            return in_bundles(self._of_group(unit), unit.bundle_frames)
+        return super().__call__(unit)
+
+    def _of_group(self, group: VideoGroup) -> Iterator[Planned]:
+        for each in group.inputs:
+            for made in self(each):
+                yield from made if isinstance(made, list) else [made]
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """Yields the clips of a video, or of an archive's videos, in groups of consecutive clips."""

@@ -4,7 +4,7 @@ A unit is a clip of a video or a chunk of images. The stages of a job (`engine/s
 it, and write its shard. The driver gets back its `Outcome`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
@@ -124,6 +124,8 @@ class Clip(Unit):
     """The decoded frames as uint8 [T, 3, H, W], or None before decoding."""
     shot: npt.NDArray[np.int32] | None = None
     """The shot number of each frame, [T], as stored in a flow shard."""
+    flow_px: dict[int, npt.NDArray[np.float32]] | None = None
+    """For each gap, the own frames' flow [N, 2, H, W] at their size, if it was estimated with that of other clips."""
     flow: "ClipFlow | None" = None
 
     @property
@@ -273,6 +275,34 @@ class Postponed:
 
 Ended = Failure | Outcome | Postponed
 """Items that need no more work in this round, and that stages pass on unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bundle:
+    """Small units of work that pass every stage together, in one task. Each succeeds or fails by itself."""
+
+    units: Sequence[Any]
+
+    @property
+    def source(self) -> str:
+        """A name of the bundle for messages."""
+        first = self.units[0]
+        return f"{(first.unit if isinstance(first, Failure) else first).source} and others"
+
+
+def unbundled(items: Iterable[Any]) -> Iterator[Any]:
+    """Yields the items, with each bundle replaced by its units."""
+    for item in items:
+        yield from item.units if isinstance(item, Bundle) else [item]
+
+
+def add_seconds(items: Iterable[Any], name: str, seconds: float) -> bool:
+    """Adds seconds that some items took together to the first that records any; returns whether there is one."""
+    for item in unbundled(items):
+        if isinstance(timed := unit_of(item) or item, Timed):
+            timed.seconds[name] = timed.seconds.get(name, 0.0) + seconds
+            return True
+    return False
 
 
 def bare(unit: Unit) -> Unit:
