@@ -89,13 +89,13 @@ def run_of(tmp_path: Path, tiny_model: str, rendered_flow: str, monkeypatch: pyt
 def test_every_network_gets_gpus_where_there_are_any(page: Any, run_of: Any, machines: Claim) -> None:
     machines(GPUS)
     _, place = network_stage(run_of(page))
-    assert (place.num_gpus, torch_device(place)) == (1 if page is train else 0.5, "cuda")
+    assert (place.num_gpus, torch_device(place)) == ({train: 1, segment: 0.25}.get(page, 0.5), "cuda")
     assert place.num_cpus == {train: 8, segment: 1}.get(page, 2)
     if page is not train:
         words = actor_pool(place)
         assert (words["compute"], words["num_gpus"], words["num_cpus"]) == (
-            ActorPoolStrategy(min_size=4),
-            0.5,
+            ActorPoolStrategy(min_size=8 if page is segment else 4),
+            place.num_gpus,
             place.num_cpus,
         )
     _, place = network_stage(run_of(page, device="cpu"))
