@@ -10,7 +10,7 @@ import copy
 import io
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from threading import Event, Thread
@@ -49,7 +49,7 @@ from gwm.formats.input_index import Ledger
 from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm.media.ffmpeg import streams
-from gwm.media.ffmpeg.pixels import EXACT
+from gwm.media.ffmpeg.pixels import EXACT, decoder_of
 from gwm.media.frames import all_frames
 from gwm.media.video import Frames, probe
 from gwm.resume.to_do import JobInputs
@@ -128,11 +128,20 @@ def budget(folder: Path) -> None:
     for number in range(20):
         write_minute(folder / "videos" / f"{number}.mp4", number)
     packets, pairs = list[object](), list[int]()
-    decoder_of, refine = streams.decoder_of, Raft._refine
+    refine = Raft._refine
 
     def counting(stream: Any) -> Callable[[Any], Any]:
         decode = decoder_of(stream)
-        return lambda packet: (packets.append(packet), decode(packet))[1]
+
+        def counted(packet: object) -> Iterable[object]:
+            packets.append(packet)
+            return decode(packet)
+
+        return counted
+
+    def batch(raft: Raft, first: torch.Tensor, second: torch.Tensor, context: torch.Tensor) -> torch.Tensor:
+        pairs.append(len(first))
+        return refine(raft, first, second, context)
 
     def here(_: object, function: Callable[..., Any], *given: Any, **named: Any) -> Any:
         return function(*given, **named)
@@ -152,7 +161,7 @@ def budget(folder: Path) -> None:
             "gwm.flow.estimate_flow.load_flow_estimator", partial(load_flow_estimator, pairs_per_batch=64)
         ),
         mock.patch.object(streams, "decoder_of", counting),
-        mock.patch.object(Raft, "_refine", lambda *given: (pairs.append(len(given[1])), refine(*given))[1]),
+        mock.patch.object(Raft, "_refine", batch),
         mock.patch.object(av, "open", wraps=av.open) as opened,
     ):
         num_kept = run(32)

@@ -101,11 +101,10 @@ class EstimateFlow(Stage[Clip, Clip]):
             # At a video's end, a pair reaches into the next clip. `work` stores no flow there.
             joined = torch.from_numpy(np.concatenate([frames for _, frames in clips]))
             found = self._source(joined, self._config.estimate_flow.gaps, only=own)
-            parts = {
-                gap: flow.split([len(clip.own_places) for clip, _ in clips]) for gap, flow in found.items()
-            }
-            for number, (clip, _) in enumerate(clips):
-                clip.flow_px = {gap: each[number].numpy() for gap, each in parts.items()}
+            start = 0
+            for clip, _ in clips:
+                stop = start + len(clip.own_places)
+                clip.flow_px, start = {gap: flow[start:stop].numpy() for gap, flow in found.items()}, stop
 
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Fills in the clip's `flow`, and drops the neighbouring frames that were only decoded as flow targets."""
