@@ -29,8 +29,9 @@ from tests.few_workers import words_of
 
 SCRIPT = """
 import sys, ray
+from gwm.engine.ray_start import NO_DASHBOARD
 from tests.pipeline.engine.test_faulty_devices import run
-ray.init(address="local", num_cpus=3, num_gpus=2, include_dashboard=False, log_to_driver=False)
+ray.init(address="local", num_cpus=3, num_gpus=2, log_to_driver=False, **NO_DASHBOARD)
 run(sys.argv[1:])
 """
 FAULT = "CUDA error: an illegal memory access was encountered"
