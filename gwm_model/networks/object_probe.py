@@ -41,7 +41,8 @@ class ObjectProbes(nn.Module):
         self.weight = nn.Parameter(torch.zeros(count, sum(channels)))
         self.shift = nn.Parameter(torch.zeros(count))
         self.centre = nn.Buffer(torch.zeros(sum(channels)))
-        """The mean feature of the training frames. Without it, every change of a weight would shift all logits."""
+        """The mean feature of the training frames. Without it, every change of a weight would shift all logits.
+        `selected` probes have a row each, as they may train on different frames."""
         self.prototypes = nn.Buffer(torch.zeros(count, NUM_PROTOTYPES, channels[-1]))
         self.scenery = nn.Buffer(torch.zeros(count, NUM_PROTOTYPES, channels[-1]))
         self.trust = nn.Buffer(torch.zeros(count))
@@ -50,9 +51,10 @@ class ObjectProbes(nn.Module):
     def selected(self, probes: list[int]) -> "ObjectProbes":
         """Returns copies of the probes with these indices, which may repeat."""
         deepest = self.prototypes.shape[2]
-        other = ObjectProbes([len(self.centre) - deepest, deepest], len(probes)).to(self.centre.device)
-        own = self.state_dict()
-        other.load_state_dict({name: own[name] if name == "centre" else own[name][probes] for name in own})
+        other = ObjectProbes([self.weight.shape[1] - deepest, deepest], len(probes)).to(self.centre.device)
+        other.centre = nn.Buffer(torch.zeros_like(other.weight))
+        own = self.state_dict() | {"centre": self.centre.expand_as(self.weight)}
+        other.load_state_dict({name: own[name][probes] for name in own})
         return other
 
     @torch.no_grad()
@@ -77,7 +79,7 @@ class ObjectProbes(nn.Module):
 
     def object_score(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P"]:
         """Returns how much each image's most similar patches resemble the trained objects, from 0 to 1."""
-        return _score(_similarity(unit_patches(deepest), self.prototypes))
+        return score_of(_similarity(unit_patches(deepest), self.prototypes))
 
     def likeness(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P h w"]:
         """The cosine similarity of each patch to the nearest prototype of the trained objects."""
@@ -91,13 +93,27 @@ class ObjectProbes(nn.Module):
         A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
         that resemble a trained object more than they resemble the scenery.
         """
+        return self.gated(change, *self.similarities(deepest))
+
+    def similarities(
+        self, deepest: Float[Tensor, "B C h w"]
+    ) -> tuple[Float[Tensor, "B P N"], Float[Tensor, "B P N"]]:
+        """Returns each patch's similarity to the trained objects and to their scenery; training changes neither."""
         patches = unit_patches(deepest)
-        similarity = _similarity(patches, self.prototypes)
-        contrast = (similarity - _similarity(patches, self.scenery)).reshape(change.shape)
+        return _similarity(patches, self.prototypes), _similarity(patches, self.scenery)
+
+    def gated(
+        self,
+        change: Float[Tensor, "B P h w"],
+        similarity: Float[Tensor, "B P N"],
+        to_scenery: Float[Tensor, "B P N"],
+    ) -> Float[Tensor, "B P h w"]:
+        """Returns `in_new_scenes` for images whose `similarities` are known."""
+        contrast = (similarity - to_scenery).reshape(change.shape)
         change = change + CONTRAST_GAIN * contrast.clamp(-MAX_CONTRAST, MAX_CONTRAST)
         may_rise = _ramp(similarity, *PATCH_GATE).reshape(change.shape) * _ramp(contrast, *CONTRAST_GATE)
         gated = change.clamp_min(0) * may_rise + change.clamp(-MAX_LOWERING, 0.0) * self.trust[:, None, None]
-        return gated * _ramp(_score(similarity), *IMAGE_GATE)[..., None, None]
+        return gated * _ramp(score_of(similarity), *IMAGE_GATE)[..., None, None]
 
 
 def _similarity(
@@ -107,7 +123,8 @@ def _similarity(
     return (patches[:, None] @ prototypes.mT).amax(3).float()
 
 
-def _score(similarity: Float[Tensor, "B P N"]) -> Float[Tensor, "B P"]:
+def score_of(similarity: Float[Tensor, "B P N"]) -> Float[Tensor, "B P"]:
+    """Returns each image's object score, from its patches' similarity to the trained objects."""
     padded = F.pad(similarity, (0, TOP_PATCHES))  # a tiny image has fewer patches
     return padded.topk(TOP_PATCHES).values.mean(2).clamp(0.0, 1.0)
 

@@ -1,9 +1,13 @@
 """gwm train: flow shards -> segmenter, with DistributedDataParallel on Ray Train."""
 
+import json
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
+from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
 from gwm.engine.progress import write_summary
@@ -13,7 +17,13 @@ from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
 from gwm.formats.model import Model, describe_backbone
-from gwm.formats.validation import read_validation
+from gwm.formats.validation import (
+    IMAGES_FILE,
+    read_validation,
+    read_validation_images,
+    write_validation_images,
+)
+from gwm.io import storage
 from gwm.report.page import Sample
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_logger import store_again
@@ -22,20 +32,34 @@ from gwm.training.job import Training, begin_training, train_segmenter
 from gwm.training.log import divergence_warning
 from gwm.training.loop import published_state
 
+NOT_VALIDATED = (
+    "The validation scores of the earlier model are left out: give validation=FOLDER again to score this one."
+)
+
 
 def train(config: TrainConfig) -> dict[str, Any]:
     """Trains a segmenter on a flow dataset; returns the summary. A rerun resumes from the last checkpoint."""
-    images = None if config.validation is None else ValidationImages.open(config.validation)
-    training = begin_training(config)
-    job = training.job
+    recorded = read_validation_images(config.output)
+    images, unusable = validation_images(config, recorded)
+    training = begin_training(replace(config, validation=config.validation or recorded))
+    if (data := training.job.config.validation) not in (None, recorded):
+        write_validation_images(training.job.output.url, str(data))
+    job, earlier, warnings = training.job, read_summary(training.job.output.url), [unusable]
+    if earlier.get("steps") != job.config.num_steps:  # it describes the model before an extension
+        if "validation" in earlier and job.config.validation is None:
+            warnings.append(NOT_VALIDATED)
+        earlier = {}
     if training.is_finished:
-        stored, scores, samples = store_again(job, job.config.num_steps), dict[str, Any](), list[Sample]()
+        stored, samples = store_again(job, job.config.num_steps), list[Sample]()
         model = Model.open(job.output.url)
+        scores = {"validation": earlier["validation"]} if "validation" in earlier else {}
         if images:
             with open_run(job, SharedOptions.of(config), Workload(is_small=lambda: True)) as run:
                 scores, samples = validation_scores(run, images, model)
         others = {"instance_head": model.finds_instances, **stored, **scores}
-        return summarise(training, published_state(job.output.url), 0.0, others, samples)
+        warnings += [NO_OBJECTS] * (NO_OBJECTS in str(earlier.get("warning")))
+        state = replace(published_state(job.output.url), fallbacks=earlier.get("fallbacks", []))
+        return summarise(training, state, 0.0, others, samples, warnings)
 
     with open_run(job, SharedOptions.of(config), training.workload) as run:
         began = time.monotonic()
@@ -46,7 +70,28 @@ def train(config: TrainConfig) -> dict[str, Any]:
         busy = of_training(state.history, on_gpu=bool(job.config.placement.train_worker.num_gpus))
         run.logger.log_bottleneck(busy)
         others = {"instance_head": model.finds_instances, **stored, **scores, **busy}
-        return summarise(training, state, time.monotonic() - began, others, samples)
+        warnings += [NO_OBJECTS] * (training.trains_instances and not model.finds_instances)
+        return summarise(training, state, time.monotonic() - began, others, samples, warnings)
+
+
+def validation_images(config: TrainConfig, recorded: str | None) -> tuple[ValidationImages | None, str]:
+    """Opens the given validation images, or else an earlier run's. If those fail, returns a warning instead."""
+    if config.validation is not None:
+        return ValidationImages.open(config.validation), ""
+    try:
+        return None if recorded is None else ValidationImages.open(recorded), ""
+    except GwmError as error:
+        return None, (
+            f"The validation images of an earlier run were not scored again, because {str(error).rstrip('.')}. Name "
+            f"others with validation=FOLDER, or delete {storage.join(config.output, IMAGES_FILE)} to do without."
+        )
+
+
+def read_summary(output: str) -> dict[str, Any]:
+    """Returns the summary that an earlier run has left in a training's output; empty if none can be read."""
+    with suppress(ValueError, TypeError, RecursionError):
+        return dict(json.loads(storage.read_if_present(storage.join(output, "summary.json")) or b"{}"))
+    return {}
 
 
 def validation_scores(
@@ -64,16 +109,13 @@ def summarise(
     seconds: float,
     others: Mapping[str, Any],
     samples: Sequence[Sample] = (),
+    warnings: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Writes a training's summary (steps, final loss, validation, warnings) and its report; returns the summary."""
     job = training.job
     checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
-    warnings: tuple[str, ...] = (
-        divergence_warning(state.history),
-        no_gain_warning(comparison, others.get("validation")),
-    )
-    if training.trains_instances and not training.is_finished and not others["instance_head"]:
-        warnings += (NO_OBJECTS,)
+    no_gain = no_gain_warning(comparison, others.get("validation"))
+    warnings = divergence_warning(state.history), no_gain, *warnings
     if any(warnings):
         checked["warning"] = " ".join(filter(None, (*warnings, checked.get("warning"))))
     summary = write_summary(

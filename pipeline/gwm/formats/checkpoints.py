@@ -152,6 +152,8 @@ def from_bytes(content: bytes, segmenter: Module, optimizer: torch.optim.Optimiz
         raise GwmError(
             f"The checkpoint belongs to another network: only one of the two has {min(differing)}."
         )
+    if (name := "head.validation_probes.centre") in weights:  # earlier versions had one for all probes
+        weights[name] = weights[name].expand_as(weights["head.validation_probes.weight"])
     segmenter.load_state_dict(weights, strict=False)  # a frozen backbone is not in it
     optimizer.load_state_dict({"state": moments, "param_groups": optimizer.state_dict()["param_groups"]})
     return TrainingState(**json.loads(_header(content)["__metadata__"]["state"]))

@@ -3,12 +3,13 @@
 import json
 import logging
 import math
-from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from io import BytesIO
 from itertools import chain, count, islice
+from operator import itemgetter
 from typing import NamedTuple
 
 import numpy as np
@@ -31,9 +32,7 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.names import sequence_name
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
-from gwm.inputs.kinds import is_web
 from gwm.inputs.patterns import expand_braces, has_glob, split_glob
-from gwm.inputs.recordings import recording_of, recordings_of
 from gwm.io import config_paths, storage
 from gwm_model.images import decode_image
 
@@ -91,7 +90,7 @@ class FlowDataset:
     by_prefix: Mapping[str, Dataset] = field(default_factory=dict)
     """If several datasets are joined: each dataset, by the prefix that is added to its source names."""
     recordings: Mapping[str, str] = field(default_factory=dict)
-    """The recording's name for each video that shares it with another; set by `with_recordings`."""
+    """The recording's name for each video that shares it with another; see `training.split.with_recordings`."""
     index: ShardIndex = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -119,9 +118,10 @@ class FlowDataset:
 
     def origin(self, shard: int) -> tuple[Dataset, str]:
         """The dataset that holds a shard, and the name of the shard's video there."""
-        return self._origin_of(self.shards[shard].source)
+        return self.origin_of(self.shards[shard].source)
 
-    def _origin_of(self, source: str) -> tuple[Dataset, str]:
+    def origin_of(self, source: str) -> tuple[Dataset, str]:
+        """The dataset that holds a video, and the video's name there."""
         prefix = max(filter(source.startswith, self.by_prefix), key=len, default="")
         return self.by_prefix.get(prefix, self.dataset), source.removeprefix(prefix)
 
@@ -129,22 +129,6 @@ class FlowDataset:
         """Returns the subset with the shards at these ascending indices."""
         shards = ShardIndex.of(self.shards[place] for place in places.tolist())
         return replace(self, shards=shards, recordings={})
-
-    def with_recordings(self) -> "FlowDataset":
-        """Returns this dataset, knowing which videos are clips, copies or resolutions of one recording."""
-        known, names = {each.url: each.video_contents() for each in self.datasets}, self.index.video_names
-        paths, contents = dict[str, str](), dict[str, Hashable]()
-        for source in (names[video] for video in np.unique(self.index.videos).tolist()):
-            dataset, name = self._origin_of(source)
-            # In two datasets, equal names mean one video only below the same root.
-            is_below = self.by_prefix and not is_web(root := dataset.record.root or dataset.url)
-            paths[source] = path = storage.join(root, name) if is_below else name
-            contents[path] = known[dataset.url].get(name)
-        found, groups = recordings_of(contents), defaultdict[str, list[str]](list)
-        for source, path in paths.items():
-            groups[found[path]].append(source)
-        shared = ((recording_of(min(group)), group) for group in groups.values() if len(group) > 1)
-        return replace(self, recordings={source: name for name, group in shared for source in group})
 
     def recording_ids(self) -> npt.NDArray[np.int64]:
         """Returns, by video ID, the lowest ID among the videos of the same recording."""
@@ -243,7 +227,7 @@ def open_training_flow(spec: str) -> FlowDataset:
     if other := next((each for each in flows if each.gaps != flows[0].gaps), None):
         raise GwmError(
             f"{urls[0]} has flow for estimate_flow.gaps={[*flows[0].gaps]}, and {other.dataset.url} for "
-            f"{[*other.gaps]}: one training needs the same gaps in all its flow datasets."
+            f"{[*other.gaps]}: one training needs the same gaps, so run gwm prepare again for one of them."
         )
     if len(flows) == 1:
         return flows[0]
@@ -273,22 +257,36 @@ def _flow_datasets_in(place: str) -> list[str]:
 
 
 def flow_of_training(output: str, flow: FlowDataset) -> FlowDataset:
-    """Returns the shards that training into `output` started with. Raises GwmError if one is gone or has changed."""
+    """Records the shards with which training into `output` starts, unless a run has done so; returns those."""
     url = storage.join(output, UNITS_FILE)
-    if not storage.exists(url):
-        if storage.exists(storage.join(output, FLOW_FILE)):  # an earlier version kept only the digest
-            refuse_other_flow(output, flow)
-        storage.create_bytes(url, _lines(flow.index.units()))
-    own, named = flow, storage.read_bytes(url)
-    if named != _lines(flow.index.units()):
-        own = replace(flow, shards=flow.index.only(as_names(map(bytes.strip, BytesIO(named)))))
+    storage.create_bytes(url, _lines(flow.index.units()))
+    own = _named_shards(flow, storage.read_bytes(url))
     refuse_other_flow(output, own)
+    return own
+
+
+def flow_as_begun(output: str, flow: FlowDataset) -> FlowDataset | None:
+    """Returns the shards that training into `output` started with, or None if it has recorded none; writes nothing.
+
+    Raises GwmError if one of them is gone or has changed.
+    """
+    if (recorded := storage.read_if_present(storage.join(output, FLOW_FILE))) is None:
+        return None
+    named = storage.read_if_present(storage.join(output, UNITS_FILE))  # an early version kept only the digest
+    own = flow if named is None else _named_shards(flow, named)
+    _check_flow(output, own, recorded)
     if added := flow.num_frames - own.num_frames:
         say(
             f"gwm: {added:,} frames were added to the flow after this training began, and are left out: to train on "
             f"them too, train into another output with initial_model={output}."
         )
-    return own
+    return None if named is None else own
+
+
+def _named_shards(flow: FlowDataset, lines: bytes) -> FlowDataset:
+    if lines == _lines(flow.index.units()):
+        return flow
+    return replace(flow, shards=flow.index.only(as_names(map(bytes.strip, BytesIO(lines)))))
 
 
 def _lines(units: Iterator[str]) -> bytes:
@@ -301,18 +299,22 @@ def refuse_other_flow(output: str, flow: FlowDataset) -> None:
     """Records in `output` which shards training starts with. Raises GwmError if it was started with others."""
     url = storage.join(output, FLOW_FILE)
     now = {"digest": flow.content_digest(), "num_shards": len(flow.shards), "num_frames": flow.num_frames}
-    if storage.create_bytes(url, (json.dumps(now) + "\n").encode()):
-        return
+    if not storage.create_bytes(url, (json.dumps(now) + "\n").encode()):
+        _check_flow(output, flow, storage.read_bytes(url))
+
+
+def _check_flow(output: str, flow: FlowDataset, recorded: bytes) -> None:
     try:
-        before = json.loads(storage.read_bytes(url))
-        is_same = before["digest"] == now["digest"]
+        digest, num_shards, num_frames = itemgetter("digest", "num_shards", "num_frames")(
+            json.loads(recorded)
+        )
     except (ValueError, KeyError, TypeError) as error:
-        raise GwmError(f"{url} is damaged: choose another output.") from error
-    if not is_same:
+        raise GwmError(f"{storage.join(output, FLOW_FILE)} is damaged: choose another output.") from error
+    if digest != flow.content_digest():
         raise GwmError(
-            f"The flow dataset {flow.dataset.url} has changed since training into {output} began "
-            f"({before['num_shards']} shards with {before['num_frames']} frames then, {now['num_shards']} with "
-            f"{now['num_frames']} now): one run does not mix the two; choose another output."
+            f"The flow in {', '.join(each.url for each in flow.datasets)} has changed since training into {output} "
+            f"began ({num_shards} shards with {num_frames} frames then, of which some are replaced or gone): to train "
+            "on the flow as it is now, choose another output."
         )
 
 

@@ -10,6 +10,8 @@ from gwm.common.errors import GwmError
 from gwm.io import storage
 
 VALIDATION = "validation.json"
+IMAGES_FILE = "validation-images.txt"
+"""The file in a training's output that names its latest `validation`, for reruns that name none."""
 LEAST_AGREEMENT = 0.4
 """A video whose agreement score is below this has masks that disagree with its motion."""
 MOST_FAILED = 0.25
@@ -28,6 +30,17 @@ def read_validation(url: str) -> dict[str, Any]:
     keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
     found = _content(url)
     return {key: found[key] for key in keys if key in found}
+
+
+def read_validation_images(url: str) -> str | None:
+    """Returns the `validation` that a training in the folder `url` was last given, if any."""
+    content = storage.read_if_present(storage.join(url, IMAGES_FILE)) or b""
+    return content.decode(errors="surrogateescape").removesuffix("\n") or None
+
+
+def write_validation_images(url: str, data: str) -> None:
+    """Records a training's `validation` in its folder `url`."""
+    storage.write_bytes(storage.join(url, IMAGES_FILE), f"{data}\n".encode(errors="surrogateescape"))
 
 
 def _content(url: str) -> dict[str, Any]:

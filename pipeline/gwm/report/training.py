@@ -23,7 +23,7 @@ LEAST_GAIN = 0.01
 """A gain in overlap below this counts as no gain."""
 VIDEOS_LISTED = 10
 FEW_VIDEOS = 10
-"""With fewer videos than this, which videos a probe is trained on matters more than how many."""
+"""With fewer videos than this, which videos a probe is trained or scored on matters more than how many."""
 MAX_VALIDATION_SAMPLES, MAX_FRAME_SAMPLES = 12, 4
 OBJECT_FIGURES = {
     "ap50": "box AP50",
@@ -56,7 +56,8 @@ def no_gain_warning(comparison: Comparison | None, validation: Mapping[str, Any]
         return ""
     return (
         f"Training did not measurably help on new scenes: {where} is {100 * trained:.1f}, and {100 * builtin:.1f} with "
-        "model=builtin. Train on more videos of different scenes in which your objects move, or use the built-in model."
+        "the built-in model. Train on more videos of different scenes in which your objects move, or run gwm segment "
+        "with model=builtin."
     )
 
 
@@ -76,7 +77,16 @@ def write_training_report(
     if config.report.num_samples == 0:
         return
     validation = summary.get("validation")
-    shown = json.dumps([validation, summary.get("held_out"), summary.get("loss"), version()])
+    shown = json.dumps(
+        [
+            validation,
+            summary.get("held_out"),
+            summary.get("loss"),
+            summary.get("warning"),
+            config.flow,
+            version(),
+        ]
+    )
 
     def content() -> Report:
         gain = (validation or summary.get("held_out")) or {}
@@ -228,20 +238,23 @@ def _comparison_block(comparison: Comparison | None, validation: Mapping[str, An
 
 def _more_videos_block(comparison: Comparison) -> Block:
     (_, quarter), (_, half), (num_videos, whole) = comparison.by_num_videos
-    if num_videos < FEW_VIDEOS:
-        verdict = "These videos are too few to tell. Gains usually continue up to about 30 videos of different scenes."
-    elif whole - half >= LEAST_GAIN:
+    title = "Would more videos help?"
+    if min(num_videos, len(comparison.videos)) < FEW_VIDEOS:
+        return Block(
+            title=title,
+            text="The videos for training or the held-out ones are too few to tell: it matters more which videos these "
+            "are than how many. Gains usually continue up to about 30 videos of different scenes.",
+        )
+    if whole - half >= LEAST_GAIN:
         verdict = "Half of the videos would have done worse, so more videos are likely to help."
     else:
         share = "A quarter" if whole - quarter < LEAST_GAIN else "Half"
         verdict = (
             f"{share} of the videos would have done as well, so more videos like these are unlikely to help."
         )
-    is_few = len(comparison.videos) < FEW_VIDEOS
     return Block(
-        title="Would more videos help?",
-        text=f"{verdict} Each row is a linear probe that was trained beside the model on some of the videos."
-        + " With so few held-out videos, differences of several points may be chance." * is_few,
+        title=title,
+        text=f"{verdict} Each row is a linear probe that was trained beside the model on some of the videos.",
         header=("trained on", "built-in model", "probe", "gain"),
         rows=[
             (f"{share}: {counted(count, 'video')}", *_figures(comparison.builtin, value))

@@ -72,7 +72,7 @@ def fit_gates(
     _fit_object_gates(
         head,
         (objects, scenery),
-        means.mean(0),
+        means,
         loader.videos_of(ids),
         flow.num_recordings(),
         split,
@@ -89,16 +89,21 @@ def _covered(label: Tensor, features: Tensor) -> np.ndarray:
 def _fit_object_gates(
     head: ResidualHead,
     samples: tuple[Tensor, Tensor],
-    mean: Tensor,
+    means: Tensor,
     videos: np.ndarray,
     num_videos: int,
     split: VideoSplit | None,
 ) -> None:
-    """Fits each linear probe's k-means centres to `samples`: zero-padded object and background patch features."""
+    """Fits each linear probe's k-means centres to `samples`: zero-padded object and background patch features.
+
+    Each probe is centred on the `means` of its own frames. If the centre included the videos that it is validated on,
+    these would lie opposite to its own, and it would raise their logits by as much as it lowers those of its scenery.
+    """
     if head.probe is None:
         return
-    if not head.probe.weight.any():  # the weights of an initial model rest on its own centre
-        head.probe.centre.copy_(mean)
+    is_new = not head.probe.weight.any()  # the weights of an initial model rest on its own centre
+    if is_new:
+        head.probe.centre.copy_(means.mean(0))
 
     def patches_of(frames: np.ndarray) -> tuple[Tensor, Tensor]:
         objects, scenery = (each[torch.from_numpy(frames).to(each.device)] for each in samples)
@@ -108,6 +113,9 @@ def _fit_object_gates(
     if head.validation_probes is not None and split is not None:
         head.validation_probes.centre.copy_(head.probe.centre)
         for number, is_seen in enumerate(split.probe_weights.T > 0):
+            if is_new and is_seen[videos].any():
+                own = means[torch.from_numpy(is_seen[videos]).to(means.device)]
+                head.validation_probes.centre[number] = own.mean(0)
             head.validation_probes.learn_prototypes(
                 number, *patches_of(is_seen[videos]), split.probe_videos[number]
             )

@@ -27,6 +27,7 @@ from gwm_model.learning.motion_agreement import LEAST_AREA
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.heads import LinearProbe, joined
+from gwm_model.networks.object_probe import score_of
 from gwm_model.networks.residual_head import enlarged
 from gwm_model.postprocessing.components import iou
 
@@ -62,6 +63,8 @@ class HeldOutVideos:
         """Sets up reading of validation frames; `loader` is the training's, and `flow` includes held-out videos."""
         self._split, self._loader = split, loader
         self._latest: list[_Compared] = []
+        self._similarities: dict[int, tuple[Tensor, Tensor]] = {}
+        """The validation probes' `similarities` of each batch, by its first frame; they cost more than all else."""
         if split.holds_out:
             no_cache = SampleCache(loader.cache.file, max_bytes=0)
             self._loader = BatchLoader(
@@ -133,8 +136,11 @@ class HeldOutVideos:
         by_share, scores = builtin[:, None][:, :0], [None] * len(ids)
         if head is not None and head.validation_probes is not None:
             probes = head.validation_probes.selected(self._split.probes_of(int(loader.videos_of(ids)[0])))
-            by_share = (enlarged(prior + probes.in_new_scenes(probes(maps), deepest)) > 0).cpu()
-            scores = probes.object_score(deepest)[:, -1].tolist()
+            if ids[0] not in self._similarities:
+                self._similarities[ids[0]] = probes.similarities(deepest)
+            similarities = self._similarities[ids[0]]
+            by_share = (enlarged(prior + probes.gated(probes(maps), *similarities)) > 0).cpu()
+            scores = score_of(similarities[0])[:, -1].tolist()
         if self._split.holds_out:
             stills = zip(*(each.split(1) for each in regions_of(segmenter, batch)), strict=True)
             trained = torch.cat([object_masks(segmenter, *still) for still in stills]).cpu()

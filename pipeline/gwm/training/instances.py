@@ -41,8 +41,8 @@ MIN_CUTOUTS = 8
 LEARNING_RATE, WEIGHT_DECAY, MAX_GRADIENT_NORM, DROPOUT = 3e-3, 0.05, 2.0, 0.2
 NO_OBJECTS = (
     "No instance head was trained, because the pseudo-labels show too few whole, moving objects. With this model, "
-    "write_objects=true takes the connected components of each mask. Train on videos in which objects move apart from "
-    "each other, and lie wholly inside the frame."
+    "gwm segment with write_objects=true takes the connected components of each mask. Train on videos in which objects "
+    "move apart from each other, and lie wholly inside the frame."
 )
 
 

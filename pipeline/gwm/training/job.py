@@ -14,6 +14,7 @@ from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, Tra
 from gwm.formats.flow_reader import (
     STEP_FRAMES,
     FlowDataset,
+    flow_as_begun,
     flow_of_training,
     fraction_read,
     open_training_flow,
@@ -29,7 +30,7 @@ from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, set_up_training, train_worker
 from gwm.training.ranks import Ranks
-from gwm.training.split import VideoSplit, split_videos
+from gwm.training.split import VideoSplit, split_videos, with_recordings
 from gwm_model.config import CONFIG_FILE, BackboneConfig
 from gwm_model.networks.segmenter import Segmenter
 
@@ -65,19 +66,18 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
     A default head needs its probe only for new scenes, so a job that segments its own training videos adds none.
     """
     flow, existing = open_training_flow(config.flow), read_record(config.output)
-    start = start_of(config, existing, flow)
+    begun = existing and flow_as_begun(storage.absolute(config.output), flow)
+    start = start_of(config, existing, begun or flow)
     workload, is_finished = Workload(training_workers=config.num_workers), start == "finished"
     job = training_job(config, existing, has_network=not is_finished)
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
 
-    if existing is None:
-        job = job.begin()
-        flow = flow_of_training(job.output.url, flow)
-    else:
-        flow = _continue_output(job, existing, flow, is_extended=start == "extended")
-        job = job.begin()
+    if existing is not None:
+        _continue_output(job, existing, is_extended=start == "extended")
+    job = job.begin()
+    flow = begun or flow_of_training(job.output.url, flow)
 
     if adds_probe and job.output.record.has_probe and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
@@ -103,24 +103,44 @@ def start_of(
     return "new" if existing is None else "resumed"
 
 
-def _continue_output(
-    job: Job[TrainConfig], existing: DatasetRecord, flow: FlowDataset, *, is_extended: bool
-) -> FlowDataset:
-    """Checks that an existing output fits the job, and updates its record; returns the flow dataset to train on."""
+def planned_training(config: TrainConfig) -> tuple[FlowDataset, int]:
+    """Returns the flow and the steps that a run would take, and raises GwmError as a rerun would; writes nothing."""
+    flow, existing = open_training_flow(config.flow), read_record(config.output)
+    if existing is not None:
+        flow = flow_as_begun(storage.absolute(config.output), flow) or flow
+        if (
+            config.initial_model is None
+            or is_builtin(config.initial_model)
+            or _is_at_hand(config.initial_model)
+        ):
+            job = training_job(config, existing, has_network=False)
+            _check_options(job, is_extended=_asks_for_more_steps(config, existing, flow))
+    return flow, config.num_steps or default_steps(config, flow, existing)
+
+
+def _is_at_hand(model: str) -> bool:
+    """Whether a model can be opened without downloading or copying it."""
+    return not is_named(model) and storage.exists(storage.join(model, CONFIG_FILE))
+
+
+def _check_options(job: Job[TrainConfig], *, is_extended: bool) -> None:
     # The flow may have moved: only its shards count.
     job.check_output(unknown=["flow", *["num_steps"] * is_extended])
-    flow = flow_of_training(job.output.url, flow)
+
+
+def _continue_output(job: Job[TrainConfig], existing: DatasetRecord, *, is_extended: bool) -> None:
+    """Checks that an existing output fits the job, and updates its record."""
+    _check_options(job, is_extended=is_extended)
     if is_extended:
         _reopen(job)
     if is_extended or existing.text("flow") != job.values["flow"]:
         update_record(job.output.url, job.values)
-    return flow
 
 
 def default_steps(config: TrainConfig, flow: FlowDataset, begun: DatasetRecord | None) -> int:
     """Returns the default `num_steps`, as far as it can be determined without downloading or copying a model."""
     initial, segmenter = config.initial_model, config.segmenter
-    if initial and not is_named(initial) and storage.exists(storage.join(initial, CONFIG_FILE)):
+    if initial and _is_at_hand(initial):
         is_residual = Model.open(initial).segmenter().residual_head is not None
     else:
         is_residual = (
@@ -199,15 +219,15 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
     if training.fraction_read < 1:
         say(
             f"gwm: training reads {100 * training.fraction_read:.3g} % of the {flow.num_frames:,} frames: "
-            f"{job.config.num_steps:,} steps (num_steps) of {job.config.batch_size} frames (batch_size). To compute "
-            "less flow next time, give gwm prepare max_frames=N."
+            f"{job.config.num_steps:,} steps of {job.config.batch_size} frames (num_steps and batch_size of "
+            "gwm train). To compute less flow next time, give gwm prepare max_frames=N."
         )
     with run.start(job, training.workload, unit="steps", total=job.config.num_steps) as running:
         if running.is_main:
-            run.logger.log_dataset(flow.dataset.url, flow.shards, context="training")
+            run.logger.log_flow(flow)
         log = TrainingLog(job.output.url, run.logger, running.progress)
         if job.output.record.knows_recordings:
-            flow = flow.with_recordings()
+            flow = with_recordings(flow)
         split = video_split(replace(training, flow=flow)) if running.is_main else None
         work = TrainJob(
             config=job.config,

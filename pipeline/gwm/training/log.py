@@ -30,7 +30,7 @@ def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:
         return ""
     return (
         f"The loss has diverged: it rose from {lowest:.3g} to {last:.3g} by step {history[-1]['step']:.0f}. Train into "
-        "another output with a lower optimizer.learning_rate."
+        "another output with a lower optimizer.learning_rate of gwm train."
     )
 
 

@@ -366,7 +366,7 @@ class Rank:
             f"{state.bad_batches} batches gave a loss or gradient that is not finite, more than "
             f"max_bad_batches={self.config.max_bad_batches}; the last was step {state.step}, with frames of {named}: "
             "look at these videos' flow, or if the loss rose before, train into another output with a lower "
-            f"optimizer.learning_rate (earlier checkpoints are kept in {self.checkpoints.url})."
+            f"optimizer.learning_rate of gwm train (earlier checkpoints are kept in {self.checkpoints.url})."
         )
 
 

@@ -7,12 +7,17 @@ and a half of the remaining videos, which shows whether more videos would help. 
 """
 
 import math
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Hashable
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
 from gwm.formats.flow_reader import FlowDataset
+from gwm.inputs.kinds import is_web
+from gwm.inputs.recordings import recording_of, recordings_of
+from gwm.io import storage
 
 MANY_VIDEOS = 64
 """From this many videos on, some are held out of training; that costs little, as gains flatten at about 30 videos."""
@@ -42,6 +47,23 @@ class VideoSplit:
     def probes_of(self, video: int) -> list[int]:
         """Returns the indices of the linear probes that leave this video out, one per training fraction in SHARES."""
         return [int(self.fold[video]) * len(SHARES) + place for place in range(len(SHARES))]
+
+
+def with_recordings(flow: FlowDataset) -> FlowDataset:
+    """Returns the dataset, knowing which videos are clips, copies or resolutions of one recording."""
+    known, names = {each.url: each.video_contents() for each in flow.datasets}, flow.index.video_names
+    paths, contents = dict[str, str](), dict[str, Hashable]()
+    for source in (names[video] for video in np.unique(flow.index.videos).tolist()):
+        dataset, name = flow.origin_of(source)
+        # In two datasets, equal names mean one video only below the same root.
+        is_below = flow.by_prefix and not is_web(root := dataset.record.root or dataset.url)
+        paths[source] = path = storage.join(root, name) if is_below else name
+        contents[path] = known[dataset.url].get(name)
+    found, groups = recordings_of(contents), defaultdict[str, list[str]](list)
+    for source, path in paths.items():
+        groups[found[path]].append(source)
+    shared = ((recording_of(min(group)), group) for group in groups.values() if len(group) > 1)
+    return replace(flow, recordings={source: name for name, group in shared for source in group})
 
 
 def split_videos(flow: FlowDataset) -> VideoSplit | None:

@@ -12,12 +12,14 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 import torch
+from safetensors.torch import load
 
 import gwm
 from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.config import TrainConfig
 from gwm.extras.demo.scenes import write_video
+from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes, to_bytes
 from gwm.formats.comparison import read_comparison, write_comparison
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.report.training import no_gain_warning, write_training_report
@@ -94,7 +96,7 @@ def test_few_videos_are_cross_validated_and_the_figures_are_everywhere(trained: 
     ]
     assert [*map(page.index, titles)] == sorted(map(page.index, titles))
     assert f"<td>{100 * held_out['builtin']:.1f}</td><td>{100 * held_out['trained']:.1f}</td>" in page
-    assert "too few to tell" in page
+    assert ("too few to tell" in page, "a quarter:" in page) == (True, False)
     assert f"min_object_score={validation['min_object_score']:g}" in page
     assert "Objects in " in page
     assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6 + 6, True, False)
@@ -145,6 +147,25 @@ def test_no_probe_is_validated_on_a_video_that_it_has_seen(trained: TrainConfig)
     assert not any(folds.probe_weights[video, folds.probes_of(video)].any() for video in range(NUM_VIDEOS))
     assert np.average(folds.probe_weights[flow.index.videos], 0, flow.index.num_rows) == pytest.approx(1)
     assert split.split_videos(flow.of_videos(np.arange(NUM_VIDEOS) == 0)) is None
+
+
+def test_each_validation_probe_is_centred_on_its_own_videos(trained: TrainConfig) -> None:
+    """A centre of all videos would make a probe raise the logits of exactly those that it is validated on."""
+    flow, segmenter = open_flow_dataset(trained.flow, compact=True), load_segmenter(trained.output)
+    folds, (checkpoint, _) = split.split_videos(flow), Checkpoints(f"{trained.output}/training").newest()
+    centres = load(checkpoint.content)["weights.head.validation_probes.centre"]
+    own = [folds.probes_of(video)[-1] for video in np.unique(folds.fold, return_index=True)[1]]
+    assert len(centres[own].unique(dim=0)) == split.NUM_FOLDS
+    torch.testing.assert_close(centres[own].mean(0), segmenter.object_probe.centre, atol=1e-3, rtol=0)
+
+    # A checkpoint of an earlier version has one centre, with which its probes go on.
+    loop.add_validation_probes(segmenter, folds)
+    probes, optimizer = segmenter.residual_head.validation_probes, torch.optim.AdamW(segmenter.parameters())
+    probes.centre = centres[0]
+    earlier = to_bytes(segmenter, optimizer, TrainingState())
+    probes.centre = torch.zeros_like(centres)
+    from_bytes(earlier, segmenter, optimizer)
+    assert torch.equal(probes.centre, centres[0].expand_as(centres))
 
 
 def test_a_training_that_did_not_help_says_so(trained: TrainConfig, tmp_path: Path) -> None:
@@ -227,11 +248,14 @@ def test_the_report_says_whether_more_videos_would_help(
     trained: TrainConfig, tmp_path: Path, overlaps: tuple[float, ...], verdict: str
 ) -> None:
     comparison = replace(
-        read_comparison(trained.output), by_num_videos=[*zip((10, 20, 40), overlaps, strict=True)]
+        read_comparison(trained.output),
+        videos=dict.fromkeys("abcdefghij", (0.2, 0.5)),
+        by_num_videos=[*zip((10, 20, 40), overlaps, strict=True)],
     )
     write_comparison(str(tmp_path), comparison, [])
     write_training_report(replace(trained, output=str(tmp_path)), {"frames": 80, "steps": 9}, comparison, [])
-    assert verdict in (tmp_path / "report.html").read_text()
+    page = (tmp_path / "report.html").read_text()
+    assert (verdict in page, "a quarter: 10 videos" in page) == (True, True)
 
 
 def test_only_the_default_head_can_be_trained_without_the_motion_loss(trained: TrainConfig) -> None:

@@ -11,7 +11,7 @@ from gwm.commands.train import train
 from gwm.extras.demo.scenes import write_video
 from gwm.formats.flow_reader import open_training_flow
 from gwm.training.job import begin_training
-from gwm.training.split import split_videos
+from gwm.training.split import split_videos, with_recordings
 from gwm_model import load_segmenter
 from gwm_model.networks.object_probe import TRUSTED_VIDEOS
 from tests import default_model
@@ -61,7 +61,7 @@ def flows_of(layout: str, stages: StagesOfPrepare) -> str:
 def test_no_probe_is_validated_on_a_twin_of_its_videos(
     twins: str, where: str, stages: StagesOfPrepare
 ) -> None:
-    flow = open_training_flow(flows_of(f"{twins} in {where}", stages)).with_recordings()
+    flow = with_recordings(open_training_flow(flows_of(f"{twins} in {where}", stages)))
     assert (len(flow.index.video_names), flow.num_recordings()) == (3, 2)
     one, twin = (flow.index.video_names.index(name) for name in flow.recordings)
     assert not any("other" in name or name.endswith(("b/walk.mp4", "1/walk.mp4")) for name in flow.recordings)
@@ -70,6 +70,7 @@ def test_no_probe_is_validated_on_a_twin_of_its_videos(
     assert not split.probe_weights[twin, split.probes_of(one)].any()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("dinov2_weights")
 @pytest.mark.parametrize(("is_new", "num_videos"), [(True, 2), (False, 3)])
 def test_only_a_new_training_counts_them_once(is_new: bool, num_videos: int, stages: StagesOfPrepare) -> None:
