@@ -53,9 +53,8 @@ def test_each_command_does_its_units_and_its_exit_code_tells_of_the_broken_video
         assert main(["verify", tour.at(folder)]) == DONE
 
 
-def test_the_label_stage_takes_pages_of_several_units_and_leaves_nothing_to_the_ranks(tour: Tour) -> None:
-    assert tour.label_pages.total() == NUM_CLIPS
-    assert max(tour.label_pages.values()) > 1
+def test_the_label_stage_gives_each_unit_a_task_and_leaves_nothing_to_the_ranks(tour: Tour) -> None:
+    assert [*tour.label_pages.values()] == [1] * NUM_CLIPS
     before, after = tour.label_files
     assert after == before != [], "a rank writes the labels that it computes"
     assert not [name for name in tour.left if name.startswith("model/labels/")]
