@@ -159,7 +159,7 @@ def _failed(summary: Summary, output: str) -> list[str]:
 
 
 def _failures(summary: Summary, output: str) -> str:
-    """Returns a message that counts failures and says where their reasons are, or counts missing inputs; else ""."""
+    """Returns a message that counts failures and says where their reasons are, or else ""."""
     units = summary.get("units", {})
     overlays = [summary.get(name, {}) for name in ("overlays", "cutouts", "tracks")]
     failed = units.get("quarantined", 0) + summary.get("errors", 0)
@@ -188,11 +188,6 @@ def _failures(summary: Summary, output: str) -> str:
             else ""
         )
         return f"{counted(failed, 'failure')}{noai}: {reasons} says why."
-    if summary.get("gone"):
-        return (
-            f"{counted(summary['gone'], 'input')} from earlier runs no longer exist: prune=true removes their results "
-            "too."
-        )
     return ""
 
 

@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-import numpy as np
-
 from gwm.common.console import inform, say, say_once, version, without_secrets
 from gwm.common.errors import GwmError, causes_of, missing_package
 from gwm.common.fingerprint import flatten
@@ -40,7 +38,6 @@ from gwm_model.errors import first_line
 
 if TYPE_CHECKING:
     from gwm.engine.job import Job
-    from gwm.formats.flow_reader import FlowDataset
 
 Status = Literal["FINISHED", "FAILED", "KILLED"]
 
@@ -176,20 +173,6 @@ class MlflowLogger:
                 context=context,
             )
             self._put(lambda run: run.log_dataset(use))
-
-    def log_flow(self, flow: "FlowDataset") -> None:
-        """Logs each flow dataset of a training, with those of its shards that the training reads."""
-        if self._description is None:
-            return
-        if not flow.by_prefix:
-            self.log_dataset(flow.dataset.url, flow.shards, context="training")
-            return
-        _, first, of_shard = np.unique(flow.index.videos, return_index=True, return_inverse=True)
-        urls = np.array([flow.origin(shard)[0].url for shard in first.tolist()])
-        for dataset in flow.datasets:
-            self.log_dataset(
-                dataset.url, flow.index.where((urls == dataset.url)[of_shard]), context="training"
-            )
 
     def use_model(self, sha256: str) -> None:
         """Records the logged model with this SHA-256, if there is one, as an input of the run."""

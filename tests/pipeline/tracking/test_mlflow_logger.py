@@ -1,6 +1,5 @@
 """A command's run in MLflow, at best effort: the tour has its runs on a server that works."""
 
-import json
 import math
 import re
 from pathlib import Path
@@ -14,8 +13,6 @@ from gwm.common.fingerprint import digest
 from gwm.config import PrepareConfig, TrackingConfig
 from gwm.engine.job import Job
 from gwm.formats.dataset import Dataset
-from gwm.formats.flow_reader import open_training_flow
-from gwm.formats.manifest import content_digest
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
@@ -178,20 +175,3 @@ def test_a_deleted_experiment_is_named_and_both_remedies_help(
     for name in ("deleted", "another"):
         assert start(output, mlflow_server, experiment=name).finish("FINISHED") == 0
         assert len(client.search_runs([client.get_experiment_by_name(name).experiment_id])) == 1
-
-
-def test_each_flow_dataset_of_a_training_is_an_input_of_its_run(
-    mlflow_server: str, rendered_flow: str, stages: Any, make_video: Any, tmp_path: Path
-) -> None:
-    make_video(num_frames=4)
-    stages.run(other := stages.config())
-    logger = start(output := str(tmp_path / "out"), mlflow_server)
-    logger.log_flow(open_training_flow(f"[{rendered_flow},{other.output}]"))
-    assert logger.finish("FINISHED") == 0
-    (run,) = runs(mlflow_server, output)
-    logged = {
-        json.loads(each.dataset.source)["uri"]: each.dataset.digest for each in run.inputs.dataset_inputs
-    }
-    assert logged == {
-        url: content_digest(Dataset(url=url).entries()) for url in (rendered_flow, other.output)
-    }

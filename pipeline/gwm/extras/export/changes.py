@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain, islice
 from typing import Literal
 
@@ -21,7 +21,7 @@ from gwm.formats.manifest import KEY, VERSION, ShardEntry, entries_of, name_hash
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import present, with_size
-from gwm.inputs.kinds import Source, is_web, suffix_of
+from gwm.inputs.kinds import MISSING, Source, is_web, suffix_of
 from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, find_videos
 from gwm.inputs.tables import LIST_SUFFIXES, read_columns
@@ -29,13 +29,14 @@ from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
 
-Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted"]
+Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted", "renamed"]
 CAUSES: Mapping[Change, str] = {
     "replaced": "changed since",
     "deleted": "deleted or moved since",
     "moved": "moved, and processed again under the new name",
     "repeated": "processed twice",
     "unlisted": "taken off the list since",
+    "renamed": "given another key since",
 }
 AT_ONCE = 4096
 
@@ -70,10 +71,13 @@ class InputChanges:
         """Names the inputs with a change, what follows from it, and the remedy; empty if there are none."""
         if not (names := {name for own in self.by_unit.values() for name in own if own[name] == change}):
             return ""
-        prune = " with prune=true" * (change not in ("replaced", "repeated"))
+        remedy = f"rerun {self._command}"
+        if change in ("deleted", "moved", "unlisted"):
+            can_prune = not (self.output.record.is_shared and suffix_of(self.spec) in LIST_SUFFIXES)
+            remedy += " with prune=true" if can_prune else " with a new output"
         return (
             f"{counted(len(names), 'input')} of {self.output.url}, such as {printable(min(names))}, "
-            f"{'was' if len(names) == 1 else 'were'} {CAUSES[change]}, {consequence}: rerun {self._command}{prune}."
+            f"{'was' if len(names) == 1 else 'were'} {CAUSES[change]}, {consequence}: {remedy}."
         )
 
     def sentence_of_new(self) -> str:
@@ -90,15 +94,18 @@ class InputChanges:
         return f"its {MADE_BY[self.output.record.kind][1]} command"
 
 
-def find_changes(output: Dataset, images: str | None, limits: DecodeLimits) -> InputChanges:
+def find_changes(
+    output: Dataset, images: str | None, limits: DecodeLimits, *, with_keys: bool = False
+) -> InputChanges:
     """Compares an output with its inputs, which are at `images` or where it read them. It writes nothing.
 
     A folder's files are read only where its listing leaves a doubt. Inputs on the web count as unchanged.
+    `with_keys` also compares the keys of masks with those that a list gives now.
     """
     spec = images or output.record.inputs
     comparison = _Comparison(output, spec, output.record.list_options(limits))
     with suppress(GwmError, UnitError), without_notes():
-        return comparison.run()
+        return comparison.run(with_keys=with_keys)
     return InputChanges(output, spec)
 
 
@@ -125,19 +132,25 @@ class _Comparison:
         self._ledger, self._changes = Ledger(rows=output.rows()), InputChanges(output, spec, is_listed=True)
         self._was_found = np.zeros(len(self._ledger), np.bool_)
 
-    def run(self) -> InputChanges:
+    def run(self, *, with_keys: bool) -> InputChanges:
         """Raises GwmError if the inputs cannot be listed."""
-        find = find_videos if self._output.record.kind == "flow" else find_images
+        record = self._output.record
+        columns = [name for name, _ in record.kept_types]  # an input's stamp covers them
+        find = find_videos if record.kind == "flow" else partial(find_images, keep_columns=columns)
+        if with_keys and record.has_keys:
+            self._ledger.watch_rows(keeps_columns=False)
         sources = find(
             self._spec,
             self._root,
             frames=self._was_video,
-            archives=self._output.record.has_keys,
+            archives=record.has_keys,
+            all_resolutions=not record.knows_recordings,
             limits=self._limits,
         )
         while some := [*islice(sources, AT_ONCE)]:
             self._changes.videos += [each for each in some if each.kind != "image"]
             self._compare(some)
+            self._compare_keys()
         if not self._was_found.all():
             self._look_for_others()
         if any("deleted" in own.values() for own in self._changes.by_unit.values()):
@@ -160,7 +173,7 @@ class _Comparison:
         ledger = self._ledger
         ledger.verify(sources)
         places = ledger.plain_places([each.name for each in sources], [each.size_bytes for each in sources])
-        is_plain = (places >= 0) & [each.size_bytes is not None or is_web(each.url) for each in sources]
+        is_plain = (places >= 0) & [*map(_is_verified, sources)]
         self._was_found[places[is_plain]] = True
         self._changes.has_unchanged |= bool(is_plain.any())
         others = [each for each, plain in zip(sources, is_plain, strict=True) if not plain]
@@ -171,11 +184,18 @@ class _Comparison:
                 self._changes.num_new += 1
                 self._changes.first_new = self._changes.first_new or source.name
 
+    def _compare_keys(self) -> None:
+        for entry, sources in self._ledger.take_described():
+            columns = read_columns(self._output.shard_url(entry.unit), ["source", "key"], self._limits)
+            keys = dict(zip(*columns.values(), strict=True))
+            for source in (each for each in sources if keys.get(each.name, each.key) != each.key):
+                self._changes.by_unit.setdefault(entry.unit, {}).setdefault(source.name, "renamed")
+
     def _held(self, source: Source) -> list[Held] | None:
         """The shards of an input, and whether each is of its present content; None if there is no such file."""
-        if source.size_bytes is not None or is_web(source.url) or not self._ledger.knows(source.name):
+        if _is_verified(source) or not self._ledger.knows(source.name):
             return self._ledger.find(source.name, source.size_bytes)
-        with suppress(UnitError), present(source.url):  # a list gives neither sizes nor versions
+        with suppress(UnitError), present(source.url):  # a list gives no sizes, and only local versions
             if not storage.exists(source.url):
                 return None
             if source.kind != "image" and storage.is_folder(source.url):
@@ -222,12 +242,15 @@ class _Comparison:
             for name in names
         )
         found = in_order(lambda each: None if each.url.startswith(REFUSED) else self._held(each), sources)
-        is_list = suffix_of(self._spec) in LIST_SUFFIXES
+        record = self._output.record
+        is_list = suffix_of(self._spec) in LIST_SUFFIXES or (
+            not record.is_shared and record.is_made_of(self._spec)
+        )
         for name, held in zip(names, found, strict=True):
             if held:
                 self._note(name, held, "unlisted" if is_list else None)
             else:
-                for each in self._ledger.find(name, None):
+                for each in (each for each in self._ledger.find(name, None) if not each.has_error):
                     self._changes.by_unit.setdefault(each.entry.unit, {})[name] = "deleted"
 
     def _names(self, entry: ShardEntry, hashes: set[int]) -> list[str]:
@@ -254,6 +277,12 @@ class _Comparison:
             for hashed, content in _contents(entry):
                 for own, name in () if hashed in changed else gone.pop(content, ()):
                     own[name] = "moved"
+
+
+def _is_verified(source: Source) -> bool:
+    """Whether `Ledger.verify` finds all that can be known of an input's changes."""
+    is_local_image = source.kind == "image" and source.version not in ("", MISSING)
+    return source.size_bytes is not None or is_local_image or is_web(source.url)
 
 
 def _contents(entry: ShardEntry) -> Iterator[tuple[int, tuple[int, int]]]:

@@ -128,7 +128,7 @@ def with_changes(config: ExportConfig) -> CheckedExport:
     output = (
         with_inputs_nearby(Dataset.read(str(config.flow), kind="flow")) if is_flow else mask_dataset(config)
     )
-    changes = find_changes(output, config.images, config.decode)
+    changes = find_changes(output, config.images, config.decode, with_keys=config.format == "webdataset")
     left_out: tuple[Change, ...] = ("moved", "repeated")
     left_out += () if is_table else ("replaced",)
     left_out += ("deleted",) if config.format in WITH_IMAGES else ()

@@ -39,7 +39,17 @@ def write_truth(data: Path, dataset: str, *, is_deep: bool = False) -> None:
                 cv2.imwrite(str(data / folder / name), values)
 
 
-@pytest.mark.parametrize(("dataset", "is_deep"), [*((name, False) for name in LAYOUTS), ("images", True)])
+@pytest.mark.parametrize(
+    ("dataset", "is_deep"),
+    [
+        ("images", False),
+        ("fbms59", False),
+        *(
+            pytest.param(*each, marks=pytest.mark.slow)
+            for each in (("davis2016", False), ("segtrackv2", False), ("images", True))
+        ),
+    ],
+)
 def test_validation_has_the_j_of_evaluate(
     dataset: str, is_deep: bool, segmenter: Segmenter, tiny_model: str, tmp_path: Path
 ) -> None:

@@ -2,7 +2,7 @@
 
 import shutil
 import tarfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ import cv2
 import numpy as np
 import pytest
 
+from gwm.commands.segment import segment
 from gwm.common.errors import GwmError
 from gwm.config import EvaluateConfig, ReportConfig
 from gwm.extras.demo.scenes import write_video
@@ -24,8 +25,6 @@ pytestmark = pytest.mark.usefixtures("without_ray")
 OF_TRACKS = {*TABLES, "mot", "cvat_mot"}
 OF_VIDEOS = OF_TRACKS | {"davis", "youtube_vos", "youtube_vis"}
 SUFFIXES = {"image": ".bmp", "tar": ".tar", "frames": "", "video": ".mp4"}
-QUICK = ("coco", "yolo", "tracks", "flo")
-"""One format of each family; the slow tier takes all."""
 
 
 @dataclass
@@ -92,22 +91,26 @@ class Inputs:
         assert self.spec
 
 
-@pytest.mark.parametrize("has_all_formats", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("change", ["touched", "added", "replaced", "deleted", "moved", "moved and rerun"])
-@pytest.mark.parametrize("is_listed", [False, True])
-@pytest.mark.parametrize("kind", SUFFIXES)
+@pytest.mark.parametrize(
+    ("kind", "is_listed"),
+    [
+        pytest.param(kind, is_listed, marks=[pytest.mark.slow] * (kind != "image" or is_listed))
+        for kind in SUFFIXES
+        for is_listed in (False, True)
+    ],
+)
 def test_an_export_leaves_out_or_names_what_is_out_of_date(
     kind: str,
     is_listed: bool,
     change: str,
-    has_all_formats: bool,
     stages: Any,
     segment_stages: Any,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     inputs = Inputs(tmp_path / "inputs", kind, is_listed)
-    formats = [*MASK_FORMATS, *FLOW_FORMATS] if has_all_formats else [*QUICK]
+    formats = [*MASK_FORMATS, *FLOW_FORMATS]
     unfit = {"label_studio"} if kind in ("tar", "video") else set()
     unfit |= set() if inputs.num_images > 1 else {*OF_VIDEOS, *FLOW_FORMATS}
     for step in (change, None) if change == "moved and rerun" else (change,):
@@ -159,7 +162,34 @@ def test_inputs_of_another_run_into_the_output_are_not_taken_for_deleted(
     assert exported("yolo", tmp_path / "yolo", masks=config.output)["outdated"] == 1
 
 
-@pytest.mark.parametrize("truth", ["masks", "boxes", "frames", "stored frames", "tracks"])
+@pytest.mark.parametrize(
+    ("rows", "cause", "count"),
+    [("cat.bmp,1\n", "taken off the list", 1), ("cat.bmp,1\ndog.bmp,3\n", "given another key", 2)],
+)
+def test_a_corrected_list_is_named_and_the_advice_helps(
+    rows: str, cause: str, count: int, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    listed = Inputs(tmp_path / "inputs", "image", is_listed=False).folder / "list.csv"
+    listed.write_text("path,key\ncat.bmp,1\ndog.bmp,2\n")
+    segment(config := segment_stages.config(images=str(listed)))
+    listed.write_text(f"path,key\n{rows}")
+    exported("webdataset", tmp_path / "tars", masks=config.output)
+    said = capsys.readouterr().err
+    assert f"dog.bmp, was {cause} since" in said
+    segment(replace(config, prune="prune=true" in said))
+    capsys.readouterr()
+    assert exported("webdataset", tmp_path / "tars", masks=config.output)["images"] == count
+    assert "rerun" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "truth",
+    [
+        "masks",
+        "boxes",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("frames", "stored frames", "tracks")),
+    ],
+)
 def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_once(
     truth: str, stages: Any, segment_stages: Any, tmp_path: Path
 ) -> None:

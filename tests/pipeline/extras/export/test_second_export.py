@@ -20,6 +20,10 @@ from tests.pipeline.conftest import StagesOfPrepare, moving_texture
 from tests.pipeline.extras.export.test_export import Masks, exported
 
 FOLDERS = sorted({*MASK_FORMATS, *FLOW_FORMATS} - {*SINGLE_FILES})
+EACH_FOLDER = [
+    pytest.param(name, marks=[pytest.mark.slow] * (name not in ("yolo", "webdataset"))) for name in FOLDERS
+]
+"""The default tier has one format of small files, and one of streamed ones."""
 Export = Callable[..., dict[str, Any]]
 
 
@@ -56,7 +60,7 @@ def export(tiny_model: str, tmp_path_factory: pytest.TempPathFactory) -> Export:
     return run
 
 
-@pytest.mark.parametrize("name", FOLDERS)
+@pytest.mark.parametrize("name", EACH_FOLDER)
 def test_a_second_export_equals_a_first_one(name: str, export: Export, tmp_path: Path) -> None:
     """After one of more videos, and after one in another format."""
     export(name, "one", tmp_path / "fresh")
@@ -75,7 +79,7 @@ def test_a_threshold_that_rejects_all_photographs_leaves_none(
     assert files_in(tmp_path).keys() <= {LIST, "data.yaml"}
 
 
-@pytest.mark.parametrize("name", FOLDERS)
+@pytest.mark.parametrize("name", EACH_FOLDER)
 def test_nothing_is_left_of_a_killed_export(name: str, export: Export, tmp_path: Path) -> None:
     """The folder is copied as a kill would leave it: while its second file, or its list, has a temporary name."""
     calls, publish = count(), storage.os.replace
@@ -96,7 +100,7 @@ def test_nothing_is_left_of_a_killed_export(name: str, export: Export, tmp_path:
     assert files_in(tmp_path / "killed") == files_in(tmp_path / "fresh")
 
 
-@pytest.mark.parametrize("name", FOLDERS)
+@pytest.mark.parametrize("name", EACH_FOLDER)
 @pytest.mark.parametrize("owner", ["a user", "an earlier version"])
 def test_edited_files_and_those_of_earlier_versions_stay_and_are_named(
     name: str, owner: str, export: Export, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -161,6 +165,7 @@ def test_a_refused_export_leaves_the_earlier_one(
     assert files_in(tmp_path / "out") == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["yolo", "webdataset"])
 def test_a_second_export_into_a_bucket(name: str, export: Export, s3: Any) -> None:
     storage.write_bytes(f"{s3.url}/again/mine.txt", b"mine")
