@@ -17,7 +17,7 @@ SLOW_GROUPS = {
     "formats": (
         *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/masks/", "pipeline/media/"),
         *("pipeline/report/", "pipeline/resume/", "pipeline/roi/", "pipeline/commands/test_segment.py"),
-        *("pipeline/test_released", "gwm_model/released/"),
+        *("pipeline/test_released", "pipeline/test_sequences.py", "gwm_model/released/"),
     ),
     "training": ("pipeline/training/", "pipeline/commands/test_train.py", "pipeline/common/"),
     "quality": ("gwm_model/", "pipeline/extras/evaluate/", "pipeline/test_one_inference_path.py"),
