@@ -116,7 +116,7 @@ def summed_rate(flow: str, *cores: str) -> float:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("flow")
-    parser.add_argument("--against", type=Path, help="a checkout of another version")
+    parser.add_argument("--against", type=Path, help="a checkout of another version that has gwm/formats/")
     parser.add_argument("--cpu", action="store_true", help="print only this version's milliseconds")
     parser.add_argument("--cores", help="print only the rate on these cores")
     given = parser.parse_args()

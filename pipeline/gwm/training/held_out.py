@@ -142,7 +142,7 @@ class HeldOutVideos:
             by_share = (enlarged(prior + probes.gated(probes(maps), *similarities)) > 0).cpu()
             scores = score_of(similarities[0])[:, -1].tolist()
         if self._split.holds_out:
-            stills = zip(*(each.split(1) for each in regions_of(segmenter, batch)), strict=True)
+            stills = zip(*(torch.split(each, 1) for each in regions_of(segmenter, batch)), strict=True)
             trained = torch.cat([object_masks(segmenter, *still) for still in stills]).cpu()
         else:
             trained = by_share[:, -1]

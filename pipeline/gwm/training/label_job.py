@@ -137,7 +137,8 @@ def compute_labels(job: TrainJob, segmenter: Segmenter) -> None:
 
 def num_gpu_workers(config: TrainConfig) -> int:
     """Returns how many of the training's GPU workers the label stage takes."""
-    return min(config.num_workers, max(1, math.ceil(num_cpus_at(config.placement) / CORES_OF_A_GPU)))
+    num_cpus = num_cpus_at(ClusterPlacement(address=config.placement.address))
+    return min(config.num_workers, max(1, math.ceil(num_cpus / CORES_OF_A_GPU)))
 
 
 def frames_to_read(job: TrainJob, loader: BatchLoader) -> set[int]:
