@@ -130,6 +130,13 @@ class FlowDataset:
         shards = ShardIndex.of(self.shards[place] for place in places.tolist())
         return replace(self, shards=shards, recordings={})
 
+    def parts(self) -> Iterator["FlowDataset"]:
+        """Yields the shards of each of the `datasets` that has any, as a flow dataset of its own."""
+        origins = np.array([self.origin_of(name)[0].url for name in self.index.video_names], object)
+        for dataset in self.datasets:
+            if len(shards := self.index.where((origins == dataset.url)[self.index.videos])):
+                yield FlowDataset(shards, self.gaps, dataset)
+
     def recording_ids(self) -> npt.NDArray[np.int64]:
         """Returns, by video ID, the lowest ID among the videos of the same recording."""
         first = dict[str, int]()

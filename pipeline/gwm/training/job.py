@@ -223,8 +223,8 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             "gwm train). To compute less flow next time, give gwm prepare max_frames=N."
         )
     with run.start(job, training.workload, unit="steps", total=job.config.num_steps) as running:
-        if running.is_main:
-            run.logger.log_flow(flow)
+        for part in flow.parts() if running.is_main else ():
+            run.logger.log_dataset(part.dataset.url, part.shards, context="training")
         log = TrainingLog(job.output.url, run.logger, running.progress)
         if job.output.record.knows_recordings:
             flow = with_recordings(flow)

@@ -16,7 +16,9 @@ from gwm.common.errors import GwmError
 from gwm.config import ReportConfig, TrainConfig
 from gwm.extras.evaluate import validation_images
 from gwm.formats.flow_reader import open_training_flow, steps_for
+from gwm.formats.manifest import content_digest
 from gwm.formats.validation import IMAGES_FILE
+from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import loop
 from gwm.training.job import begin_training, planned_training
 from gwm_model import load_segmenter
@@ -122,6 +124,20 @@ def test_scores_of_an_earlier_version_stay_as_long_as_their_model(config: TrainC
     assert train(config)["validation"] == first["validation"]
     extended = train(replace(config, num_steps=2))
     assert ("validation" in extended, "give validation=FOLDER again" in extended["warning"]) == (False, True)
+
+
+def test_mlflow_lists_each_flow_dataset(
+    config: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    second = shutil.copytree(config.flow, tmp_path / "second")
+    one, *others = sorted(path.relative_to(second) for path in (second / "shards").rglob("*.parquet"))
+    for path in (Path(config.flow, one), *(second / each for each in others)):
+        path.unlink()
+    monkeypatch.setattr(MlflowLogger, "log_dataset", logged := Mock())
+    interrupt(replace(config, flow=f"[{config.flow},{second}]"))
+    assert [(url, content_digest(shards)) for (url, shards), _ in logged.call_args_list] == [
+        (url, open_training_flow(url).content_digest()) for url in (config.flow, str(second))
+    ]
 
 
 @pytest.mark.parametrize(
