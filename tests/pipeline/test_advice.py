@@ -15,8 +15,10 @@ from ray.exceptions import OutOfMemoryError
 
 from gwm.cli.jobs import job_name
 from gwm.cli.main import main
+from gwm.cli.schema import CONFIGS, SERVERS
 from gwm.commands.segment import segment
 from gwm.commands.train import train
+from gwm.common.console import say_once
 from gwm.common.errors import DONE, FAILED, PARTIAL
 from gwm.config import SegmentConfig, TrainConfig
 from gwm.engine.failures import failure_sentence
@@ -24,6 +26,7 @@ from gwm.engine.resolve import resolve
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.masks.write_mask_shard import WriteMaskShard
 from gwm.resume.verify import verify
+from tests.pipeline.advice import messages, options_of, takes
 
 Say = Callable[..., str]
 OUT_OF_MEMORY = str(failure_sentence(OutOfMemoryError("")))
@@ -47,6 +50,65 @@ def said(
 def advised(message: str) -> list[str]:
     options = re.findall(r"\b[a-z_.]+=\w+", message.partition("gwm: ")[2])
     return [option for option in options if not option.startswith("device=")]
+
+
+def test_each_message_names_options_that_its_commands_take_or_says_which_command_does() -> None:
+    named = [(message, option) for message in messages() for option in message.options()]
+    assert len(named) > 150
+    assert not [
+        f"gwm {command} refuses {option}, and {message.path} says: {message.text}"
+        for message, option in named
+        if not any(option in options_of(other) for other in message.commands())
+        for command in message.printed_by(option)
+        if option not in options_of(command)
+    ]
+
+
+def test_each_value_that_a_message_advises_is_one_of_its_option() -> None:
+    words = {
+        (option, value)
+        for message in messages()
+        for option, value in re.findall(r"(?<![\w.}])([a-z_.]+)=([a-z0-9][\w/]*)(?![\w/{])", message.text)
+        if option in message.options()
+    }
+    assert len(words) > 30
+    for option, value in words:
+        assert any(takes(command, option, value) for command in (*CONFIGS, *SERVERS)), f"{option}={value}"
+
+
+def test_each_flag_that_a_message_advises_is_one_of_its_command(said: Say) -> None:
+    pattern = r"\bgwm ([a-z]+)(?: [A-Z{}]+)? (--[a-z-]+)"
+    flags = {each for message in messages() for each in re.findall(pattern, message.text)}
+    assert ("verify", "--repair") in flags
+    for command, flag in flags:
+        assert flag in said(command, "--help")
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["prepare a b c", "train a b c", "export a b c", "prepare a --model m", "export a b --device cpu"],
+)
+def test_a_mistyped_command_is_not_advised_an_option_of_another(words: str, said: Say) -> None:
+    named = re.findall(r"([a-z_.]+)=", said(*words.split(), code=FAILED))
+    assert {*named} <= options_of(words.split(maxsplit=1)[0])
+
+
+def test_commands_that_list_inputs_beside_the_jobs_advise_none_of_their_options(
+    said: Say, make_frame_folder: Any, tiny_model: str
+) -> None:
+    """Of these inputs, gwm segment names its options frames and keep_columns."""
+    make_frame_folder("walk", num_frames=4)
+    Path("videos/metadata.csv").write_text("file_name,label\nwalk,a\n")
+    said("segment", "videos", "masks", f"model={tiny_model}", "write_files=false", "report.num_samples=0")
+    for words in (
+        ["export", "masks", "truth", "format=davis"],
+        ["export", "masks", "events.csv"],
+        ["evaluate", "masks", "truth", "report.num_samples=0"],
+        ["evaluate", tiny_model, "truth", "images=videos", "output=scores", "report.num_samples=0"],
+    ):
+        say_once.cache_clear()
+        lines = [line for line in said(*words).splitlines() if line.startswith("gwm: ")]
+        assert {*re.findall(r"([a-z_.]+)=", " ".join(lines))} <= options_of(words[0])
 
 
 def stop_after(num_shards: int, config: SegmentConfig) -> None:
