@@ -27,7 +27,7 @@ from gwm.config import (
 )
 from gwm.engine.resources import with_devices
 from gwm.formats.dataset import Dataset
-from gwm.formats.flow_reader import MAX_STEPS, fraction_read, open_training_flow, steps_for
+from gwm.formats.flow_reader import MAX_STEPS, fraction_read, steps_for
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -163,10 +163,9 @@ def _adapt(config: AdaptConfig) -> dict[str, Any]:
 
 
 def _train(config: TrainConfig) -> dict[str, Any]:
-    from gwm.training.job import default_steps  # it imports torch
+    from gwm.training.job import planned_training  # it imports torch
 
-    flow = open_training_flow(config.flow)
-    num_steps = config.num_steps or default_steps(config, flow, read_record(config.output))
+    flow, num_steps = planned_training(config)
     earlier = read_progress(config.output)
     steps_left = max(0, num_steps - earlier.get("done", 0))
     rate = earlier.get("per_s")
