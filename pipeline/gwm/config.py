@@ -91,7 +91,8 @@ class DecodeLimits:
     """Which image or video of each sample in a tar is read, such as jpg or left.png; or all. By default, gwm reads the
     video or the main image, and no mask or depth map."""
     url_column: str | None = None
-    """The column of a list that names the files. By default, gwm looks for url, path, file_name or the like."""
+    """The column of a list or metadata file that names the files, or of a Parquet file that holds the pictures. By
+    default, gwm looks for url, path, file_name or the like."""
     clip_column: str | None = None
     """The column of a list with each video's clips, as [[0, 2.5], [4, 6]] in seconds or as HH:MM:SS.mmm. By default it
     is clips, or the pair start and end; the word none reads whole videos."""
@@ -159,7 +160,7 @@ class DecodeConfig(FrameSelection):
     """Which frames of a video get optical flow, and at what size it is estimated."""
 
     short_side_px: int | None = 240
-    """The frames' shorter side for flow estimation, where neither height nor width is given; none keeps the source's
+    """The frames' shorter side for flow estimation, where neither height nor width is given; null keeps the source's
     size. RAFT is best at about 400, but costs grow with the area, and masks are learned on a coarser grid than this."""
     height_px: int | None = None
     """Frame height for flow estimation; one of height and width follows from the other."""
@@ -275,7 +276,7 @@ class StoreConfig:
     """The size at which frames and flow are stored."""
 
     height_px: int | None = None
-    """The height of stored frames and flow; none keeps the size at which flow was estimated."""
+    """The height of stored frames and flow; null keeps the size at which flow was estimated."""
     width_px: int | None = None
 
     def __post_init__(self) -> None:
@@ -319,8 +320,9 @@ class PrepareConfig:
     estimate_flow: EstimateFlowConfig = EstimateFlowConfig()
     store: StoreConfig = StoreConfig()
     max_frames: int | None = None
-    """The frame budget: about this many single frames get flow, spread over as many videos as possible. A rerun with a
-    larger budget adds frames. By default, all frames get flow; gwm train reads at most 160,000 of them."""
+    """The frame budget: about this many single frames get flow, spread over as many videos as possible. Clips, copies
+    and resolutions of one video have one share. A rerun with a larger budget adds frames. By default, all frames get
+    flow; gwm train reads at most 160,000 of them."""
     skip_motionless: bool = True
     """Estimate no flow for clips in which nothing moves."""
     frames: bool | None = None
@@ -328,7 +330,7 @@ class PrepareConfig:
     part: str | None = None
     """3/8 processes the third of eight parts of the videos, so that eight jobs can share the work."""
     prune: bool = False
-    """Remove the flow of videos that no longer exist."""
+    """Remove the flow of videos that no longer exist, or that their list no longer names."""
     retry_quarantined: bool = False
     """Try quarantined units again."""
     tracking: TrackingConfig = TrackingConfig()
@@ -363,15 +365,16 @@ class TrainConfig:
     the input size, backbone.frozen and backbone.patch_stride_px may be changed."""
     validation: str | None = None
     """Images with true masks or boxes, in a layout that gwm evaluate reads: images/ beside masks/, COCO or YOLO. The
-    trained and the built-in model are scored on up to 200 of them; they never enter training."""
+    trained and the built-in model are scored on up to 200 of them; they never enter training. A rerun without this
+    option scores the same folder again."""
     segmenter: SegmenterConfig = SegmenterConfig()
     objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
     sampling: SamplingConfig = SamplingConfig()
     cache: CacheConfig = CacheConfig()
     num_steps: int = 0
-    """0 takes one step for each frame, but at least 300 (800 for MaskFormer and the U-Net) and at most 20,000. A larger
-    number continues a training, also a finished one."""
+    """0 takes one step for each frame, at most 20,000, with batch_size=8. A larger batch takes proportionally fewer,
+    but at least 300 (800 for MaskFormer and the U-Net). A larger number continues a training, also a finished one."""
     instance_steps: int | None = None
     """Training steps of the instance head, which tells objects apart in still images. It is trained after the default
     model, by default for as many steps; 0 trains none."""
@@ -493,7 +496,7 @@ class SegmentConfig:
     events: EventsConfig = EventsConfig()
     """What counts as an event in the report's timelines."""
     keep_columns: tuple[str, ...] = ()
-    """Columns of lists and Parquet files, or fields of a tar's samples, that are copied to the masks' rows."""
+    """Columns of lists, metadata and Parquet files, or fields of a tar's samples, to copy to the masks' rows."""
     write_segments: bool = False
     """Also write the K regions (column segments_rle)."""
     write_objects: bool = False
@@ -519,7 +522,7 @@ class SegmentConfig:
     part: str | None = None
     """3/8 processes the third of eight parts of the inputs, so that eight jobs can share the work."""
     prune: bool = False
-    """Remove the masks of images and videos that no longer exist."""
+    """Remove the masks of images and videos that no longer exist, or that their list no longer names."""
     retry_quarantined: bool = False
     """Try quarantined units again, and images that got no mask."""
     tracking: TrainTrackingConfig = TrainTrackingConfig()
