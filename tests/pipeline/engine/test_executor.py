@@ -248,9 +248,9 @@ class PassesInPool(Passes):
 def test_a_pool_may_be_the_first_stage_of_a_stream() -> None:
     """As it is for the frames to label on CPUs. Counts of finished work share a page with the next unit."""
     stages = [(PassesInPool(), StagePlacement(num_cpus=0.25, num_actors=1))]
-    count = Outcome(status="skipped")
-    made = [*run_on_ray(stages, iter([*range(11), count, 11]), {})]
-    assert (made.count(count), sorted(each for each in made if each != count)) == (1, [*range(12)])
+    made = [*run_on_ray(stages, iter([*range(11), Outcome(status="skipped"), 11]), {})]
+    assert [each.status for each in made if isinstance(each, Outcome)] == ["skipped"]
+    assert sorted(each for each in made if not isinstance(each, Outcome)) == [*range(12)]
 
 
 def test_each_unit_of_a_stream_gets_its_own_task() -> None:

@@ -151,7 +151,7 @@ def test_a_name_that_means_nothing_is_one_sentence(
 
 def test_a_server_must_be_named_and_must_answer(tmp_path: Path) -> None:
     uri, output = "models:/gwm@champion", str(tmp_path)
-    with pytest.raises(GwmError, match=r"tracking\.uri= or MLFLOW_TRACKING_URI"):
+    with pytest.raises(GwmError, match="the environment variable MLFLOW_TRACKING_URI"):
         model_folder(uri, TrackingConfig(uri="none"), output)
     away = TrackingConfig(uri="http://user:secret@127.0.0.1:1")
     with pytest.raises(GwmError, match=r"cannot be fetched from MLflow at http://127\.0\.0\.1:1: ") as raised:
