@@ -6,6 +6,7 @@ no torch, because it runs in the processes that decode images.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from math import log
 
 import cv2
@@ -82,11 +83,15 @@ def input_size(
 
     By default, these are SHAPES and the shape for which the network is configured.
     """
-    shapes = shapes or (inputs.size[0] / inputs.size[1], *SHAPES)
-    sizes = {shape: inputs.for_shape(shape) for shape in shapes}
+    sizes = _sizes(inputs, tuple(shapes or (inputs.size[0] / inputs.size[1], *SHAPES)))
     if (height_px, width_px) in sizes.values():  # rounding may have brought it nearer to another shape
         return height_px, width_px
-    return sizes[min(shapes, key=lambda shape: abs(log(shape * width_px / height_px)))]
+    return sizes[min(sizes, key=lambda shape: abs(log(shape * width_px / height_px)))]
+
+
+@cache
+def _sizes(inputs: InputSize, shapes: tuple[float, ...]) -> dict[float, tuple[int, int]]:
+    return {shape: inputs.for_shape(shape) for shape in shapes}
 
 
 def shrink_quickly(image: Image, height_px: int, width_px: int) -> Image:

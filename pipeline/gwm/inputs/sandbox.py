@@ -59,6 +59,10 @@ SERVE = (
 )
 """The child's program. It adopts the parent's `sys.path`, but only after Python itself has started."""
 
+KEEP_HEAP = {"MALLOC_MMAP_THRESHOLD_": str(2**25), "MALLOC_TRIM_THRESHOLD_": str(2**26)}
+"""Makes glibc keep an image's memory for the next one, as mapping it anew takes as long as decoding a small JPEG. These
+are the limits that glibc reaches by itself after one large image."""
+
 CALLS_OF_A_CHILD = 8
 """The number of calls that justify another child process, which takes half a second to start."""
 
@@ -169,7 +173,7 @@ def _running_child(max_bytes: int, environment: dict[str, str]) -> Child:
     return subprocess.Popen(  # noqa: S603  this Python, this module
         # Without -P, a user's `gwm.py` in the current folder would be executed instead of ours.
         [sys.executable, "-P", "-c", SERVE, str(max_bytes), *sys.path],
-        env=environment | {ANSWERED_VARIABLE: answered()},
+        env=KEEP_HEAP | environment | {ANSWERED_VARIABLE: answered()},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,  # carries nothing: by its end the child learns that this process has ended
