@@ -89,7 +89,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group("cluster"))
         elif not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group("servers" if is_on_servers else file))
-        if item.get_closest_marker("slow"):
+        if item.get_closest_marker("slow") and not item.get_closest_marker("by_hand"):
             groups = {*slow_groups_of(file), *filter(item.get_closest_marker, SLOW_GROUPS)}
             if len(groups) != 1:
                 raise pytest.UsageError(f"{item.nodeid} must be in exactly one group of tests/groups.py.")

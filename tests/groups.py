@@ -12,7 +12,6 @@ SLOW_GROUPS = {
     ),
     "cluster": (
         *("pipeline/cli/", "pipeline/engine/test_growing_cluster.py", "pipeline/test_growing_bucket.py"),
-        "pipeline/inputs/test_written_by_others.py",
     ),
     "formats": (
         *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/masks/", "pipeline/media/"),

@@ -29,6 +29,7 @@ from gwm.extras.demo.scenes import write_video
 from gwm.formats.dataset import Dataset, unit_id
 from gwm.formats.manifest import FOLDER, input_key, write_part
 from gwm.io import storage
+from gwm.io.s3 import PatientS3
 from gwm.masks import job as masks_job
 from gwm.masks.segment_images import SegmentImages
 from tests.fault_proxy import Faults, fault_proxy
@@ -163,6 +164,7 @@ def world(
         made.address = cluster.address
         yield made
         cluster.shutdown()
+    PatientS3.clear_instance_cache()  # or later tests would get a client of the proxy
 
 
 @pytest.mark.timeout(1500)  # a dozen commands on a cluster
