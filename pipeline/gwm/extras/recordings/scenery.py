@@ -4,7 +4,7 @@ Two things break a background: the scene changes for good, or an object rests fo
 The values were chosen on the synthetic scenes of the tests, and on footage/long.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import cv2
@@ -83,13 +83,24 @@ def _lost_at_rest(video: Samples, places: np.ndarray, masks: np.ndarray) -> str:
     if len(marked) > len(video.is_marked) / 2:
         return ""
     usual = np.median(video.pictures(places[some].tolist()), 0).astype(np.int16)
-    pictures = video.pictures(marked[anchor_positions(len(marked), NUM_FRAMES)].tolist()).astype(np.int16)
-    is_left = (
-        np.sum([vacated(each, np.ones(SIZE_PX, np.bool_), usual) for each in pictures], 0) >= FEWEST_VACATED
-    )
+    away = marked[anchor_positions(len(marked), NUM_FRAMES)].tolist()
+    is_left = _left_places(video.pictures(away).astype(np.int16), np.stack(video.masks(away)), usual)
     if is_left.sum() >= MIN_CELLS and np.mean(masks[:, is_left].any(1)) < 0.5:
         return (
             "an object is stationary for most of the time and is segmented only while it moves, so the masks miss it "
             "at rest"
         )
     return ""
+
+
+def _left_places(pictures: np.ndarray, masks: np.ndarray, usual: np.ndarray) -> Mask:
+    """Marks where something of the `usual` picture is missing in several of these pictures."""
+
+    def left(seen: Iterable[Mask]) -> Mask:
+        found = [vacated(*each, usual) for each in zip(pictures, seen, strict=True)]
+        return np.asarray(np.sum(found, 0) >= FEWEST_VACATED)
+
+    # An object that stays near its place forms one region with it, so the object is hidden for a second look.
+    beside = left(cv2.dilate(each.view(np.uint8), np.ones((5, 5), np.uint8)) == 0 for each in masks)
+    is_like_object = beside.sum() >= np.median(masks.sum((1, 2))) / 2
+    return left(np.ones_like(masks)) | (beside & is_like_object)

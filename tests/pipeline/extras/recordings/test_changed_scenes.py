@@ -61,9 +61,16 @@ def test_scenery_that_stays_marked_is_doubtful(thing: np.ndarray, other: Drawn) 
     assert doubt(both, other) == ""
 
 
-def test_an_animal_that_is_lost_at_rest_is_doubtful_and_one_that_is_kept_is_not() -> None:
-    assert "stationary for most of the time" in doubt(outing, lambda n: outing(n) & (140 <= n < 170))
-    assert doubt(outing, outing) == ""
+def short_outing(frame: int) -> np.ndarray:
+    return (
+        disc(30 + 17 * np.cos(frame / 9), 30 + 17 * np.sin(frame / 9)) if 140 <= frame < 170 else disc(30, 30)
+    )
+
+
+@pytest.mark.parametrize("animal", [outing, short_outing])
+def test_an_animal_that_is_lost_at_rest_is_doubtful_and_one_that_is_kept_is_not(animal: Drawn) -> None:
+    assert "stationary for most of the time" in doubt(animal, lambda n: animal(n) & (140 <= n < 170))
+    assert doubt(animal, animal) == ""
 
 
 def test_a_visitor_is_not_doubtful() -> None:
