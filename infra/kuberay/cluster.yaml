@@ -1,5 +1,5 @@
 # A Ray cluster that grows and shrinks by itself: a head, up to 24 CPU machines and up to 8 GPU machines.
-# Eight L4 GPUs need about 90 cores to stay busy with images, and eight H200 about 580 (infra/speed.md, extrapolated).
+# Eight L4 GPUs need at least 65 cores to stay busy with images, and each H200 at least 35 (infra/speed.md, extrapolated).
 # `gwm submit` sends jobs to it. The jobs beside this file bring the same cluster of their own.
 #   kubectl create secret generic gwm-storage --from-env-file=storage.env && kubectl apply -f infra/kuberay/cluster.yaml
 apiVersion: ray.io/v1
