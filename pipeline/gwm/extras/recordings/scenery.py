@@ -103,4 +103,4 @@ def _left_places(pictures: np.ndarray, masks: np.ndarray, usual: np.ndarray) -> 
     # An object that stays near its place forms one region with it, so the object is hidden for a second look.
     beside = left(cv2.dilate(each.view(np.uint8), np.ones((5, 5), np.uint8)) == 0 for each in masks)
     is_like_object = beside.sum() >= np.median(masks.sum((1, 2))) / 2
-    return left(np.ones_like(masks)) | (beside & is_like_object)
+    return np.asarray(left(np.ones_like(masks)) | (beside & is_like_object))
