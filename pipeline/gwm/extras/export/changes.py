@@ -102,7 +102,8 @@ def find_changes(
     A folder's files are read only where its listing leaves a doubt. Inputs on the web count as unchanged.
     `with_keys` also compares the keys of masks with those that a list gives now.
     """
-    spec = images or output.record.inputs
+    if not (spec := images or output.record.inputs):  # an empty path would be the working directory
+        return InputChanges(output, spec)
     comparison = _Comparison(output, spec, output.record.list_options(limits))
     with suppress(GwmError, UnitError), without_notes():
         return comparison.run(with_keys=with_keys)

@@ -145,8 +145,8 @@ def with_changes(config: ExportConfig) -> CheckedExport:
         say(f"gwm: {changes.sentence_of_new()}")
     if not changes.is_listed and config.format not in WITH_IMAGES:
         say(
-            f"gwm: {changes.spec} cannot be listed, so inputs that were changed, added or deleted are not named: "
-            "images= gives their path."
+            f"gwm: {changes.spec or 'the inputs'} cannot be listed, so inputs that were changed, added or deleted are "
+            "not named: images= gives their path."
         )
     return CheckedExport.of(config, changes, left_out)
 

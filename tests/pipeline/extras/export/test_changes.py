@@ -12,11 +12,13 @@ import pytest
 
 from gwm.commands.segment import segment
 from gwm.common.errors import GwmError
-from gwm.config import EvaluateConfig, ReportConfig
+from gwm.config import DecodeLimits, EvaluateConfig, ReportConfig
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.evaluate.evaluate import evaluate
+from gwm.extras.export.changes import find_changes
 from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS, WITH_IMAGES
 from gwm.extras.export.times import TABLES
+from gwm.formats.dataset import Dataset
 from tests.pipeline.conftest import moving_texture
 from tests.pipeline.extras.export.test_export import exported
 
@@ -250,3 +252,13 @@ def test_corrected_masks_are_scored_anew(corrected: str, tmp_path: Path) -> None
     cv2.imwrite(str(tmp_path / corrected / "a.png"), mask.T)
     assert evaluate(config)["j_mean"] == 8 / 64
     assert ">12.5<" in (tmp_path / "scores/report.html").read_text()
+
+
+def test_an_output_that_names_no_inputs_is_not_compared_with_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    cv2.imwrite("unrelated.jpg", moving_texture(1, 48, 64, 0)[0])
+    output = Dataset.open(str(tmp_path / "masks"), kind="masks", values={}, schema_version=1)
+    changes = find_changes(output, None, DecodeLimits())
+    assert (changes.is_listed, changes.num_new) == (False, 0)
