@@ -46,10 +46,10 @@ class Runs:
     seed: int
 
     def model(self, videos: str) -> Path:
-        """Trains the model of these videos, unless it is there. The fish's flow is by DIS, the others' by RAFT."""
+        """Trains the model of these videos, unless it is there."""
         flow, model, pair = self.work / "flow" / videos, self.folder / videos, PAIRS[videos]
         if not (model / "segmenter.json").exists():
-            options = f"estimate_flow.estimator={'dis' if videos == 'fish' else 'raft_small'}"
+            options = "estimate_flow.estimator=raft_small"
             if not (flow / "summary.json").exists():
                 gwm(
                     "prepare",
