@@ -44,8 +44,8 @@ def trained(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Tr
     scene = render_scene(0, num_frames=36, **SIZE)
     frames = render_scene(1, num_frames=1, num_objects=0, height_px=96, width_px=144).frames.repeat(36, 0)
     frames[:, 16:80, 24:120][scene.masks] = scene.frames[scene.masks]
-    write_video(stages.folder / "videos/a.mp4", frames[::3])
-    stages.run(prepared := stages.config(decode={"clip_frames": 12}))
+    write_video(stages.folder / "videos/a.mp4", frames[::2])  # only some of them show enough to cut out
+    stages.run(prepared := stages.config(decode={"clip_frames": 18}))
     config = default_model.training(prepared.output, stages.folder / "model", *OPTIONS)
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
