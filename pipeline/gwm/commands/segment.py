@@ -13,7 +13,7 @@ from gwm.engine.run import Run, open_run
 from gwm.extras.recordings.report.section import recording_sections
 from gwm.extras.recordings.steps import VideoSteps
 from gwm.extras.recordings.students.job import Students
-from gwm.extras.render.cutout_writer import CutoutWriter
+from gwm.extras.render.cutout_writer import CutoutWriter, say_missing_cutouts
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.model import Model, write_cached_logits
 from gwm.formats.validation import read_validation
@@ -61,6 +61,8 @@ def segment_with_model(
             **{**(registration or {}), **tracks},
         )
     check_coverage(running, plan, summary)
+    if running.totals.num_rows and not job.config.cutouts:
+        say_missing_cutouts(job.output)
     sections = recording_sections(running, inputs)
     write_segment_report(job, summary, running.entries, inputs, sections=sections, executor=running.executor)
     return summary

@@ -35,6 +35,11 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
     if decode.spread_frames is not None:
         return config
     if begun and (spread_frames := begun.record.number("decode.spread_frames")):
+        if config.max_frames is None:
+            say(
+                f"gwm: {begun.url} was started with a frame budget. This run has none, so all frames get flow; "
+                "give max_frames again to limit them."
+            )
         return replace(config, decode=replace(decode, spread_frames=spread_frames))
     if config.max_frames is None or decode.clip_frames != DecodeConfig().clip_frames:
         return config

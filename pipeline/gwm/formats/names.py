@@ -4,8 +4,9 @@ import hashlib
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from io import BytesIO
-from itertools import groupby
+from itertools import groupby, product
 from pathlib import PurePosixPath
 from typing import TypeVar
 
@@ -167,12 +168,22 @@ def owner(url: str) -> str:
 
 def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
     """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
+    if not is_video:
+        delete_image_files([source], output, naming)
+        return
     for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-        if is_video:
-            urls = [file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")]
-        else:
-            urls = [file_url(source, folder, ".png", naming, is_alone=is_alone) for is_alone in (True, False)]
-            if naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source:
-                del urls[0]
-        for url in dict.fromkeys(urls):
+        for url in dict.fromkeys(
+            file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")
+        ):
             storage.delete(url)
+
+
+def delete_image_files(sources: Iterable[str], output: str, naming: Naming) -> None:
+    """Deletes the PNG masks and cut-outs of still images. A folder without any files costs only one request."""
+    is_folder, found = cache(storage.is_folder), dict[str, None]()
+    for source, folder in product(sources, (output, storage.join(output, CUTOUTS))):
+        urls = [file_url(source, folder, ".png", naming, is_alone=is_alone) for is_alone in (True, False)]
+        if is_folder(posixpath.dirname(urls[0])):
+            is_taken = naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source
+            found |= dict.fromkeys(urls[is_taken:])
+    storage.delete_all(found)

@@ -26,7 +26,7 @@ from gwm.engine.planning import (
 from gwm.engine.stage import Stage
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
-from gwm.formats.names import cutout_url, overlay_url
+from gwm.formats.names import cutout_url, delete_image_files, overlay_url
 from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
@@ -106,10 +106,12 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         write_part(
             self._output.url, [replace(entry, versions=whole.versions) for entry in corrected if entry]
         )
-        if (
-            not failed
-        ):  # members were renamed, and neither the archive's size nor its sampled checksum shows it
-            self._output.remove({entry.unit: None for entry in outdated if entry.unit not in members})
+        # Members were renamed, and neither the archive's size nor its sampled checksum shows it.
+        if not failed and (gone := [entry for entry in outdated if entry.unit not in members]):
+            output = self._output
+            for entry in (entry for entry in gone if not entry.is_video):
+                delete_image_files(output.photographs_in(entry), output.url, output.naming)
+            output.remove(dict.fromkeys(entry.unit for entry in gone))
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
         """Splits a video or archive into chunks of the size that earlier runs used, so that results do not overlap."""

@@ -14,7 +14,7 @@ from gwm.common.errors import UnitError
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Held, Ledger
 from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls, name_hash
-from gwm.formats.names import delete_files
+from gwm.formats.names import delete_image_files
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.files import present
 from gwm.inputs.kinds import MISSING, Source, is_web
@@ -48,7 +48,10 @@ class Known:
         self._was_found = np.zeros(len(ledger), np.bool_)
         self._outdated: dict[str, set[int] | None] = {}
         """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
-        self._side_files, self._outdated_videos = SideFiles(dataset), list[ShardEntry]()
+        self._side_files, self._outdated_inputs = SideFiles(dataset), list[ShardEntry]()
+        """The outdated units of videos and archives, whose files go with them."""
+        self._outdated_images: list[str] = []
+        """Replaced images, whose PNG files go: an error or a run without `cutouts` would not overwrite them."""
         self._counted: set[int] = set()
         """Hashes of the units of still images that have been counted."""
         self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
@@ -106,6 +109,8 @@ class Known:
         has_it = held[0].is_current and not (held[0].has_error and (self._retry or is_signed(source.url)))
         for unit in held[has_it:]:
             self._take_out(source, unit.entry)
+        if not has_it and not all(unit.has_error for unit in held):
+            self._outdated_images.append(source.name)
         if has_it:
             self._count_units([held[0].entry], num_errors=int(held[0].has_error))
         return has_it
@@ -126,7 +131,7 @@ class Known:
                 begun.append(unit.entry)
             else:
                 self._outdated[unit.entry.unit] = None
-                self._outdated_videos += [unit.entry] * unit.entry.is_video
+                self._outdated_inputs.append(unit.entry)
         if source.kind == "frames" and not begun and self._dataset.record.has_old_frames:
             self._take_out_frames(source)
         entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
@@ -188,14 +193,12 @@ class Known:
         """Removes the results of deleted input files that the job's input path covers; returns their names' hashes."""
         names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
         gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
-        if gone:
-            self._outdated[entry.unit] = None if entry.video_units else {*gone}
-        names = [*gone.values()]
-        if names and entry.video_units:
-            self._outdated_videos += [entry] * entry.is_video
-            names = [] if entry.is_video else self._dataset.photographs_in(entry)
-        for name in names:
-            delete_files(name, self._dataset.url, self._dataset.naming, is_video=False)
+        if gone and entry.video_units:
+            self._outdated[entry.unit] = None
+            self._outdated_inputs.append(entry)
+        elif gone:
+            self._outdated[entry.unit] = {*gone}
+            delete_image_files(gone.values(), self._dataset.url, self._dataset.naming)
         return {*gone}
 
     def flush(self, *, tidy: bool) -> Iterator[Outcome]:
@@ -205,11 +208,9 @@ class Known:
         """
         if (described := self._ledger.take_described()) and not self._is_dry:
             correct_rows(self._dataset, described, self._ledger)
-        if tidy and self._outdated_videos:
-            self._side_files.remove(self._outdated_videos)
         if tidy and self._outdated:
-            self._dataset.remove(self._outdated, self._ledger)
-        self._outdated, self._outdated_videos = {}, []
+            self._remove_outdated()
+        self._outdated, self._outdated_inputs, self._outdated_images = {}, [], []
         for status, counts in self._counts.items():
             if any(counts.values()):
                 yield Outcome(
@@ -221,6 +222,16 @@ class Known:
                     num_gone=counts["gone"],
                 )
                 counts.clear()
+
+    def _remove_outdated(self) -> None:
+        """Deletes the files of outdated results, and then their rows: so a rerun finds what a kill has left."""
+        output = self._dataset
+        if videos := [entry for entry in self._outdated_inputs if entry.is_video]:
+            self._side_files.remove(videos)
+        of_archives = (output.photographs_in(entry) for entry in self._outdated_inputs if not entry.is_video)
+        for names in chain([self._outdated_images], of_archives):
+            delete_image_files(names, output.url, output.naming)
+        output.remove(self._outdated, self._ledger)
 
     def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
         for entry in entries:

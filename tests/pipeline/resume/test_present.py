@@ -156,6 +156,59 @@ def test_added_replaced_moved_and_deleted_inputs(
     assert results(config.output) == fresh(config)
 
 
+def pngs_of(output: str) -> dict[str, bytes]:
+    return {path.relative_to(output).as_posix(): path.read_bytes() for path in Path(output).rglob("*.png")}
+
+
+@layouts("folder", "list.csv", "tar", "zip", "beside zip", "parquet")
+def test_no_png_stays_of_a_replaced_image(layout: str, segment_stages: StagesOfSegment, capsys: Said) -> None:
+    """The run that sees the change asks for no files, so nothing overwrites the old ones."""
+    corpus, config = begun(layout, segment_stages)
+    with_files = replace(config, write_files=True, cutouts=True)
+    segment(with_files)
+    before = pngs_of(config.output)
+    assert len(before) == 4
+    corpus.items["b.bmp"] = (2, "cube")
+    corpus.write()
+    capsys.readouterr()
+    segment(config)
+    assert "no cut-outs of the inputs that this run segmented; cutouts=true" in capsys.readouterr().err
+    is_loose = layout in LAYOUTS[:4]
+    assert [*pngs_of(config.output)] == [name for name in before if is_loose and "a.bmp" in name]
+    segment(with_files)
+    assert "no cut-outs" not in capsys.readouterr().err
+    segment(replace(with_files, output=(first := f"{config.output}-fresh")))
+    assert pngs_of(config.output) == pngs_of(first) != before
+
+
+@pytest.mark.parametrize("names", [None, "stem"])
+def test_an_image_that_breaks_loses_its_files(
+    names: Any, segment_stages: StagesOfSegment, tmp_path: Path
+) -> None:
+    put(tmp_path / "in", {"a.bmp": picture(0), "b.bmp": picture(1)})
+    config = segment_stages.config(images=str(tmp_path / "in"), write_files=True, cutouts=True, names=names)
+    segment(config)
+    put(tmp_path / "in", {"b.bmp": b"cut short"})
+    assert segment(config)["errors"] == 1
+    name = "a.png" if names else "a.bmp.png"
+    assert {*pngs_of(config.output)} == {name, f"cutouts/{name}"}
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_member_that_leaves_its_archive_takes_its_png_along(
+    is_large: bool, segment_stages: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_large:  # the samples of its checksum show no change
+        monkeypatch.setattr("gwm.inputs.checksums._of_file", lambda *_: 1)
+    corpus, config = begun("tar", segment_stages)
+    segment(config := replace(config, write_files=True))
+    put(Path(config.output), {"a.tar/mine.png": b"a user's"})
+    corpus.items = {"a.bmp": (0, "ball"), "z.bmp": (1, "cube")}
+    corpus.write()
+    segment(config)
+    assert {*pngs_of(config.output)} == {"a.tar/a.bmp.png", "a.tar/z.bmp.png", "a.tar/mine.png"}
+
+
 @pytest.mark.parametrize("name", ["b.bmp", "z.bmp"])
 def test_a_large_tar_is_read_again_for_its_sidecars(
     name: str, segment_stages: StagesOfSegment, monkeypatch: pytest.MonkeyPatch
@@ -305,6 +358,21 @@ def test_a_spent_budget_names_what_it_leaves_out_and_its_advice_works(
     )
     assert summary["dataset"]["num_videos"] == 2
     assert "used up" not in capsys.readouterr().err
+
+
+def test_a_rerun_without_the_budget_says_that_all_frames_get_flow(
+    stages: StagesOfPrepare, make_video: Any, capsys: Said
+) -> None:
+    make_video(num_frames=6)
+    config = stages.config()
+    config = replace(config, decode=replace(config.decode, clip_frames=32))
+    for _ in range(2):
+        assert prepare(replace(config, max_frames=2))["dataset"]["num_rows"] == 2
+    assert "frame budget" not in capsys.readouterr().err
+    for command in (describe, prepare):
+        command(config)
+        assert "was started with a frame budget. This run has none" in capsys.readouterr().err
+    assert len(rows(config.output)) == 6
 
 
 def test_a_dry_run_refuses_what_the_run_refuses_and_counts_its_own_part(

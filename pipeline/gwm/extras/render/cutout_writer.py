@@ -5,6 +5,7 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.extras.render.cutouts import cutout_file, read_with_mask
+from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow
 from gwm.formats.names import CUTOUTS, write_png
 from gwm.io import storage
@@ -26,3 +27,11 @@ class CutoutWriter(FileWriter):
             say(f"gwm: no cut-out was written for {printable(row.source)}: {printable(str(error))}.")
         else:
             write_png(row.source, png, self.folder, self.naming)
+
+
+def say_missing_cutouts(masks: Dataset) -> None:
+    """Warns that masks were added without cut-outs, if an earlier run into this output wrote cut-outs."""
+    folder = storage.join(masks.url, CUTOUTS)
+    # With the first release's naming, that folder may hold the masks of an input folder of the same name.
+    if masks.naming != "released" and storage.is_folder(folder):
+        say(f"gwm: {folder} has no cut-outs of the inputs that this run segmented; cutouts=true adds them.")

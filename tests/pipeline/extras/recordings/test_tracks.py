@@ -120,7 +120,7 @@ def test_a_hidden_object_keeps_its_number_at_any_rate(rate, shown, monkeypatch):
     assert numbers() == {1}
 
 
-def test_other_options_only_link_and_draw_again(monkeypatch):
+def test_other_options_only_link_and_draw_again(monkeypatch, capsys):
     hide_and_seek()
     assert segment(OBJECTS, "write_files=true") == DONE
     first, marked = shard_bytes("masks"), Path("masks/cam.mp4").read_bytes()
@@ -134,6 +134,9 @@ def test_other_options_only_link_and_draw_again(monkeypatch):
     for options in (["tracks.max_hidden_s=0.5", "tracks.num_objects=1"], []):
         assert segment(OBJECTS, *options) == DONE
         assert shard_bytes("masks") == first
+        assert ("1 video with tracks.* options that this run lacks" in capsys.readouterr().err) == (
+            not options
+        )
     assert not verify("masks")
 
 

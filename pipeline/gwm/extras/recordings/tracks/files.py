@@ -81,6 +81,11 @@ class Video:
             for each in self.entries
         )
 
+    @property
+    def was_tracked(self) -> bool:
+        """Whether these shards have tracks, with whichever options."""
+        return any(url.startswith(self.done_url(TracksConfig())) for url in self.files)
+
     def _url(self, ending: str) -> str:
         return side_url(self.output, TRACKS, self.source.name, ending)
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from gwm.common.console import Progress, say
-from gwm.config import SegmentConfig
+from gwm.common.console import Progress, counted, say
+from gwm.config import SegmentConfig, TracksConfig
 from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
@@ -33,6 +33,11 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     if not job.config.write_objects:
         return {}
     videos, ledger, side_files = _untracked(job, sources), PartWriter(job.output.url), SideFiles(job.output)
+    if job.config.tracks == TracksConfig() and (num_tracked := sum(video.was_tracked for video in videos)):
+        say(
+            f"gwm: an earlier run tracked {counted(num_tracked, 'video')} with tracks.* options that this run lacks. "
+            "The defaults, which it uses instead, can give other track IDs; repeat the options to get the former ones."
+        )
 
     def phase(stages: Stages, units: Sequence[Video], progress: Progress) -> None:
         if not units:
