@@ -45,7 +45,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     truth = read_layout(config.dataset, config.data)
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
     planned = plan_scores(config, truth, predictions)  # a mask or frame that is missing is named here
-    job = evaluation_job(config, image_files(planned))
+    job = evaluation_job(config, image_files(planned), (frames.sequence for frames in planned))
     if truth.missing:
         say(f"gwm: {missing_sentence(truth, config.data)}")
 

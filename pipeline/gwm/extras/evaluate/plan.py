@@ -6,6 +6,7 @@ from itertools import compress
 from typing import Any
 
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, EvaluateConfig
 from gwm.engine.job import Job
 from gwm.engine.resolve import check_job_precision, resolve
@@ -55,8 +56,14 @@ def check_inputs(config: EvaluateConfig) -> None:
         raise GwmError("Give either images= or flow= as the frames to segment, not both.")
 
 
-def evaluation_job(config: EvaluateConfig, images: Iterable[Source]) -> Job[EvaluateConfig]:
-    """Resolves the job, with its model if it scores one. `images` are the files that this model will read."""
+def evaluation_job(
+    config: EvaluateConfig, images: Iterable[Source], sequences: Iterable[str] = ()
+) -> Job[EvaluateConfig]:
+    """Resolves the job, with its model if it scores one. `images` are the files that this model will read.
+
+    With another model or other `sequences` it has another fingerprint, and so a new MLflow run: the earlier run would
+    keep its model and the scores of sequences that are gone, since MLflow deletes neither.
+    """
     model = None
     if config.model is not None:
         folder = model_folder(config.model, config.tracking, config.output)
@@ -64,8 +71,18 @@ def evaluation_job(config: EvaluateConfig, images: Iterable[Source]) -> Job[Eval
         check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
         config = replace(config, model=folder, refine=refine)
+    contents = {
+        "model_sha256": model.sha256 if model else None,
+        "sequences": digest(dict.fromkeys(sequences)),
+    }
     job = resolve(
-        "evaluate", config, None, model=model, has_network=model is not None, sources=images if model else ()
+        "evaluate",
+        config,
+        None,
+        contents,
+        model=model,
+        has_network=model is not None,
+        sources=images if model else (),
     )
     check_job_precision(job)
     return job

@@ -1,4 +1,5 @@
 import json
+import shutil
 import sys
 
 import cv2
@@ -7,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from gwm.common.errors import GwmError
-from gwm.config import EvaluateConfig
+from gwm.config import EvaluateConfig, TrackingConfig
 from gwm.extras.demo.scenes import render_scene, write_davis_layout
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm_model.config import RefineConfig
@@ -69,6 +70,26 @@ def test_a_model_gets_a_table_of_all_protocols(ray_local, scenes, tmp_path):
     assert report.count("<figure") == 10
     assert report.count('src="data:image/jpeg') == 10 * 4  # image, regions, mask, ground truth
     assert all(f"<title>{protocol}</title>" in report for protocol in protocols)
+
+
+@pytest.mark.slow
+def test_a_deleted_sequence_leaves_no_score_in_the_newest_mlflow_run(without_ray, scenes, tmp_path):
+    from mlflow import MlflowClient
+
+    tracking = TrackingConfig(uri=f"sqlite:///{tmp_path}/runs.db", system_metrics=False)
+    masks = shutil.copytree(tmp_path / "data/Annotations/480p", tmp_path / "masks")
+    config = scenes(model=None, masks=str(masks), protocol="official", tracking=tracking)
+    evaluate(config)
+    evaluate(config)
+    for folder in ("JPEGImages", "Annotations"):
+        shutil.rmtree(tmp_path / "data" / folder / "480p/s2")
+    for listed in (tmp_path / "data").rglob("*.txt"):
+        listed.write_text("".join(line for line in listed.read_text().splitlines(True) if "s2" not in line))
+    evaluate(config)
+    client = MlflowClient(tracking.uri)
+    runs = client.search_runs([client.get_experiment_by_name("gwm").experiment_id])
+    scored = [{name for name in run.data.metrics if name.startswith("j_official/")} for run in runs]
+    assert scored == [{"j_official/s1"}, {"j_official/s1", "j_official/s2"}]
 
 
 def test_what_cannot_be_scored_is_one_sentence(without_ray, scenes, tmp_path, monkeypatch):
