@@ -293,6 +293,14 @@ def s3_server(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -> 
         yield s3_environment
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _early_s3_server(request: pytest.FixtureRequest) -> None:
+    """Starts the S3 server first if any test needs it: for 15 seconds it makes writes wait, and other tests can run."""
+    if any("s3_server" in getattr(item, "fixturenames", ()) for item in request.session.items):
+        with suppress(pytest.skip.Exception, pytest.fail.Exception):  # its own tests get these again
+            request.getfixturevalue("s3_server")
+
+
 @dataclass(frozen=True, slots=True)
 class Bucket:
     """An empty bucket on the S3 server."""

@@ -16,6 +16,7 @@ from jaxtyping import Bool, Float32, Float64, UInt8
 
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg, encode_mask_png
+from gwm_model.postprocessing.components import around
 
 TEXTURE_SIZE = 512
 REFERENCE_HEIGHT_PX = 120
@@ -289,27 +290,35 @@ def _render_frame(
 ) -> tuple[UInt8[np.ndarray, "H W 3"], UInt8[np.ndarray, "H W"]]:
     """The picture, and the object at each pixel's centre."""
     offset = (SUPERSAMPLING - 1) / 2
-    y, x = np.mgrid[: height_px * SUPERSAMPLING, : width_px * SUPERSAMPLING].astype(np.float64)
+    y, x = np.ogrid[: height_px * SUPERSAMPLING, : width_px * SUPERSAMPLING]
     y, x = (y - offset) / SUPERSAMPLING, (x - offset) / SUPERSAMPLING
-    image = np.zeros((*y.shape, 3), np.float32)
-    ids = np.zeros(y.shape, np.uint8)
+    ids = np.zeros((y.size, x.size), np.uint8)
+    image = np.zeros((*ids.shape, 3), np.float32)
     angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
     texture_scale = REFERENCE_HEIGHT_PX / height_px
     for number, layer in enumerate(layers):
         u, v = (row[0] * x + row[1] * y + row[2] for row in np.linalg.inv(layer.poses[t])[:2])
-        covered = np.ones(x.shape, bool)
+        covered = np.ones(ids.shape, bool)
         if layer.outline_px is not None:
             covered = u * u + v * v <= layer.outline_px.max() ** 2
             near = v[covered], u[covered]
             radius = np.interp(np.arctan2(*near), angles, layer.outline_px, period=2 * np.pi)
             covered[covered.copy()] = np.hypot(*near) < radius
-        column, row = (np.asarray(c * texture_scale % TEXTURE_SIZE, np.float32) for c in (u, v))
+        if not covered.any():
+            continue
+        box = around(covered)
+        column, row = (_wrapped(c[box] * texture_scale) for c in (u, v))
         colour = cv2.remap(layer.texture, column, row, cv2.INTER_LINEAR, borderMode=cv2.BORDER_WRAP)
-        image[covered] = colour[covered]
+        cv2.copyTo(colour, covered[box].view(np.uint8), image[box])
         ids[covered] = number * (not layer.is_scenery)
     picture = cv2.resize(image, (width_px, height_px), interpolation=cv2.INTER_AREA)
     middle = SUPERSAMPLING // 2
     return np.rint(picture).astype(np.uint8), ids[middle::SUPERSAMPLING, middle::SUPERSAMPLING]
+
+
+def _wrapped(position: Float64[np.ndarray, "H W"]) -> np.ndarray:
+    """Returns `position % TEXTURE_SIZE` in float32, several times faster than NumPy's remainder."""
+    return np.asarray(position - np.floor(position / TEXTURE_SIZE) * TEXTURE_SIZE, np.float32)
 
 
 def mot_text(object_ids: np.ndarray) -> str:
