@@ -32,6 +32,8 @@ class InstanceHead(nn.Module):
             for step in DILATIONS
         )
         self.output = nn.Sequential(nn.GELU(), nn.Conv2d(WIDTH, 4 * 6, 1), nn.PixelShuffle(2))
+        self.tiles = 1
+        """With this many tiles along a side, its training images show their objects at the size that it learned."""
 
     def forward(self, maps: Float[Tensor, "B C i j"]) -> Float[Tensor, "B 6 h w"]:
         """Maps concatenated backbone features to 4 box distances, an IoU logit and an objectness logit per cell."""

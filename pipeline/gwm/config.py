@@ -367,6 +367,8 @@ class TrainConfig:
     """Images with true masks or boxes, in a layout that gwm evaluate reads: images/ beside masks/, COCO or YOLO. The
     trained and the built-in model are scored on up to 200 of them; they never enter training. A rerun without this
     option scores the same folder again."""
+    classes: tuple[str, ...] = ()
+    """The categories of `validation` that count as objects, by name; by default all."""
     segmenter: SegmenterConfig = SegmenterConfig()
     objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
@@ -378,6 +380,9 @@ class TrainConfig:
     instance_steps: int | None = None
     """Training steps of the instance head, which tells objects apart in still images. It is trained after the default
     model, by default for as many steps; 0 trains none."""
+    instance_labels: Literal["auto", "components", "sam2"] = "auto"
+    """What the instance head learns from: the connected components of the pseudo-labels, or the objects that SAM 2
+    outlines in them. auto takes SAM 2 where the two disagree, as in crowds."""
     batch_size: int = 8
     """Global batch: divided over the workers."""
     precision: Precision = "auto"
@@ -422,7 +427,10 @@ class AdaptConfig:
     model: str | None = None
     """A model to start from, as in gwm segment. By default, training starts from the pretrained backbone."""
     examples: str | None = None
-    """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file."""
+    """Masks of some of the images, to which the model is then fitted: a folder of them, or a COCO file. Boxes
+    in COCO, YOLO, Pascal VOC or LabelMe files teach the instance head."""
+    classes: tuple[str, ...] = ()
+    """The categories of `examples` to find, by name; by default all. Objects of the others are negative examples."""
     frames: bool | None = None
     """Whether folders of images are videos. By default, numbered images of one size and without camera tags are."""
     device: Device = "auto"
@@ -466,7 +474,10 @@ class SegmentConfig:
     models:/MODEL_ID of an MLflow server. By default, gwm first trains a model on `images`, and saves it in the
     output's folder `model`."""
     examples: str | None = None
-    """Masks of some of the images, to which the model is first fitted: a folder of them, or a COCO file."""
+    """Masks of some of the images, to which the model is first fitted: a folder of them, or a COCO file. With
+    write_objects=true, boxes or instance masks in COCO, YOLO, Pascal VOC or LabelMe files teach the instance head."""
+    classes: tuple[str, ...] = ()
+    """The categories of `examples` to find, by name; by default all. Objects of the others are negative examples."""
     flow: str | None = None
     """With refine.use_flow: a flow dataset of the same videos."""
     device: Device = "auto"
@@ -595,6 +606,8 @@ class EvaluateConfig:
     (tracks); auto finds out."""
     data: str
     """Root of the ground truth, or its COCO JSON file or YOLO data.yaml."""
+    classes: tuple[str, ...] = ()
+    """The categories of the ground truth that count as objects, by name; by default all."""
     masks: str | None = None
     """Mask shards written by gwm segment, or a folder or zip of PNG predictions, or MOTChallenge files."""
     model: str | None = None

@@ -67,6 +67,8 @@ ADDED: Mapping[str, Scalar] = {
     "min_confidence": 0.3,
     "tiles": 1,
     "instance_steps": None,
+    "instance_labels": "auto",
+    "classes": "[]",
     "int8_features": False,
     "merge.drop_full_masks": True,
     "refine.remove_bars": True,

@@ -93,6 +93,12 @@ class Model:
             self._finds_instances = self._loaded().finds_instances
         return self._finds_instances
 
+    @property
+    def needs_tiles(self) -> bool:
+        """Whether the instance head learned from objects that are too small to be found without tiles."""
+        head = self._loaded().instance_head
+        return self.finds_instances and head is not None and head.tiles > 1
+
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
         return self._loaded().to(device)

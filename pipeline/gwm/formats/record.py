@@ -77,6 +77,10 @@ class DatasetRecord:
     """False if the output was started by a version that took clips, copies and resolutions of one video for several."""
     samples_keyframes: bool = True
     """False if the flow was started by a version that sampled frames without regard to keyframes."""
+    samples_short_evenly: bool = True
+    """False if the flow was started by a version that moved frames to keyframes also where decoding is cheap."""
+    may_use_teacher: bool = True
+    """False if training was started by a version whose instance head learned only from connected components."""
     steps_follow_batch: bool = True
     """False if training was started by a version whose default number of steps ignored the batch size."""
     listing: str = ""
@@ -161,11 +165,11 @@ def encode_record(
         "recordings": True,
     }
     if kind == "model":
-        content |= {"probe": True, "steps_follow_batch": True}
+        content |= {"probe": True, "steps_follow_batch": True, "teacher": True}
     else:
         content |= {"frames_as_shown": True, "times_as_shown": True, "shared": False}
     if kind == "flow":
-        content |= {"keyframes": True}
+        content |= {"keyframes": True, "even_if_cheap": True}
     if kind == "masks":
         content |= {
             "method": MASK_METHOD,
@@ -202,6 +206,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         knows_layouts="layouts" in found,
         knows_recordings="recordings" in found,
         samples_keyframes="keyframes" in found,
+        samples_short_evenly="even_if_cheap" in found,
+        may_use_teacher="teacher" in found,
         steps_follow_batch="steps_follow_batch" in found,
         listing=str(found.get("listing", "")),
         stamps=str(found.get("stamps", "")),
