@@ -29,7 +29,7 @@ WRITERS = 4
 """Number of shards that are processed at the same time: one is decoded while another waits for storage."""
 OBJECT_COLUMNS = ("object_ids", "objects_rle")
 CONFIDENCES = "object_confidences"
-LEFT_OUT = ("segments_rle", "alpha_png", CONFIDENCES, *OBJECT_COLUMNS)
+LEFT_OUT = ("segments_rle", "alpha_png", "object_boxes", CONFIDENCES, *OBJECT_COLUMNS)
 COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
 
 
