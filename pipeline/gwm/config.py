@@ -494,13 +494,13 @@ class SegmentConfig:
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     chunk_images: int = 64
     """Images in one chunk, the unit of work. For a new output of 20,000 images or more, this default becomes 256;
-    with `tiles`, it falls. A rerun may change it, but videos that were already started keep their chunk size."""
+    with `tiles`, it is 128 on GPUs and falls on CPUs. A rerun may change it, except for videos that were started."""
     anchor_frames: int = 16
     """For MaskFormer and the U-Net: frames that decide which regions are the object, for every 512 frames of a video;
     at least 4 for a shot."""
     fast_path: bool | None = None
     """Segment each static camera with a small network, trained on its footage or distilled from the given model. This
-    is the default for new outputs, unless an option needs the full model."""
+    is the default for new outputs, unless an option needs the full model, or an instance head finds the objects."""
     decode: FrameSelection = FrameSelection()
     report: ReportConfig = ReportConfig()
     clock: ClockConfig = ClockConfig()
@@ -513,10 +513,11 @@ class SegmentConfig:
     write_objects: bool = False
     """Also write separate objects (columns object_ids, objects_rle), each with one track ID throughout a video."""
     min_confidence: float = MIN_CONFIDENCE
-    """Objects of still images with a lower confidence, 0 to 1, are left out. It needs a model with an instance head."""
-    tiles: int | Literal["auto"] = 1
-    """Also look at N x N overlapping tiles of each still image, to find small objects; up to 8. It takes about N x N
-    times as long. auto chooses N once for an output, from a sample of its images."""
+    """Objects with a lower confidence, 0 to 1, are left out. It needs a model with an instance head."""
+    tiles: int | Literal["auto"] | None = None
+    """Also look at N x N overlapping tiles of each image, to find small objects; up to 8. It takes about N x N times as
+    long. auto chooses N once for an output, from a sample of its images. The default is 1, or with write_objects=true
+    auto if the model has learned small objects."""
     tracks: TracksConfig = TracksConfig()
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False
@@ -586,6 +587,11 @@ class SegmentConfig:
         return next(filter(asked.get, asked), "")
 
     @property
+    def allows_head_on_frames(self) -> bool:
+        """Whether no option asks for a way of segmenting videos in which the instance head has no part."""
+        return not (self.fast_path or self.refine.use_flow)
+
+    @property
     def loads_pictures(self) -> bool:
         """Whether postprocessing needs the downscaled images, in addition to the network's input."""
         return self.refine.needs_image or self.write_alpha
@@ -602,8 +608,8 @@ class EvaluateConfig:
     """gwm evaluate: masks, or a segmenter, against ground truth -> scores."""
 
     dataset: str = "auto"
-    """davis2016, segtrackv2, fbms59, images (folders images/ and masks/), coco or yolo (boxes or instances), or mot
-    (tracks); auto finds out."""
+    """davis2016, segtrackv2, fbms59, images (folders images/ and masks/), coco, yolo, voc or labelme (boxes or
+    instances), or mot (tracks); auto finds out."""
     data: str
     """Root of the ground truth, or its COCO JSON file or YOLO data.yaml."""
     classes: tuple[str, ...] = ()
@@ -649,7 +655,7 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    yolo_boxes, label_studio, cvat, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
+    yolo_boxes, label_studio, cvat, counts, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
     for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
@@ -658,10 +664,11 @@ class ExportConfig:
     model: str | None = None
     """A segmenter, as in gwm segment; MLFLOW_TRACKING_URI names the server of models:/..."""
     images: str | None = None
-    """The images or videos of the masks, if they have moved since gwm segment read them."""
+    """The images or videos of the masks, if they have moved since gwm segment read them; or a list of some of them, to
+    export only these."""
     output: str
     """A file for coco, youtube_vis, label_studio, cvat, prompts, torch_export and onnx, and a .csv or .parquet file for
-    videos, events, tracks and objects; a folder or bucket prefix for the others."""
+    counts, videos, events, tracks and objects; a folder or bucket prefix for the others."""
     min_quality: float = 0.0
     """Masks of a lower quality, which is their sharpness from 0 to 1, are left out."""
     min_object_score: float | None = None
@@ -673,7 +680,7 @@ class ExportConfig:
     background: str | None = None
     """The background of cut-outs: a colour, as white or #ffd700, or an image file; none is transparent."""
     polygons: bool = False
-    """Write polygons instead of run lengths in coco and youtube_vis; holes are lost."""
+    """Write polygons instead of run lengths in coco, youtube_vis and cvat; holes are lost."""
     zones: str | None = None
     """Named regions, in the forms of decode.roi, by which events, tracks and objects are broken down."""
     hidden: bool = False
@@ -744,8 +751,10 @@ def _check_scores(**scores: float | None) -> None:
         require(score is None or 0 <= score <= 1, f"{name} must be 0 to 1, not {score}")
 
 
-def _check_tiles(tiles: int | str) -> None:
-    require(isinstance(tiles, str) or 1 <= tiles <= MAX_TILES, f"tiles must be 1 to {MAX_TILES}, not {tiles}")
+def _check_tiles(tiles: int | str | None) -> None:
+    require(
+        not isinstance(tiles, int) or 1 <= tiles <= MAX_TILES, f"tiles must be 1 to {MAX_TILES}, not {tiles}"
+    )
 
 
 def _check_scales(scales: tuple[float, ...]) -> None:

@@ -87,7 +87,7 @@ def detect(
         found["component"] = [np.bincount(around[owners == each]).argmax() for each in range(len(used))]
         is_outermost = (np.minimum(x, y) == 0) | (y == mask.shape[0] - 1) | (x == mask.shape[1] - 1)
         found["at_border"][owners[is_outermost]] = True
-        found["look"] = _looks(pixels[y, x], y, owners, boxes[used])
+        found["look"] = looks_of(pixels[y, x], y, owners, boxes[used])
         labels[y, x] = owners + 1
     return labels, found
 
@@ -182,7 +182,7 @@ def _separated(components: Components, votes: _Votes) -> tuple[Labels, Boxes, np
     return labels, np.r_[components.boxes, boxes], np.r_[np.full(len(components.boxes), MIN_SUPPORT), scores]
 
 
-def _looks(colours: np.ndarray, y: np.ndarray, owners: np.ndarray, boxes: Boxes) -> np.ndarray:
+def looks_of(colours: np.ndarray, y: np.ndarray, owners: np.ndarray, boxes: Boxes) -> np.ndarray:
     """The roots of each object's histograms, so that a dot product compares them."""
     red, green, blue = np.sqrt(colours.T / 255)
     values = np.c_[

@@ -52,6 +52,8 @@ class Limits:
     max_hidden_s: float
     min_length_s: float
     num_objects: int | None = None
+    are_whole: bool = False
+    """Whether each detection is a whole object, as those of the instance head are, so that none is part of another."""
 
 
 def link(frames: Iterable[Frame], limits: Limits) -> Iterator[list[int]]:
@@ -113,7 +115,8 @@ class _Window:
 
     def _tracks(self) -> tuple[list[Track], dict[int, int]]:
         """The tracks; and for detections that are only parts, the detection of their object."""
-        limits, tracks = self.limits, self._without_crumbs(self._tracklets())
+        limits, tracks = self.limits, self._tracklets()
+        tracks = tracks if limits.are_whole else self._without_crumbs(tracks)
         self.tempo = max(1.0, self._speed(tracks) / WALKING_SPEED)
         for hidden_s, share in ((0.0, 0.4), (0.3, 0.5), (1.0, 0.6)):
             tracks = self._joined(tracks, min(hidden_s / self.tempo, limits.max_hidden_s), share * MAX_COST)
@@ -123,15 +126,16 @@ class _Window:
         for share in (0.7, 1.0):
             tracks = self._joined(tracks, limits.max_hidden_s, share * MAX_COST)
         tracks = self._joined(tracks + scraps, limits.max_hidden_s, MAX_COST)
-        tracks = self._without_parts(self._united(tracks))
-        tracks = self._joined(self._reconsidered(tracks), 0.0, MAX_COST)
-        tracks = self._without_parts(self._united(tracks))
+        tracks = self._tidied(self._joined(self._reconsidered(self._tidied(tracks)), 0.0, MAX_COST))
         fewest = min(len(self.frames), limits.min_length_s / limits.step_s - 1e-3)
         tracks = [track for track in tracks if track[0] in self.known or len(track) >= fewest]
-        tracks = self._without_specks(tracks)
+        tracks = tracks if limits.are_whole else self._without_specks(tracks)
         if limits.num_objects:
             tracks = self._at_most(tracks, limits.num_objects)
-        return tracks, self._hosts(tracks)
+        return tracks, {} if limits.are_whole else self._hosts(tracks)
+
+    def _tidied(self, tracks: list[Track]) -> list[Track]:
+        return tracks if self.limits.are_whole else self._without_parts(self._united(tracks))
 
     def _tracklets(self) -> list[Track]:
         tracks, span = [*self.earlier], 4

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
-from gwm.commands.segment_plan import SegmentPlan, plan_segment
+from gwm.commands.segment_plan import SegmentPlan, job_with_model, plan_segment
 from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
@@ -19,7 +19,8 @@ from gwm.formats.model import Model, write_cached_logits
 from gwm.formats.validation import read_validation
 from gwm.io import storage
 from gwm.masks.image_files import FileWriter
-from gwm.masks.job import masks_job, own_model, tidy_output, write_masks
+from gwm.masks.job import own_model, tidy_output, write_masks
+from gwm.masks.object_limit import object_limit_summary
 from gwm.report.masks import write_segment_report
 
 
@@ -55,6 +56,7 @@ def segment_with_model(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
             **running.sum_up(),
+            **object_limit_summary(job.output, running.entries),
             **videos.check(running),
             **rendered,
             **validation_of(job, running.entries),
@@ -97,7 +99,7 @@ def obtain_model(
     if learned.logits:
         write_cached_logits(own_model(config), learned.logits)
     model = replace(cast("Model", learned.model), scale=max(config.input_scales))
-    job = masks_job(config, plan.inputs, model, plan.contents)
+    job = job_with_model(config, plan.inputs, model, plan.contents)
     run.continue_with(job)
     return job, {key: value for key, value in summary.items() if key == "registration_error"}
 
@@ -119,4 +121,5 @@ def validation_of(job: Job[SegmentConfig], entries: Sequence[ShardEntry]) -> dic
     """Returns the saved validation results of the output folder, falling back on the model's if those still apply."""
     of_model = read_validation(str(job.config.model))
     has_lost = job.config.model == own_model(job.config) and not any(entry.is_video for entry in entries)
-    return read_validation(job.output.url) or ({} if has_lost and "examples" not in of_model else of_model)
+    of_output = read_validation(job.output.url)
+    return of_model | of_output if "examples" in of_model else of_output or ({} if has_lost else of_model)

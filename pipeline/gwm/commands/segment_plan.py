@@ -9,6 +9,7 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
+from gwm.engine.resources import with_devices
 from gwm.engine.run import SharedOptions
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import examples_digest, read_example_masks
@@ -17,6 +18,7 @@ from gwm.extras.recordings.students.job import trains_per_camera
 from gwm.extras.recordings.tracks.job import with_tracking
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_finder, check_refinement
+from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
 from gwm.masks.job import masks_job, own_model
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
 DEFAULT_CHUNK_IMAGES = SegmentConfig(images="", output="").chunk_images
 LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
+TILED_CHUNK_IMAGES_ON_GPU = 128
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,11 +73,7 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     begun = Dataset.found(config.output)
     contents = _contents(config, inputs, begun)
     model = _existing_model(config, inputs, has_served=begun is not None)
-    if begun is None:
-        _check_model_has_scores(config, model)
-    config = with_chosen_tiles(config, model, begun.record if begun else None)
-    config = inputs.config = with_chunk_size(config, inputs)
-    job = masks_job(config, inputs, model, contents)
+    job = job_with_model(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
     start = learning.job.model if learning else model
@@ -90,14 +89,27 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     )
 
 
-def _check_model_has_scores(config: SegmentConfig, model: Model | None) -> None:
+def job_with_model(
+    config: SegmentConfig, inputs: JobInputs, model: Model | None, contents: Mapping[str, Scalar]
+) -> Job[SegmentConfig]:
+    """Returns the masks job with the options that depend on its model. A command that trains one calls it again."""
+    existing = read_record(config.output)
+    if existing is None:
+        will_have_head = str(contents.get("examples_sha256")).startswith("objects-")
+        _check_model_has_scores(config, model, has_head=model.finds_instances if model else will_have_head)
+    config = with_chosen_tiles(config, model, existing, inputs)
+    config = inputs.config = with_chunk_size(config, inputs)
+    return masks_job(config, inputs, model, contents)
+
+
+def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_head: bool) -> None:
     """Raises GwmError if a threshold is set for a score that the model does not give."""
     advice = "use a model that this version of gwm train has trained with the default architecture"
     if config.min_object_score is not None and model and model.segmenter().object_probe is None:
         raise GwmError(
             f"min_object_score needs a model with an object_score, and model={config.model} has none: {advice}."
         )
-    if config.min_confidence != MIN_CONFIDENCE and not (model and model.finds_instances):
+    if config.min_confidence != MIN_CONFIDENCE and not has_head:
         raise GwmError(
             f"min_confidence needs a model with an instance head: {advice}, or leave the option out."
         )
@@ -107,13 +119,14 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
     """Adjusts the default chunk size to the job.
 
     It rises for a large set of images, because the driver's overhead is per chunk. It falls for many tiles, so that a
-    chunk on a CPU still takes minutes and not an hour.
+    chunk on a CPU still takes minutes and not an hour; a GPU needs only seconds for a large one.
     """
     if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
-    if config.tiles != 1:
-        size = min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // int(config.tiles) ** 2)
-        return replace(config, chunk_images=size)
+    if (tiles := int(config.tiles or 1)) > 1:
+        if with_devices(config).placement.segment_images.num_gpus:
+            return replace(config, chunk_images=TILED_CHUNK_IMAGES_ON_GPU)
+        return replace(config, chunk_images=min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // tiles**2))
     if begun := inputs.output:
         is_large = begun.record.number("chunk_images") == LARGE_CHUNK_IMAGES
     else:

@@ -107,6 +107,7 @@ def result_values(config: object, *, exclude: Collection[str] = NOT_PART_OF_A_RE
     """Returns the flattened options that determine a result, without the excluded keys and sections."""
     values = flatten(config)
     kept = values.items() - {**ADDED, **({} if "videos" in values else ADDED_BESIDE_FLOW)}.items()
+    kept.discard(("tiles", None))
     if values.get("decode.roi") or values.get("decode.ignore"):
         kept.add(("regions", True))  # their content is compared input by input
     return {

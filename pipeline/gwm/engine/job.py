@@ -77,4 +77,5 @@ class Job(Generic[C]):
     @property
     def unit_fingerprint(self) -> str:
         """A hash of the options that determine the result, except paths. It goes into the names of output shards."""
-        return digest({name: value for name, value in self.values.items() if name not in {*PLACES, "direct"}})
+        ignored = {*PLACES, "direct", "even_sampling_px"}
+        return digest({name: value for name, value in self.values.items() if name not in ignored})

@@ -27,6 +27,8 @@ from gwm.resume.units import Input, Outcome
 
 SHORT_CLIP_FRAMES = 8
 """Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""
+CHEAP_DECODING_PX = 10**11
+"""A job may decode so many pixels, half an hour of Full HD, to sample evenly. Each video has an equal share of them."""
 
 
 def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
@@ -53,7 +55,12 @@ def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:
 def flow_job(config: PrepareConfig, videos: JobInputs) -> Job[PrepareConfig]:
     """Returns the job that computes optical flow for `videos`, with its options resolved; writes nothing."""
     config = config if config.estimate_flow.has_network else replace(config, device="cpu")
-    job = resolve("prepare", config, read_record(config.output), sources=videos)
+    existing, share_px = read_record(config.output), 0
+    if config.decode.spread_frames is not None:
+        share_px = existing.even_sampling_px if existing else CHEAP_DECODING_PX // max(1, videos.num_videos())
+    job = resolve(
+        "prepare", config, existing, {"even_sampling_px": share_px} if share_px else {}, sources=videos
+    )
     return job.without("max_frames")  # a larger budget adds to the same output
 
 

@@ -163,7 +163,11 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         """Yields, for each clip of single frames, their positions and those of its background frames."""
         decode, gaps = self._config.decode, self._config.estimate_flow.gaps
         clips = (own for some in passes(len(kept), decode) for own in spread(some))
-        if not self._output.record.samples_keyframes:
+        record, num_pixels = (
+            self._output.record,
+            int(kept[-1] - kept[0] + 1) * index.height_px * index.width_px,
+        )
+        if not record.samples_keyframes or num_pixels <= record.even_sampling_px:
             return zip(clips, repeat(anchor_positions(len(kept), BACKGROUND_FRAMES)))
         gops = Gops(keyframes_before(index)[kept])
         moved = gops.sampled(clips, decode.spread_frames or 1, lead=max(NEARBY_FRAMES, -min(gaps)))

@@ -69,7 +69,9 @@ class MaskRow:
     objects_rle: list[bytes] | None = None
     """The disjoint RLE masks of `object_ids`. Small specks of the mask belong to no object."""
     object_confidences: list[float] | None = None
-    """The confidence of each of a still image's objects, 0 to 1; only from a model with an instance head."""
+    """The confidence of each object, 0 to 1; only from an instance head."""
+    object_boxes: Sequence[list[int] | None] | None = None
+    """Each object's inclusive left, top, right and bottom, which may reach beyond its mask. Read it by `boxes_of`."""
     alpha_png: bytes | None = None
     """An optional alpha matte with soft edges, as a greyscale PNG of at most 854 px per side."""
     error: str | None = None
@@ -143,7 +145,7 @@ def with_input_columns(
     for name, type_name in output.record.kept_types:
         if name != KEY:
             is_taken = name in MaskRow.__slots__ and (name not in LATER_COLUMNS or name in table.schema.names)
-            own_name = f"input_{name}" if is_taken else name
+            own_name = f"input_{name}" if is_taken and name != "object_boxes" else name
             columns[own_name] = column_of((row.get(name) for row in rows), type_name)
     for name, column in columns.items():
         table = table.append_column(name, column)
@@ -155,8 +157,10 @@ def own_column(output: Dataset, name: str) -> str:
     return f"gwm_{name}" if name in dict(output.record.kept_types) else name
 
 
-def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Dataset) -> pa.Table:
-    """Adds columns with the frames' timestamps, if any, and the bounding boxes of masks and objects."""
+def with_times_and_boxes(
+    table: pa.Table, pts_s: Sequence[float], output: Dataset, masks: Sequence[MaskRow] = ()
+) -> pa.Table:
+    """Adds columns with the frames' timestamps, if any, and the boxes of masks and of the objects in `masks`."""
     if not output.record.has_times:
         return table
     rows = table.select(["mask_rle", "height_px", "width_px"]).to_pylist()
@@ -165,7 +169,7 @@ def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Datase
         "box": pa.array([row["mask_rle"] and box_of(*row.values()) for row in rows], BOX),
     }
     if "objects_rle" in table.schema.names:
-        columns["object_boxes"] = _object_boxes(table)
+        columns["object_boxes"] = pa.array(map(boxes_of, masks or mask_rows(table)), pa.list_(BOX))
     for name, column in columns.items():
         table = table.append_column(own_column(output, name), column)
     return table
@@ -173,18 +177,25 @@ def with_times_and_boxes(table: pa.Table, pts_s: Sequence[float], output: Datase
 
 def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None], output: Dataset) -> pa.Table:
     """Replaces the objects in a shard's table. `objects` has, for each row, the RLE masks by object ID."""
+    sizes_px = zip(table["height_px"].to_pylist(), table["width_px"].to_pylist(), strict=True)
+    rles = [None if own is None else [*own.values()] for own in objects]
+    columns: dict[str, list[Any]] = {
+        "object_ids": [None if own is None else [*own] for own in objects],
+        "objects_rle": rles,
+    }
+    if output.record.has_times:
+        boxes = [
+            own and [box_of(rle, *size) for rle in own] for own, size in zip(rles, sizes_px, strict=True)
+        ]
+        columns[own_column(output, "object_boxes")] = boxes
+    return with_columns(table, columns)
 
-    def replaced(table: pa.Table, name: str, column: pa.Array) -> pa.Table:
-        return table.set_column(table.schema.get_field_index(name), name, column)
 
-    for name, part in (("object_ids", Mapping.keys), ("objects_rle", Mapping.values)):
-        values = [None if own is None else [*part(own)] for own in objects]
-        table = replaced(table, name, pa.array(values, table.schema.field(name).type))
-    return (
-        replaced(table, own_column(output, "object_boxes"), _object_boxes(table))
-        if output.record.has_times
-        else table
-    )
+def with_columns(table: pa.Table, columns: Mapping[str, Sequence[Any]]) -> pa.Table:
+    """Replaces the values of some of a table's columns."""
+    for name, values in columns.items():
+        table = table.set_column(table.schema.get_field_index(name), name, pa.array(values, table[name].type))
+    return table
 
 
 def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
@@ -193,15 +204,22 @@ def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
     return [left, top, left + width - 1, top + height - 1] if width else None
 
 
-def _object_boxes(table: pa.Table) -> pa.Array:
-    rows = (row.values() for row in table.select(["objects_rle", "height_px", "width_px"]).to_pylist())
-    return pa.array([rles and [box_of(rle, *size) for rle in rles] for rles, *size in rows], pa.list_(BOX))
+def boxes_of(row: MaskRow) -> Sequence[list[int] | None] | None:
+    """Returns the boxes of a row's objects: the stored ones, or those of their masks where an output has none."""
+    if row.objects_rle is None or row.object_boxes is not None:
+        return row.object_boxes
+    return [box_of(rle, row.height_px or 0, row.width_px or 0) for rle in row.objects_rle]
 
 
 def mask_rows(table: pa.Table) -> list[MaskRow]:
     """Converts the Arrow table of a mask shard to one `MaskRow` per image or frame."""
-    names = [name for name in table.schema.names if name in MaskRow.__slots__]
-    return [MaskRow(**row) for row in table.select(names).to_pylist()]
+    names = {
+        name: name for name in table.schema.names if name in MaskRow.__slots__ and name != "object_boxes"
+    }
+    for name in ("object_boxes", "gwm_object_boxes"):  # the first may be a user's column
+        if name in table.schema.names and table[name].type == pa.list_(BOX):
+            names["object_boxes"] = name
+    return [MaskRow(**row) for row in table.select([*names.values()]).rename_columns([*names]).to_pylist()]
 
 
 def mask_columns(prediction: "Prediction") -> dict[str, Any]:
@@ -218,22 +236,44 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
 
 
 def instance_columns(prediction: "Prediction") -> dict[str, Any]:
-    """Returns the object columns of a still image: the instance head's objects, or else the mask's components."""
-    if prediction.instances is None:
-        rles, confidences = [*map(encode_mask, prediction.objects)], None
+    """Returns the object columns of an image: the instance head's objects, or else the mask's components."""
+    size_px, instances = prediction.mask.shape, prediction.instances
+    if instances is None:
+        parts = [*_components(prediction.mask, prediction.min_area)]
+        boxes = [(left, top, left + mask.shape[1], top + len(mask)) for mask, left, top in parts]
     else:
-        rles = [
-            encode_box(each.mask, each.left, each.top, prediction.mask.shape) for each in prediction.instances
-        ]
-        confidences = [each.confidence for each in prediction.instances]
-    return {"object_ids": [*range(1, len(rles) + 1)], "objects_rle": rles, "object_confidences": confidences}
+        parts, boxes = (
+            [(each.mask, each.left, each.top) for each in instances],
+            [each.box for each in instances],
+        )
+    return {
+        "object_ids": [*range(1, len(parts) + 1)],
+        "objects_rle": [encode_box(*part, size_px) for part in parts],
+        "object_confidences": None if instances is None else [each.confidence for each in instances],
+        "object_boxes": (np.rint(boxes).astype(int).reshape(-1, 4) - [0, 0, 1, 1]).tolist(),
+    }
+
+
+def _components(
+    mask: npt.NDArray[np.bool_], min_area: float
+) -> Iterator[tuple[npt.NDArray[np.bool_], int, int]]:
+    """Yields the components of `separate_objects`, each cropped to its box, with that box's left and top."""
+    _, labels, stats, _ = cv2.connectedComponentsWithStats(np.ascontiguousarray(mask).view(np.uint8))
+    for label, (left, top, width, height, area) in sorted(
+        enumerate(stats.tolist()), key=lambda each: -each[1][4]
+    ):
+        if label and area >= min_area * mask.size:
+            yield labels[top : top + height, left : left + width] == label, left, top
 
 
 def encode_box(mask: npt.NDArray[np.bool_], left: int, top: int, size_px: Sequence[int]) -> bytes:
     """Like `encode_mask`, for an image of this size that is empty outside the box that `mask` fills."""
-    columns, rows = np.nonzero(np.diff(mask.T, prepend=False, append=False))
-    edges, counts = np.unique((left + columns) * size_px[0] + top + rows, return_counts=True)
-    return encode_edges(edges[counts == 1], *size_px)  # a run may continue in the next column
+    (height, width), start = mask.shape, left * size_px[0] + top
+    stride = min(height + 1, size_px[0])  # an empty pixel ends each column, unless runs go on in the next one
+    pixels = np.zeros(width * stride + 2, np.bool_)
+    pixels[1:-1].reshape(width, stride)[:, :height] = mask.T
+    (edges,) = (pixels[1:] != pixels[:-1]).nonzero()
+    return encode_edges(start + edges + edges // stride * (size_px[0] - stride), *size_px)
 
 
 def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
@@ -406,6 +446,7 @@ def frame_path(row: MaskRow) -> str:
 
 def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
     """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
-    counts = np.trim_zeros(np.diff(edges, prepend=0, append=height_px * width_px), "b")
-    runs = {"size": [height_px, width_px], "counts": counts.tolist()}
+    bounds = np.concatenate([[0], edges, [height_px * width_px]])
+    counts = (bounds[1:] - bounds[:-1]).tolist()
+    runs = {"size": [height_px, width_px], "counts": counts if counts[-1] else counts[:-1]}
     return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])

@@ -67,6 +67,10 @@ class DatasetRecord:
     """Whether masks have the column `object_score`. Outputs started without it stay without."""
     stills_as_frames: bool = False
     """Whether the masks were started by a version that prepared still images for the network as it does frames."""
+    frames_as_stills: bool = False
+    """Whether video frames are segmented as still images are, so that the instance head finds their objects."""
+    class_name: str = ""
+    """What the masks' objects are called, if their model was fitted to examples of one class."""
     has_probe: bool = True
     """False if training was started by a version whose default head had no probe, and that held out no videos."""
     has_samples: bool = True
@@ -77,8 +81,8 @@ class DatasetRecord:
     """False if the output was started by a version that took clips, copies and resolutions of one video for several."""
     samples_keyframes: bool = True
     """False if the flow was started by a version that sampled frames without regard to keyframes."""
-    samples_short_evenly: bool = True
-    """False if the flow was started by a version that moved frames to keyframes also where decoding is cheap."""
+    even_sampling_px: int = 0
+    """Flow is sampled without regard to keyframes from videos whose frames together have at most so many pixels."""
     may_use_teacher: bool = True
     """False if training was started by a version whose instance head learned only from connected components."""
     steps_follow_batch: bool = True
@@ -169,7 +173,7 @@ def encode_record(
     else:
         content |= {"frames_as_shown": True, "times_as_shown": True, "shared": False}
     if kind == "flow":
-        content |= {"keyframes": True, "even_if_cheap": True}
+        content |= {"keyframes": True}
     if kind == "masks":
         content |= {
             "method": MASK_METHOD,
@@ -201,12 +205,14 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         has_times=bool(found.get("times", is_other)),
         has_object_scores=bool(found.get("object_scores", is_other)),
         stills_as_frames=not found.get("few_shapes", is_other),
+        frames_as_stills=bool(values.get("frames_as_stills")),
+        class_name=str(values.get("class_name", "")),
         has_probe="probe" in found,
         has_samples="samples" in found,
         knows_layouts="layouts" in found,
         knows_recordings="recordings" in found,
         samples_keyframes="keyframes" in found,
-        samples_short_evenly="even_if_cheap" in found,
+        even_sampling_px=int(values.get("even_sampling_px", 0)),
         may_use_teacher="teacher" in found,
         steps_follow_batch="steps_follow_batch" in found,
         listing=str(found.get("listing", "")),

@@ -75,6 +75,7 @@ class ImageChunk(_BaseChunk):
     """A group of still images that are segmented together, and whose masks are written to one Parquet file."""
 
     is_video: ClassVar[bool] = False
+    as_stills: ClassVar[bool] = True
     ahead: Sequence[str] = ()
     """URLs of the following chunks' images, to be prefetched; only set in the first of several consecutive chunks."""
 
@@ -103,6 +104,8 @@ class VideoChunk(_BaseChunk):
     """The video's display properties, which a player applies; None for a folder of frames."""
     is_continued: bool = False
     """Whether the worker that decodes this chunk also decodes the next one."""
+    as_stills: bool = False
+    """Whether each frame is segmented as a still image, so that the instance head finds its objects."""
 
 
 Chunk = ImageChunk | VideoChunk
@@ -119,7 +122,7 @@ class LoadedImages:
     errors: Sequence[str]
     """Each image's error message, or an empty string if it is readable."""
     pictures: Sequence[Downscaled] = ()
-    """The readable images, downscaled: the pixels of still images, and the JPEGs of video frames."""
+    """The readable images, downscaled: the pixels of still images, and JPEGs of frames and of very large stills."""
     decoded: Sequence[Image] = ()
     """The pixels of video frames, if they were decoded for a GPU's crop refinement."""
     for_alpha: Sequence[Image] = ()
@@ -153,7 +156,7 @@ class Regions:
     """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()
     """Each image's `object_score`; empty if the model computes none."""
-    views: Sequence[Sequence[tuple[npt.NDArray[np.float32], tuple[float, float, float, float], bool]]] = ()
+    views: Sequence[Sequence[tuple[Any, ...]]] = ()
     """For each image, the fields of the instance head's `View`s; empty where that head did not run."""
 
 

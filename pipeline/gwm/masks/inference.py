@@ -13,7 +13,7 @@ from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.formats.masks import encode_mask, instance_columns, mask_columns
+from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
 from gwm.formats.model import open_object_finder, read_cached_logits
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -27,6 +27,7 @@ from gwm.masks.chunks import (
     rows_of,
     watched_regions,
 )
+from gwm.masks.object_limit import object_limit_file
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
@@ -35,12 +36,15 @@ from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
+from gwm_model.postprocessing.instances import MAX_OBJECTS
 from gwm_model.postprocessing.matting import soft_edges
 from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 from gwm_model.postprocessing.votes import View
 
 PASSES = 2.3
 """Estimated cost of one image in forward passes, for progress: the image, its crop, and postprocessing."""
+TILES_AT_ONCE = 512
+"""Images with about so many tiles in all are decoded together, and share batches."""
 OPACITIES = 16
 """Number of alpha levels in `alpha_png`; few levels keep soft edges small when compressed."""
 
@@ -80,9 +84,9 @@ class ModelNetwork:
         chunk, loaded, config = unit.chunk, unit.loaded, self._config
         chunk.notes = [*chunk.notes, *self._notes]
         self._num_images, self._num_passes = len(loaded.errors), 0
-        self._num_tiles = 0 if chunk.is_video else self._finder.tiles**2 - 1
+        self._num_tiles = self._finder.tiles**2 - 1 if chunk.as_stills else 0
         outputs = self._predict(chunk, loaded)
-        is_refined = config.refine.uses_decoder(still=not chunk.is_video)
+        is_refined = config.refine.uses_decoder(still=chunk.as_stills)
         is_read = (
             not is_refined
             or config.write_segments
@@ -102,9 +106,12 @@ class ModelNetwork:
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
-        if not isinstance(chunk, VideoChunk):
-            return self._finder.predict(images, within=watched)
-        outputs = list[NetworkOutput]()
+        outputs, tiles = list[NetworkOutput](), self._finder.tiles
+        if not isinstance(chunk, VideoChunk) or chunk.as_stills:
+            at_once = TILES_AT_ONCE // tiles**2 if tiles > 1 else len(loaded.errors)
+            for own in (slice(start, start + at_once) for start in range(0, len(images), at_once)):
+                outputs += self._finder.predict([*map(as_pixels, images[own])], within=watched[own])
+            return outputs
         for own, decision in self._decisions(chunk, loaded):
             flow = loaded.flow and loaded.flow.pick(own)
             outputs += self._finder.predict(
@@ -139,7 +146,7 @@ def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) ->
         masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
         object_probability=[each.probability.numpy() for each in outputs],
         object_scores=[float(each.object_score) for each in outputs if each.object_score is not None],
-        views=[[(view.cells.numpy(), view.window, view.is_tile) for view in each.views] for each in outputs],
+        views=[[(view.cells.numpy(), *view[1:]) for view in each.views] for each in outputs],
     )
 
 
@@ -154,25 +161,28 @@ def postprocess_chunk(
         )
         for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
     ]
-    for place, views in enumerate(regions.views if not chunk.is_video else ()):
-        own = tuple(View(torch.from_numpy(cells), window, is_tile) for cells, window, is_tile in views)
-        outputs[place] = replace(outputs[place], views=own, tiles=int(config.tiles))
+    for place, views in enumerate(regions.views if chunk.as_stills else ()):
+        own = tuple(View(torch.from_numpy(cells), *others) for cells, *others in views)
+        outputs[place] = replace(outputs[place], views=own, tiles=int(config.tiles or 1))
     for place, score in enumerate(regions.object_scores):
         outputs[place] = replace(outputs[place], object_score=torch.tensor(score))
         if score < (config.min_object_score or 0.0):
             outputs[place] = _emptied(outputs[place])
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
-    with_objects = config.write_objects and not chunk.is_video  # videos are tracked once all masks exist
     columns = object_masks(
         outputs,
         sizes_px,
         loaded.pictures,
         config,
         watched,
-        with_objects=with_objects,
+        with_objects=config.write_objects and chunk.as_stills,
         for_alpha=loaded.for_alpha,
     )
-    return MaskedChunk(chunk, rows_of(chunk, loaded, columns))
+    if chunk.is_video:  # it is tracked once all its masks exist
+        columns = (each | {"object_ids": None} for each in columns)
+    rows = rows_of(chunk, loaded, columns)
+    full = [frame_path(row) for row in rows if len(row.object_confidences or ()) >= MAX_OBJECTS]
+    return MaskedChunk(chunk, rows, object_limit_file(config.output, chunk.unit, full))
 
 
 def _emptied(output: NetworkOutput) -> NetworkOutput:

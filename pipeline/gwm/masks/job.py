@@ -13,7 +13,7 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import check_job_precision, for_workers, resolve
 from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.formats.model import Model, refinement_for
+from gwm.formats.model import Model, _description, refinement_for
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.io import storage
 from gwm.masks.image_files import FileWriter, WriteLostFiles
@@ -44,6 +44,10 @@ def masks_job(
     if config.examples is not None:
         config = replace(config, examples=storage.absolute(config.examples))
     existing = read_record(config.output)
+    config = replace(config, tiles=config.tiles or 1)
+    contents = {**contents, **_values_of_head(config, None if "direct" in contents else model, existing)}
+    if "frames_as_stills" in contents:
+        config = replace(config, fast_path=bool(config.fast_path))
     refine = with_original_refinement(config.refine, existing)
     config = replace(config, refine=refinement_for(model.url, refine) if model else refine.resolved())
     config = replace(config, model=model.url if model else own_model(config))
@@ -52,6 +56,19 @@ def masks_job(
     )
     check_job_precision(job)
     return with_recorded_values(job, existing)
+
+
+def _values_of_head(
+    config: SegmentConfig, model: Model | None, existing: DatasetRecord | None
+) -> dict[str, Scalar]:
+    """Returns what an output records of its model's instance head: whether it sees video frames, and its class."""
+    sees_frames, class_name = (existing.frames_as_stills, existing.class_name) if existing else (False, "")
+    if existing is None and model is not None and model.finds_instances:
+        sees_frames = (config.write_objects or config.tiles != 1) and config.allows_head_on_frames
+        with _description(model.url) as description:
+            class_name = str(description.get("class_name") or "")
+    values: dict[str, Scalar] = {"frames_as_stills": sees_frames, "class_name": class_name}
+    return {key: value for key, value in values.items() if value}
 
 
 def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:

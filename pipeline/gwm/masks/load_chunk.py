@@ -1,9 +1,11 @@
 """Decodes the images or video frames of one unit of work (a chunk), and any sample frames of their shots."""
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+import cv2
 import numpy as np
 
 from gwm.common.console import Progress, printable, without_secrets
@@ -21,14 +23,19 @@ from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList
-from gwm.media.images import downscale_fetched, read_downscaled_and_resized
+from gwm.media.images import compressed_if_large, downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
-from gwm_model.images import Image, InputSize, as_pixels, downscaled_size, encode_image
+from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
 from gwm_model.stills import Downscaler
 
+UNDECODABLE = "this frame cannot be decoded"
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
+TILED_CHUNK_BYTES = 384 * 2**20
+"""The memory for the pixels of a chunk with tiles. An image that would exceed its share is kept as a JPEG."""
+PIXELS_AT_ONCE = 2**24
+"""Frames that are read as still images are decoded at their full size, in groups of so many pixels."""
 
 
 class LoadChunk(Stage[Chunk, LoadedChunk]):
@@ -48,7 +55,7 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
         """Decodes a chunk's images or video frames, and yields the chunk with their pixels."""
         loaded = self._loader.load(unit)
-        is_cropped = unit.is_video and self._config.refine.runs("crop_refinement")
+        is_cropped = not unit.as_stills and self._config.refine.runs("crop_refinement")
         if (
             is_cropped and self._config.placement.segment_images.num_gpus
         ):  # its worker would take 3 ms a frame
@@ -79,7 +86,7 @@ class ChunkLoader:
             return self._load_images(chunk)
         start = chunk.start - chunk.window_start
         spec = chunk.predictor.frame_spec(self._job, (chunk.height_px, chunk.width_px))
-        if spec.needs_anchors:
+        if spec.needs_anchors and not chunk.as_stills:
             if self._held != (chunk.video, chunk.window_start):
                 self._held = chunk.video, chunk.window_start
                 self._chunks = self._load_window(chunk, spec)
@@ -106,22 +113,30 @@ class ChunkLoader:
             self._ahead.close()
             self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        config, as_frames = self._config, self._job.output.record.stills_as_frames
-        downscaler = Downscaler.of(self._model.inputs, config.refine, int(config.tiles), as_frames=as_frames)
         loaded = load_stills(
-            chunk.files,
-            config.decode,
-            downscaler,
-            self.num_threads,
-            ahead=self._ahead,
-            checksums=checksums,
-            with_alpha=config.write_alpha and not as_frames,
+            chunk.files, ahead=self._ahead, checksums=checksums, **self._still_options(chunk.files)
         )
         if checksums:
             chunk.versions = input_versions(
                 (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
             )
         return loaded
+
+    def _still_options(self, files: FrameList) -> dict[str, Any]:
+        """Returns the arguments with which a chunk's images or frames are read as still images."""
+        config, as_frames, tiles = (
+            self._config,
+            self._job.output.record.stills_as_frames,
+            int(self._config.tiles or 1),
+        )
+        downscaler = Downscaler.of(self._model.inputs, config.refine, tiles, as_frames=as_frames)
+        return {
+            "limits": config.decode,
+            "downscaler": downscaler,
+            "num_threads": self.num_threads,
+            "with_alpha": config.write_alpha and not as_frames,
+            "max_bytes": TILED_CHUNK_BYTES // len(files) if tiles > 1 else None,
+        }
 
     def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:
         chunks: dict[int, LoadedImages | UnitError] = {}
@@ -136,10 +151,13 @@ class ChunkLoader:
 
     def _load_frames(self, chunk: VideoChunk, spec: FrameSpec, positions: range) -> LoadedImages | UnitError:
         """Decodes a range of a video's frames, or returns the error; the video stays open for the next range."""
+        files, size_px = chunk.files.pick(positions), (chunk.height_px, chunk.width_px)
         try:
+            if chunk.as_stills:
+                return load_frames_as_stills(files, size_px, **self._still_options(files))
             return load_frames(
-                chunk.files.pick(positions),
-                (chunk.height_px, chunk.width_px),
+                files,
+                size_px,
                 spec.input_px,
                 self._config.decode,
                 with_pictures=spec.needs_pictures,
@@ -159,11 +177,13 @@ def load_stills(
     ahead: Downloads | None = None,
     checksums: dict[str, int] | None = None,
     with_alpha: bool = False,
+    max_bytes: int | None = None,
 ) -> LoadedImages:
     """Reads and downscales still images, one at a time; an unreadable image gets an entry in `errors`.
 
     Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
-    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`.
+    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`. An image
+    whose downscaled pixels exceed `max_bytes` is kept as a JPEG.
     """
     downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
@@ -181,6 +201,7 @@ def load_stills(
         files.urls,
         [downscaler, Downscaler()] if with_alpha else [downscaler],
         limits.skip_noai is not False,  # for addresses in the rows of Parquet files
+        max_bytes,
         num_threads=num_threads,
         fetch=fetch,
         release=downloads.release,
@@ -202,6 +223,37 @@ def _begun(urls: Sequence[str], limits: DecodeLimits) -> Downloads:
     skips = limits.skip_noai is not False
     return Downloads(
         _on_web(urls), timeout_s=limits.url_timeout_s, max_bytes=limits.max_pixels, skip_noai=skips
+    )
+
+
+def load_frames_as_stills(
+    files: FrameList,
+    size_px: tuple[int, int],
+    limits: DecodeLimits,
+    downscaler: Downscaler,
+    num_threads: int = 1,
+    *,
+    with_alpha: bool = False,
+    max_bytes: int | None = None,
+) -> LoadedImages:
+    """Reads video frames as `load_stills` would read PNGs of them. A video file stays open, or raises UnitError."""
+    if files.kind == "files":
+        return load_stills(files, limits, downscaler, num_threads, with_alpha=with_alpha, max_bytes=max_bytes)
+    errors, pictures, for_alpha = list[str](), list[Downscaled](), list[Image]()
+    for span in clip_spans(len(files), max(1, PIXELS_AT_ONCE // math.prod(size_px))):
+        some = files.pick(range(*span))
+        try:
+            loaded = load_frames(some, size_px, size_px, limits, with_pictures=False, keep_open=True)
+        except MissingFramesError:
+            if span[1] == len(files) and not pictures:
+                raise
+            loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(some))
+        errors += loaded.errors
+        for frame in (np.asarray(cv2.merge([*planes]), np.uint8) for planes in loaded.frames):
+            pictures.append(compressed_if_large(downscaler(frame), max_bytes))
+            for_alpha += [Downscaler()(frame)] if with_alpha else []
+    return LoadedImages(
+        sizes_px=[size_px] * len(files), errors=errors, pictures=pictures, for_alpha=for_alpha
     )
 
 
@@ -232,9 +284,7 @@ def load_frames(
         except MissingFramesError as error:
             if len(error.positions) == len(files):
                 raise
-            errors = [
-                "this frame cannot be decoded" * (place in error.positions) for place in range(len(files))
-            ]
+            errors = [UNDECODABLE * (place in error.positions) for place in range(len(files))]
             intact = files.pick([place for place, reason in enumerate(errors) if not reason])
             images, *pictures = intact.decode(sizes_px, limits, keep_open=keep_open)
     else:

@@ -221,6 +221,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     inputs=[source],
                     archive=archive,
                     is_revised=index.is_revised,
+                    as_stills=self._output.record.frames_as_stills,
                 )
             )
         chunks[0].notes = self._roi.check_video(source.name, index, self._output)

@@ -41,7 +41,7 @@ class ModelPredictor:
         """Turns the neural network's outputs for a chunk of images into mask records, as configured."""
         from gwm.masks.inference import postprocess_chunk
 
-        is_refined = job.config.refine.uses_decoder(still=not predicted.chunk.is_video)
+        is_refined = job.config.refine.uses_decoder(still=predicted.chunk.as_stills)
         return postprocess_chunk(predicted, job.config, roi, is_refined=is_refined)
 
 

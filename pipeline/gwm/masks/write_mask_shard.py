@@ -54,7 +54,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
             *chunk.notes,
             *misfit_notes([each.columns for each in inputs], self.output.record.kept_types),
         ]
-        table = with_times_and_boxes(table, video.pts_s if video else (), self.output)
+        table = with_times_and_boxes(table, video.pts_s if video else (), self.output, masks)
         keys = chunk.keys if video or chunk.archive else with_errors(chunk.keys, list(map(bool, errors)))
         metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units, chunk.versions)}
         if video and video.clock and self.output.record.has_times:

@@ -34,6 +34,7 @@ from gwm_model.decoding import (
 )
 from gwm_model.images import (
     DOWNSCALED_SIDE_PX,
+    Downscaled,
     Image,
     encode_downscaled,
     encode_image,
@@ -104,11 +105,14 @@ def read_downscaled(url: str) -> tuple[bytes, Size]:
 
 
 def downscale_fetched(
-    image: tuple[str, bytes | UnitError | None], downscalers: Sequence[Downscaler], skip_noai: bool = False
-) -> tuple[list[Image], Size]:
+    image: tuple[str, bytes | UnitError | None],
+    downscalers: Sequence[Downscaler],
+    skip_noai: bool = False,
+    max_bytes: int | None = None,
+) -> tuple[list[Downscaled], Size]:
     """Decodes a (URL, prefetched bytes or error) pair; returns each downscaler's result, and the original size.
 
-    With None in place of the bytes, the URL is read here.
+    With None in place of the bytes, the URL is read here. The first result is `compressed_if_large`.
     """
     url, content = image
     if isinstance(content, UnitError):
@@ -118,7 +122,13 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    return _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
+    (first, *others), size = _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
+    return [compressed_if_large(first, max_bytes), *others], size
+
+
+def compressed_if_large(image: Image, max_bytes: int | None) -> Downscaled:
+    """Returns an image's pixels, or its JPEG if they take more than `max_bytes`."""
+    return image if max_bytes is None or image.nbytes <= max_bytes else encode_image(image)
 
 
 class _OtherSizeError(Exception):

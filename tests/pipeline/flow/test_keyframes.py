@@ -46,6 +46,7 @@ def test_at_most_30_frames_are_decoded_for_each_that_is_kept(
         decode = decoder_of(stream)
         return lambda packet: decoded.extend([packet] * (packet is not None)) or decode(packet)
 
+    monkeypatch.setattr("gwm.flow.job.CHEAP_DECODING_PX", 10**6)
     monkeypatch.setattr(streams, "decoder_of", counting)
     monkeypatch.setattr(av, "open", lambda *given, **named: decoded.append(0) or open_file(*given, **named))
     for module in (frames, planning):
@@ -114,3 +115,16 @@ def test_an_output_that_began_without_keyframes_goes_on_so(make_video: Any, stag
     (old,) = stages.plan(config)
     assert (old.sampled, old.background_positions) == ([80], [*range(10, 240, 20)])
     assert (new.sampled, {at % 12 for at in new.background_positions}) == ([76], {0})
+
+
+def test_videos_within_their_share_of_cheap_decoding_are_sampled_evenly_in_every_run(
+    make_video: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gwm.flow.job.CHEAP_DECODING_PX", 2 * 240 * 16 * 32)
+    video = {"num_frames": 240, "height_px": 16, "options": {"x264-params": "scenecut=0"}}
+    make_video("cheap.mp4", width_px=32, **video)
+    make_video("large.mp4", width_px=34, **video)
+    assert sorted(prepare(tmp_path, "max_frames=2")[1]) == [("cheap.mp4", 80), ("large.mp4", 76)]
+    make_video("later.mp4", width_px=30, **video)
+    _, kept = prepare(tmp_path, "max_frames=6")
+    assert [frame for _, frame in sorted(kept)] == [80, 200, 76, 196, 80, 200]

@@ -7,7 +7,17 @@ import pytest
 from pycocotools import mask as coco
 
 from gwm.config import DecodeLimits
-from gwm.formats.masks import Inputs, MaskRow, decode_mask, encode_mask, mask_rows, mask_table
+from gwm.formats.masks import (
+    Inputs,
+    MaskRow,
+    decode_mask,
+    encode_box,
+    encode_mask,
+    instance_columns,
+    mask_rows,
+    mask_table,
+)
+from gwm_model import Prediction
 from gwm_model.images import decode_image
 
 ALWAYS = [
@@ -82,3 +92,19 @@ def test_a_video_whose_name_has_no_suffix_is_read_again(make_video, tmp_path) ->
     inputs = Inputs(str(tmp_path / "videos"), DecodeLimits())
     assert inputs.file_names(rows) == ["film/00001.jpg"]
     assert [decode_image(jpeg).shape for jpeg in inputs.jpegs(rows)] == [(48, 64, 3)]
+
+
+def test_a_box_is_encoded_as_the_whole_mask_wherever_it_lies() -> None:
+    rng = np.random.default_rng(0)
+    for share in [0.0, 0.5, 0.9, 1.0] * 100:
+        (top, bottom), (left, right) = (np.sort(rng.choice(side + 1, 2, replace=False)) for side in (4, 5))
+        whole = np.zeros((4, 5), np.bool_)
+        whole[top:bottom, left:right] = part = rng.random((bottom - top, right - left)) < share
+        assert encode_box(part, left, top, (4, 5)) == encode_mask(whole)
+
+
+def test_components_are_encoded_as_a_prediction_lists_them() -> None:
+    found = Prediction(np.random.default_rng(0).random((60, 80)) < 0.3, 1.0)
+    columns = instance_columns(found)
+    assert columns["objects_rle"] == [*map(encode_mask, found.objects)]
+    assert columns["object_boxes"] == (found.boxes - [0, 0, 1, 1]).tolist()

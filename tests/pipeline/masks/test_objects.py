@@ -72,7 +72,7 @@ def test_a_tracked_video_has_the_units_and_masks_of_one_without_objects(
     masks = segment_stages.masks(config)
     assert [frame for (_, frame), mask in masks.items() if mask.error] == ([4] if kind == "frames" else [])
     assert all((mask.objects_rle is None) == (mask.error is not None) for mask in masks.values())
-    columns = {"object_ids": None, "objects_rle": None}
+    columns = {"object_ids": None, "objects_rle": None, "object_boxes": None}
     assert {key: replace(mask, **columns) for key, mask in masks.items()} == segment_stages.masks(plain)
 
 

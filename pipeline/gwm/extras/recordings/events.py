@@ -1,4 +1,4 @@
-"""Events: the times in which a video's masks show something."""
+"""Events: the times in which a video's masks, or the objects of its instance head, show something."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -114,7 +114,12 @@ def activity_of(
     activity, began_s, zones = Activity(length_s=video.length_s), math.inf, zones or {}
     encoded = {name: encode_mask(mask) for name, mask in zones.items()}
     least = {name: min(config.min_area, mask.mean() / 2) for name, mask in zones.items()}
-    for rows in filter(None, recorded_rows(video, ["area_fraction", "quality", *["mask_rle"] * bool(zones)])):
+    columns = (
+        ["objects_rle", "height_px", "width_px"] if video.has_head_objects else ["mask_rle"] * bool(zones)
+    )
+    for stored in filter(None, recorded_rows(video, ["area_fraction", "quality", *columns])):
+        with readable_mask(video.name):
+            rows = sandboxed(limits, _with_objects_as_masks, stored) if video.has_head_objects else stored
         began_s = min(began_s, rows[0]["time_s"])
         activity.span_s = began_s, rows[-1]["time_s"] + rows[-1]["duration_s"]
         kept = [row for row in rows if counts(row["quality"]) and row["area_fraction"]]
@@ -130,6 +135,16 @@ def activity_of(
                 if area and area >= least.get(zone, config.min_area):
                     activity.add(frame, zone, area, config)
     return activity
+
+
+def _with_objects_as_masks(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Replaces each frame's mask by the union of its objects, which need not be what the foreground model marks."""
+    for row in rows:
+        size, row["area_fraction"] = [row["height_px"], row["width_px"]], 0.0
+        if rles := row.pop("objects_rle"):
+            union = coco.merge([{"size": size, "counts": each} for each in rles])
+            row["mask_rle"], row["area_fraction"] = union["counts"], float(coco.area(union)) / math.prod(size)
+    return rows
 
 
 def _areas(

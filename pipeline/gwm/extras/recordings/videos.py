@@ -97,6 +97,7 @@ class VideoMasks:
         """Where it was read."""
         self.size_px = max(shard.size_px for shard in self._shards)
         """Height and width; zeros if no frame has a mask."""
+        self.has_head_objects = output.record.frames_as_stills and bool(output.record.number("write_objects"))
         self._times_s: Seconds | None = None
         self.clock = self._shards[0].clock or Clock(0.0, 1 / FPS, "")
         if not all(shard.clock and shard.clock.num_masks for shard in self._shards):

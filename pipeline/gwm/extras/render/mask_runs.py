@@ -34,6 +34,15 @@ class MaskRuns:
         turned = np.repeat((np.arange(len(counts)) % 2).astype(np.uint8), counts).reshape(width_px, height_px)
         return np.asarray(cv2.transpose(turned).view(np.bool_))
 
+    def sample(self, count: int) -> tuple[np.ndarray, int]:
+        """Returns x and y of up to `count` evenly spread pixels of the mask as [2, N], and the mask's area."""
+        starts, stops = self._edges.reshape(-1, 2).T
+        totals, area = (stops - starts).cumsum(), int((stops - starts).sum())
+        ranks = _centres(min(count, area), area)
+        return np.array(
+            np.divmod(ranks + (stops - totals)[totals.searchsorted(ranks, "right")], self._size[0])
+        ), area
+
     def divided(self, labels: Labels) -> list[bytes]:
         """The run lengths of each label from 1, given on the grid of `shrunk`; labels reach two cells further."""
         (height, width), (starts, stops) = self._size, self._edges.reshape(-1, 2).T

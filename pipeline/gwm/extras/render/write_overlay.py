@@ -379,11 +379,11 @@ def draw_mask(image: Image, row: MaskRow) -> Image:
     height_px, width_px = image.shape[:2]
     image = np.ascontiguousarray(image)
     outline_px = max(1, round(min(height_px, width_px) * OUTLINE_SHARE))
-    if row.objects_rle is not None:
+    if row.object_ids is not None:
         own = row.height_px or 0, row.width_px or 0
         size = min(own[0], height_px), min(own[1], width_px)
         numbers = np.zeros(size, np.uint8)
-        for number, rle in zip(row.object_ids or (), row.objects_rle, strict=True):
+        for number, rle in zip(row.object_ids, row.objects_rle or (), strict=True):
             numbers[MaskRuns(rle, *own).shrunk(*size)] = (number - 1) % 255 + 1
         shown = np.asarray(
             cv2.resize(numbers, (width_px, height_px), interpolation=cv2.INTER_NEAREST), np.uint8

@@ -10,7 +10,7 @@ import pyarrow as pa
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, downscaled_of, load
-from gwm.formats.masks import BOX, box_of, instance_columns, mask_columns, mask_schema
+from gwm.formats.masks import BOX, instance_columns, mask_columns, mask_schema
 from gwm_model.images import Image
 from gwm_model.postprocessing.postprocess import Prediction
 
@@ -103,11 +103,7 @@ class AddMasks:
                 yield {"error": each} if isinstance(each, str) else self._columns(next(predictions))
 
     def _columns(self, found: Prediction) -> dict[str, Any]:
-        if "objects_rle" not in self._fields:
-            return mask_columns(found)
-        objects = instance_columns(found)
-        boxes = [box_of(rle, *found.mask.shape) for rle in objects["objects_rle"]]
-        return mask_columns(found) | objects | {"object_boxes": boxes}
+        return mask_columns(found) | (instance_columns(found) if "objects_rle" in self._fields else {})
 
     def _opened(self, image: Any) -> tuple[Image, tuple[int, int]] | str:
         """The downscaled image with its original size, or the reason why there is none."""

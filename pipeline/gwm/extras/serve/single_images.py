@@ -7,7 +7,7 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.load_config import as_overrides, load_config
 from gwm.config import SegmentConfig
-from gwm.formats.masks import MaskRow, box_of
+from gwm.formats.masks import MaskRow, boxes_of
 from gwm.formats.model import Model
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
 
@@ -20,7 +20,7 @@ def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
             "segment chooses for these images with tiles=auto."
         )
     fixed = ["images=-", "output=-", "write_objects=true"]
-    return load_config(SegmentConfig, None, [*as_overrides(options), *fixed])
+    return load_config(SegmentConfig, None, ["tiles=1", *as_overrides(options), *fixed])
 
 
 def check_min_confidence(config: SegmentConfig, model: Model) -> None:
@@ -32,8 +32,8 @@ def check_min_confidence(config: SegmentConfig, model: Model) -> None:
 def described_objects(row: MaskRow) -> list[dict[str, Any]]:
     """Returns each object's `box` (left, top, width, height), `confidence` (None if it has none) and `mask_rle`."""
     objects = []
-    for place, rle in enumerate(row.objects_rle or ()):
-        left, top, right, bottom = box_of(rle, row.height_px or 0, row.width_px or 0) or (0, 0, -1, -1)
+    for place, (rle, box) in enumerate(zip(row.objects_rle or (), boxes_of(row) or (), strict=True)):
+        left, top, right, bottom = box or (0, 0, -1, -1)
         objects.append(
             {
                 "box": [left, top, right - left + 1, bottom - top + 1],

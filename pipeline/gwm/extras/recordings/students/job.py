@@ -109,6 +109,16 @@ class Students:
         """Trains the students of the first new videos; returns a router that defers videos which still lack theirs."""
         job, config = running.job, self._config
         videos = self._inputs.new_videos(job.output, LISTED_AHEAD)
+        if (
+            videos
+            and job.output.record.frames_as_stills
+            and config.fast_path is None
+            and not config.needs_full_model
+        ):
+            say(
+                "gwm: the instance head looks at every frame. For long videos of static cameras, fast_path=true in a "
+                "new output is many times faster, but finds objects only by dividing the foreground mask."
+            )
         self.train(running, videos)
         # Small overlay videos are drawn with the masks, unless they are to show tracks or would be too long.
         draws = config.write_files is None and job.config.write_files and not config.write_objects

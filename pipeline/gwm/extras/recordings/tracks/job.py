@@ -58,7 +58,7 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     untaught = [video for video in videos if video.detector_url not in video.files]
     phase(
         [TeachSeparator(job)],
-        untaught,
+        [] if job.output.record.frames_as_stills else untaught,
         Progress("separator", unit="steps", total=TEACHING_STEPS * len(untaught)),
     )
     unseen = [video for video in videos if video.undetected()]

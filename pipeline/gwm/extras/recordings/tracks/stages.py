@@ -1,7 +1,8 @@
 """The stages of tracking, for videos that have their masks.
 
 `TeachSeparator` looks at a sample of a video. `DetectObjects` takes runs of its shards, on any worker. `TrackObjects`
-links the detections in the video's order, and writes each shard again with its objects.
+links the detections in the video's order, and writes each shard again with its objects. Where the instance head has
+found the objects already, there is no separator, and `DetectObjects` only describes them.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,10 +28,11 @@ from gwm.extras.recordings.tracks.files import (
     read_detections,
     write_detections,
 )
+from gwm.extras.recordings.tracks.head_objects import described, head_objects, with_track_ids
 from gwm.extras.recordings.videos import VideoMasks, in_order
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.manifest import ShardEntry, write_part
-from gwm.formats.masks import with_objects
+from gwm.formats.masks import with_columns, with_objects
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -40,6 +42,7 @@ from gwm.media.video import close_video, probe
 from gwm.resume.units import Timed
 from gwm_model.extras.tracks.detection import DETECTION, detect, working_size
 from gwm_model.extras.tracks.singles import Survey, survey
+from gwm_model.images import downscaled_size
 
 SURVEYED_FRAMES, SURVEY_PX = 768, 512
 """About so many masks of a video are surveyed, with at most this longer side."""
@@ -193,6 +196,23 @@ class DetectObjects(_TrackingStage[ShardRun]):
     is_shared = True
 
     def _work(self, unit: ShardRun) -> Iterator[Tracked]:
+        return self._describe(unit) if self._output.record.frames_as_stills else self._separate(unit)
+
+    def _describe(self, unit: ShardRun) -> Iterator[Tracked]:
+        for entry, frames, url in unit.shards:
+            rows, objects = self._rows(entry), head_objects(self._output.read_shard(entry.unit), self._output)
+            detections = {frame: (NO_DETECTIONS, list[bytes]()) for frame in objects}
+            if shown := {place: row for place, row in enumerate(rows) if objects[row["frame_index"]]}:
+                pictures = self._pixels(frames.pick([*shown]), downscaled_size(*_size(rows[0])))
+                for row, pixels in zip(shown.values(), pictures, strict=True):
+                    detections[row["frame_index"]] = (
+                        described(objects[row["frame_index"]], pixels, _size(row)),
+                        [],
+                    )
+            write_detections(url, detections)
+            yield Tracked(count=entry.num_rows)
+
+    def _separate(self, unit: ShardRun) -> Iterator[Tracked]:
         detector, network = Detector.read(unit.detector_url), None
         if detector.weights:
             from gwm_model.extras.tracks.separator import Separator
@@ -233,17 +253,24 @@ class TrackObjects(_TrackingStage[Video]):
             for rows, found in zip(masks.rows([]), ahead, strict=True)
             for row in rows
         )
-        numbers = link(frames, Limits(step_s=masks.clock.step_s, **asdict(self._config.tracks)))
+        are_whole = self._output.record.frames_as_stills
+        numbers = link(
+            frames, Limits(step_s=masks.clock.step_s, are_whole=are_whole, **asdict(self._config.tracks))
+        )
         self._withdraw(unit, entries)
         for entry, found in zip(entries, behind, strict=True):
             table = self._output.read_shard(entry.unit)
-            objects = [
-                merged(zip(next(numbers), found[row["frame_index"]][1], strict=True), _size(row))
-                if row["frame_index"] in found
-                else None
-                for row in table.select(["frame_index", "height_px", "width_px"]).to_pylist()
-            ]
-            written.append(self._write(entry, with_objects(table, objects, self._output)))
+            if are_whole:
+                table = with_track_ids(table, numbers, self._output)
+            else:
+                objects = [
+                    merged(zip(next(numbers), found[row["frame_index"]][1], strict=True), _size(row))
+                    if row["frame_index"] in found
+                    else None
+                    for row in table.select(["frame_index", "height_px", "width_px"]).to_pylist()
+                ]
+                table = with_objects(table, objects, self._output)
+            written.append(self._write(entry, table))
             yield Tracked(entry=written[-1], count=entry.num_rows)
         storage.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
 
@@ -256,7 +283,7 @@ class TrackObjects(_TrackingStage[Video]):
         write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
         last = next((each for each in reversed(entries) if each.num_rows > each.num_errors), entries[-1])
         if has_objects(table := self._output.read_shard(last.unit)):
-            self._write(last, with_objects(table, [None] * len(table), self._output))
+            self._write(last, with_columns(table, {"object_ids": [None] * len(table)}))
 
     def _write(self, entry: ShardEntry, table: pa.Table) -> ShardEntry:
         metadata = {**table.schema.metadata, b"tracked": b"1"}  # the ledger tells shards apart by their size

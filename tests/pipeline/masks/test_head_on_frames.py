@@ -1,0 +1,179 @@
+"""`gwm segment` with an instance head: frames get the objects of stills and their tracks; tiles, shards and limits."""
+
+import csv
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+
+from gwm.cli.main import main
+from gwm.commands.segment_plan import plan_segment
+from gwm.config import DecodeLimits, SegmentConfig
+from gwm.extras.demo.scenes import write_video
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.model import Model
+from gwm.formats.record import read_record
+from gwm.inputs.kinds import Source
+from gwm.masks import inference, load_chunk
+from gwm.media.frames import probed_frames
+from gwm.resume.verify import verify
+from gwm_model import Prediction, save_segmenter
+from gwm_model.postprocessing.instances import Instance
+from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
+
+SIZE, NUM_FRAMES = (96, 144), 8
+Segment = Callable[..., list[MaskRow]]
+
+
+class PartlyHidden(Instance):
+    """An object whose box reaches two pixels below its mask."""
+
+    @property
+    def box(self) -> tuple[int, int, int, int]:
+        """Its edges."""
+        return self.left, self.top, self.left + self.mask.shape[1], self.top + len(self.mask) + 2
+
+
+def coloured_objects(output: Any, size_px: Any, image: Any, _: Any, **options: Any) -> Prediction:
+    """Stands for a trained head's postprocessing: the red, green and blue pixels are objects, and no foreground."""
+    nothing, within = np.zeros(size_px, np.bool_), options["within"]
+    if not output.views:
+        return Prediction(nothing, 0.0)
+    masks = (cv2.resize(image, size_px[::-1]) > 170).transpose(2, 0, 1) & (True if within is None else within)
+    found = [Instance.of(mask, sure) for mask, sure in zip(masks, (0.9, 0.7, 0.5), strict=True) if mask.any()]
+    kept = (each for each in found if each.confidence >= options["min_confidence"])
+    return Prediction(
+        nothing, 0.0, instances=[PartlyHidden(o.mask, o.left, o.top, o.confidence) for o in kept]
+    )
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    save_segmenter(tiny_segmenter(), folder := tmp_path_factory.mktemp("head"))
+    file = folder / "segmenter.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"class_name": "crate"}))
+    return folder
+
+
+@pytest.fixture
+def segment(model: Path, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch) -> Segment:
+    """Segments a video in which red moves, a small green rests beside it, and blue shows in one frame."""
+    frames = np.full((NUM_FRAMES, *SIZE, 3), 60, np.uint8)
+    for number, frame in enumerate(frames):
+        frame[10:50, 10 + 2 * number : 60 + 2 * number, 0] = 255
+    frames[:, 52:62, 40:50, 1] = frames[3, 60:80, 110:130, 2] = 255
+    (tmp_path / "in").mkdir()
+    write_video(tmp_path / "in/clip.mp4", frames)
+    monkeypatch.setattr(inference, "postprocess", coloured_objects)
+    monkeypatch.setattr("gwm.extras.recordings.steps.check_videos", lambda *_: None)
+
+    def run(*words: str) -> list[MaskRow]:
+        plain = "write_objects=true", "write_files=false", "report.num_samples=0", "tracking.uri=none"
+        assert main(["segment", f"{tmp_path}/in", f"{tmp_path}/out", f"model={model}", *plain, *words]) == 0
+        return mask_rows(pq.read_table(tmp_path / "out/shards").sort_by("frame_index"))
+
+    return run
+
+
+@pytest.mark.parametrize("tiles", [pytest.param(1, marks=pytest.mark.slow), 2])
+def test_a_frame_gets_the_row_of_the_same_picture_as_a_still(
+    segment: Segment, tmp_path: Path, tiles: int
+) -> None:
+    video = probed_frames(Source(url=f"{tmp_path}/in/clip.mp4", name="", kind="video"), DecodeLimits())
+    cv2.imwrite(
+        f"{tmp_path}/in/still.png", cv2.merge([*video.pick([3]).read(*SIZE, DecodeLimits())[0, ::-1]])
+    )
+    *frames, still = segment(
+        f"tiles={tiles}", "min_confidence=0.6", "tracks.min_length_s=0", "write_alpha=true"
+    )
+    assert replace(frames[3], source=still.source, key=still.key, frame_index=None) == still
+    assert still.object_confidences == [0.9, 0.7]
+    assert still.object_boxes[0] == pytest.approx([16, 10, 65, 51], abs=1)
+    assert read_record(f"{tmp_path}/out").class_name == "crate"
+
+
+def test_other_track_options_find_the_objects_that_earlier_ones_left_out(
+    segment: Segment, tmp_path: Path, capsys: Any
+) -> None:
+    first = segment("chunk_images=3")
+    assert "fast_path=true" in capsys.readouterr().err
+    assert [(row.object_ids, row.object_confidences) for row in first] == [([1, 2], [0.9, 0.7])] * NUM_FRAMES
+    assert [row.object_ids for row in segment("tracks.num_objects=1")] == [[1]] * NUM_FRAMES
+    for file in (tmp_path / "out/tracks").glob("*.parquet"):
+        file.unlink()
+    assert segment("tracks.min_length_s=0")[3].object_confidences == [0.9, 0.7, 0.5]
+    assert segment() == first
+    assert verify(f"{tmp_path}/out") == []
+
+
+def test_events_follow_the_objects_in_the_region_of_interest(segment: Segment, tmp_path: Path) -> None:
+    segment("decode.roi=100,0,143,0,143,95,100,95", "tracks.min_length_s=0")
+    assert (
+        main(["export", f"{tmp_path}/out", f"{tmp_path}/e.csv", "format=events", "events.min_length_s=0"])
+        == 0
+    )
+    (event,) = csv.DictReader((tmp_path / "e.csv").read_text().splitlines())
+    assert (event["first_frame"], event["last_frame"]) == ("3", "3")
+
+
+def test_the_fast_path_divides_the_foreground_also_in_a_rerun(segment: Segment) -> None:
+    rows = segment("fast_path=true")
+    assert [(row.object_ids, row.object_confidences) for row in rows] == [([], None)] * NUM_FRAMES
+    assert segment() == rows
+
+
+@pytest.mark.slow
+def test_a_crowd_is_tracked_and_drawn_and_every_run_says_that_it_reached_the_limit(
+    segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    crowd = [Instance(np.ones((2, 2), np.bool_), 3 * (n % 48), 3 * (n // 48), 0.5) for n in range(1100)]
+    found = Prediction(np.zeros(SIZE, np.bool_), 0.0, instances=crowd)
+    monkeypatch.setattr(inference, "postprocess", lambda *_, **__: found)
+    monkeypatch.setattr(inference, "MAX_OBJECTS", len(crowd))
+    for _ in range(2):
+        rows = segment("write_files=true", "report.num_samples=2")
+        said = capsys.readouterr()
+        assert json.loads(said.out)["images_at_object_limit"] == NUM_FRAMES
+        assert "the count of 8 images may be too low" in said.err
+    assert all(
+        (row.object_ids, row.object_boxes) == ([*range(1, 1101)], rows[0].object_boxes) for row in rows
+    )
+    assert [*(tmp_path / "out").rglob("clip*.mp4")]
+
+
+def test_small_objects_get_tiles_unless_a_number_is_given(
+    segment: Segment, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.setattr(Model, "needs_tiles", True)
+    monkeypatch.setattr("gwm.masks.auto_tiles._tried_on_sample", lambda *_: (2, "it finds more"))
+    config = SegmentConfig(
+        images=f"{tmp_path}/in", output=f"{tmp_path}/out", model=str(model), write_objects=True
+    )
+    assert plan_segment(replace(config, tiles=1)).job.config.tiles == 1
+    assert plan_segment(replace(config, write_objects=False)).job.config.tiles == 1
+    segment("decode.stride=8")
+    assert "tiles=auto is the default" in capsys.readouterr().err
+    monkeypatch.setattr(Model, "needs_tiles", False)
+    segment("decode.stride=8")
+    assert read_record(config.output).number("tiles") == 2
+
+
+def test_a_gpu_gets_large_tiled_shards_whose_images_are_compressed(
+    segment: Segment, segment_stages: Any, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cv2.imwrite(f"{tmp_path}/in/still.png", np.zeros((400, 600, 3), np.uint8))
+    config = SegmentConfig(images=f"{tmp_path}/in", output=f"{tmp_path}/gpu", model=str(model), tiles=8)
+    monkeypatch.setattr(load_chunk, "TILED_CHUNK_BYTES", 100_000)
+    with monkeypatch.context() as patch:
+        patch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
+        assert plan_segment(replace(config, device="cpu")).job.config.chunk_images == 4
+        assert 1_000_000 / plan_segment(config).job.config.chunk_images <= 10_000
+        chunks = segment_stages.pass_on(config, load_chunk.LoadChunk)
+    assert [len(b"".join(each.loaded.pictures)) < 100_000 for each in chunks] == [True, True]
+    assert [len(row.object_ids) for row in segment("tiles=2", "decode.stride=2")] == [2, 2, 2, 2, 0]
