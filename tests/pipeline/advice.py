@@ -68,6 +68,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "formats/model.py": ("segment", "evaluate", "serve"),
     "formats/model.py segmenter.backbone segmenter.architecture": ("train", "adapt"),
     "formats/record.py": JOBS,
+    "formats/truth/": (*LEARNERS, "evaluate"),
     "inputs/": JOBS,
     "inputs/ keep_columns": ("segment",),
     "io/": (*JOBS, "evaluate", "export"),
@@ -90,7 +91,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
 }
 """The commands that print the messages of the modules whose paths begin so. The longest path counts, and one that is
 followed by options counts first, for these options. None prints what is said to Python programs."""
-NO_MESSAGES = ("config.py", "help_pages.py", "aliases.py", "placement.py")
+NO_MESSAGES = ("config.py", "help_pages.py", "aliases.py", "placement.py", "effects.py")
 """They describe or check the options of their own config."""
 
 

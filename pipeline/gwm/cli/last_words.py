@@ -202,6 +202,13 @@ def _how_it_went(summary: Summary, output: str) -> str:
             f"The validation images have box {_object_figures(objects['trained'])}, and AP50 "
             f"{100 * objects['builtin']['ap50']:.1f} with the built-in model; see {storage.join(output, NAME)}."
         )
+    if "count_error" in summary:
+        recalls = sorted((own["recall"], name) for name, own in summary["classes"].items())
+        named = ", ".join(f"{name} {100 * recall:.1f}" for recall, name in recalls[:LOWEST_SHOWN])
+        lowest_of = "lowest " * (len(recalls) > LOWEST_SHOWN)
+        return (
+            f"An image's count is off by {summary['count_error']:.0%} on average; {lowest_of}recall: {named}."
+        )
     if left_out := summary.get("low_confidence"):
         return f"Left out: {counted(left_out, 'object')} below min_confidence; the others are in {output}."
     if compared := summary.get("validation") or summary.get("held_out"):

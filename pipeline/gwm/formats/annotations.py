@@ -1,4 +1,4 @@
-"""Reads masks and separate objects from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
+"""Reads foreground masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
 
 import base64
 import io
@@ -9,7 +9,7 @@ import re
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any, Literal, NamedTuple
 from urllib.parse import unquote
@@ -38,7 +38,7 @@ YOLO_SIZE_PX = (1024, 1024)
 FARTHEST_PX = 1e6
 LINE_WIDTH_PX, POINT_RADIUS_PX = 10, 5
 """The sizes at which LabelMe's own export draws lines and points."""
-ONLY_A_BOX = "has a box without a mask: draw polygons or masks, or use gwm review"
+ONLY_A_BOX = "has a box without a mask: draw polygons or masks"
 
 Size = tuple[int, int]
 Fit = Literal["same", "label_studio", "stretch", "corner"]
@@ -64,27 +64,6 @@ class ExampleMask(NamedTuple):
     """False for an image that is listed, but that nobody has labelled."""
 
 
-class TrueObject(NamedTuple):
-    """One annotated object, of any category."""
-
-    box: tuple[float, ...]
-    """Left, top, width and height."""
-    shape: Any = None
-    """Its polygons or run lengths, as COCO has them; None if it has only a box."""
-    is_crowd: bool = False
-
-
-class ImageObjects(NamedTuple):
-    """The annotated objects of one image."""
-
-    path: str
-    objects: Sequence[TrueObject]
-    size_px: Size | None = None
-    """The height and width that the annotation file states."""
-    is_relative: bool = False
-    """Whether coordinates are fractions of the image's sides, as in YOLO's files, and not pixels."""
-
-
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
     """Returns the masks in an annotation file. Raises UnitError if it cannot be read.
 
@@ -92,9 +71,9 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
     """
     content = storage.read_bytes(url)
     path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
-    with _errors_of(url):
+    with errors_of(url):
         if path.lower().endswith(".txt"):
-            return [*_from_yolo(content.decode("utf-8-sig", "replace"), path)]
+            return [*_from_yolo(text_of(content), path)]
         if folder is not None and not ANNOTATED.search(content):
             return []
         parsed = json.loads(content.decode(json.detect_encoding(content), "replace"))
@@ -106,16 +85,16 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
 def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
     """Returns a JSON file's masks by LabelMe label or COCO category. Raises UnitError if it cannot be read."""
     content, path = storage.read_bytes(url), posixpath.basename(url)
-    with _errors_of(url):
+    with errors_of(url):
         parsed, masks = json.loads(content), {}
         if "shapes" in parsed:
-            shapes = [(_label(shape.get("label")), shape) for shape in parsed["shapes"]]
+            shapes = [(label_name(shape.get("label")), shape) for shape in parsed["shapes"]]
             for label in dict(shapes):
                 if label not in ("__ignore__", "_background_"):
                     own = [shape for name, shape in shapes if name in (label, "_background_")]
                     masks[label] = [_from_labelme(parsed | {"shapes": own}, path)]
             return masks
-        names = {each["id"]: _label(each["name"]) for each in parsed.get("categories", ())}
+        names = {each["id"]: label_name(each["name"]) for each in parsed.get("categories", ())}
         shapes = [(names.get(each.get("category_id"), ""), each) for each in parsed["annotations"]]
         for label in dict(shapes):
             masks[label] = _from_coco(
@@ -124,73 +103,31 @@ def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
         return masks
 
 
-def read_coco_objects(url: str) -> list[ImageObjects]:
-    """Returns the images of a COCO file with their objects. Raises UnitError if it cannot be read."""
-    content, images = storage.read_bytes(url), []
-    with _errors_of(url):
-        parsed, by_image = json.loads(content), defaultdict[object, list[TrueObject]](list)
-        for annotation in parsed["annotations"]:
-            by_image[annotation["image_id"]].append(_coco_object(annotation))
-        for image in parsed["images"]:
-            name = str(image["file_name"]).replace("\\", "/")
-            size = int(image.get("height") or 0), int(image.get("width") or 0)
-            path = unquote(name.partition("?d=")[2]) or name  # Label Studio's address of a local file
-            images.append(ImageObjects(path, by_image[image["id"]], size if all(size) else None))
-    return images
+def text_of(content: bytes) -> str:
+    """Decodes a text file by its byte order mark, as UTF-8, by its XML declaration, or else as Windows saves it."""
+    declared = re.findall(rb"\A<\?xml[^>]* encoding=.([\w-]+)", content)
+    for encoding in (json.detect_encoding(content), *map(bytes.decode, declared)):
+        with suppress(ValueError, LookupError):
+            return content.decode(encoding)
+    return content.decode("cp1252", "replace")
 
 
-def read_yolo_objects(url: str) -> list[TrueObject]:
-    """Returns the boxes or polygons of a YOLO label file, if it exists. Raises UnitError if it cannot be read."""
-    text = (storage.read_if_present(url) or b"").decode("utf-8-sig", "replace")
-    objects = []
-    with _errors_of(url):
-        for line in filter(None, map(str.strip, text.splitlines())):
-            if not YOLO_LINE.fullmatch(line):
-                raise ValueError("a line is not a class with a box or a polygon")
-            values = np.array(line.split()[1:], np.float64)
-            points = values[: len(values) // 2 * 2].reshape(-1, 2)  # an odd last number is a confidence
-            if np.abs(points).max() > 2:
-                raise ValueError("its corners are not fractions of the image's sides")
-            if len(points) == 2:
-                objects.append(TrueObject((*(points[0] - points[1] / 2).tolist(), *points[1].tolist())))
-            else:
-                objects.append(TrueObject(_box_around(points), [points.ravel().tolist()]))
-    return objects
+def coco_name(image: Mapping[str, Any], content: Mapping[str, Any]) -> tuple[str, Fit]:
+    """Returns the path of an image in a COCO file, and whether Label Studio has written it."""
+    name = str(image["file_name"]).replace("\\", "/")
+    local = unquote(name.partition("?d=")[2])  # Label Studio's address of a local file
+    by_label_studio = local or UPLOADED.search(name) or "Label Studio" in str(content.get("info"))
+    return local or name, "label_studio" if by_label_studio else "same"
 
 
-def object_rle(found: TrueObject, size: Size, scale: Sequence[float]) -> bytes:
-    """Returns an annotated object's mask (or its box) as RLE, x and y times `scale`. Raises UnitError if damaged."""
-    with _errors_of("the ground truth"):
-        if isinstance(found.shape, Mapping):
-            return encode_mask(_from_runs(found.shape, size, "an object"))
-        left, top, width, height = found.box
-        box = [left, top, left + width, top, left + width, top + height, left, top + height]
-        polygons = [(np.reshape(part, (-1, 2)) * scale).ravel().tolist() for part in found.shape or [box]]
-        return bytes(coco.merge(coco.frPyObjects(polygons, *size))["counts"])
-
-
-def _coco_object(annotation: Mapping[str, Any]) -> TrueObject:
-    shape, box = annotation.get("segmentation") or None, annotation.get("bbox")
-    if isinstance(shape, list):
-        shape = [part for part in shape if len(part) >= 6] or None
-        points = np.concatenate([[], *(shape or ())]).reshape(-1, 2)
-        _check_finite(points)
-        box = box or _box_around(points)
-    left, top, width, height = map(float, box or annotation["bbox"])
-    _check_finite([left, top, width, height])
-    return TrueObject((left, top, width, height), shape, bool(int(annotation.get("iscrowd") or 0)))
-
-
-def _box_around(points: np.ndarray) -> tuple[float, ...]:
-    return (*points.min(0).tolist(), *np.ptp(points, axis=0).tolist())
-
-
-def _label(value: object) -> str:
+def label_name(value: object) -> str:
+    """Returns a name as text, in one Unicode form and without spaces around it."""
     return "" if value is None else unicodedata.normalize("NFC", str(value).strip())
 
 
 @contextmanager
-def _errors_of(url: str) -> Iterator[None]:
+def errors_of(url: str, formats: str = "COCO, LabelMe or YOLO") -> Iterator[None]:
+    """Turns the errors of parsing a damaged file into UnitError."""
     try:
         yield
     except (
@@ -201,9 +138,10 @@ def _errors_of(url: str) -> Iterator[None]:
         OverflowError,
         RecursionError,
         OSError,
+        SyntaxError,
     ) as error:
         reason = f"it lacks {error}" if isinstance(error, KeyError) else first_line(error)
-        raise UnitError(f"{url} is not a readable COCO, LabelMe or YOLO file: {reason}") from error
+        raise UnitError(f"{url} is not a readable {formats} file: {reason}") from error
 
 
 def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
@@ -213,13 +151,8 @@ def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
         by_image[annotation["image_id"]].append(annotation.get("segmentation"))
     if (count := sum(image["id"] in by_image for image in content["images"])) > MOST_EXAMPLES:
         raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
-    by_label_studio, masks = "Label Studio" in str(content.get("info")), []
-    for image in content["images"]:
-        name = str(image["file_name"]).replace("\\", "/")
-        local = unquote(name.partition("?d=")[2])  # Label Studio's address of a local file
-        fit: Fit = "label_studio" if by_label_studio or local or UPLOADED.search(name) else "same"
-        masks.append(_of_image(image, by_image[image["id"]], _beside(path, local or name), fit))
-    return masks
+    named = ((image, *coco_name(image, content)) for image in content["images"])
+    return [_of_image(image, by_image[image["id"]], _beside(path, name), fit) for image, name, fit in named]
 
 
 def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: Fit) -> ExampleMask:
@@ -236,15 +169,27 @@ def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: F
         return ExampleMask(name, size, _nothing(size), is_annotation=True, fit=fit, is_used=not shapes)
     mask = _filled(polygons, size)
     for shape in runs:
-        mask |= _from_runs(shape, size, name)
+        mask |= mask_of_runs(shape, size, name)
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
 
 
-def _from_runs(shape: Mapping[str, Any], size: Size, name: str) -> Mask:
+def mask_of_runs(shape: Mapping[str, Any], size: Size, name: str) -> Mask:
+    """Decodes COCO's run lengths. Raises UnitError if they are of another size."""
     if tuple(shape["size"]) != size:
         raise UnitError(f"{name} has a mask of another size than its own")
     counts = (coco.frPyObjects(shape, *size) if isinstance(shape["counts"], list) else shape)["counts"]
     return decode_mask(counts, *size)
+
+
+def mask_of_png(png: bytes, corner: Sequence[float], size: Size) -> Mask:
+    """Returns a mask of this size with LabelMe's PNG of an object at its top left corner."""
+    canvas = PIL.Image.new("1", size[::-1])
+    _draw(
+        PIL.ImageDraw.Draw(canvas),
+        {"shape_type": "mask", "points": [corner], "mask": base64.b64encode(png)},
+        1,
+    )
+    return np.array(canvas, np.uint8) > 0
 
 
 def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:
@@ -268,7 +213,7 @@ def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:
 
 def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) -> None:
     points = [(float(x), float(y)) for x, y in shape["points"]]
-    _check_finite(points)
+    check_finite(points)
     match shape.get("shape_type") or "polygon":
         case "mask":
             with PIL.Image.open(io.BytesIO(base64.b64decode(shape["mask"]))) as picture:
@@ -306,7 +251,8 @@ def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
     yield ExampleMask(name, YOLO_SIZE_PX, rle, is_annotation=True, fit="stretch")
 
 
-def _check_finite(corners: Any) -> None:
+def check_finite(corners: Any) -> None:
+    """Raises ValueError for a coordinate that no image can have."""
     values = np.asarray(corners, np.float64)
     if len(wrong := values[~(np.abs(values) < FARTHEST_PX)]):
         raise ValueError(f"a corner is at {wrong[0]:g}, which is not a position in an image")
@@ -325,7 +271,7 @@ def _extent(outlines: Sequence[Any]) -> Size:
 def _filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
     if not polygons:
         return np.zeros(size, np.bool_)
-    _check_finite(np.concatenate(polygons))
+    check_finite(np.concatenate(polygons))
     return decode_mask(coco.merge(coco.frPyObjects(polygons, *size))["counts"], *size)
 
 

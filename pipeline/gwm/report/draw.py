@@ -113,7 +113,8 @@ def objects_picture(image: Image, sample: Sample) -> Image:
     )
     for place, rle in enumerate(sample.objects):
         ends = run_lengths(rle).cumsum()
-        left, top, right, bottom = box_of(rle, *sample.size) or (0, 0, -1, -1)
+        box = sample.boxes[place] if sample.boxes else box_of(rle, *sample.size)
+        left, top, right, bottom = box or (0, 0, -1, -1)
         boxes[place] = left, top, right + 1, bottom + 1
         near = slice(*np.searchsorted(columns, [left, right + 1]))
         runs = np.searchsorted(ends, columns[near] * sample.size[0] + rows[:, None], side="right")

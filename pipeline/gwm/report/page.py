@@ -47,6 +47,8 @@ class Sample:
     """RLE masks to overlay on the image, by the title of the overlay; None for a missing mask."""
     regions: Sequence[bytes] = ()
     objects: Sequence[bytes] = ()
+    boxes: Sequence[Sequence[float] | None] | None = None
+    """The first and last column and row of each object's box; by default, those of its mask."""
     confidences: Sequence[float] | None = None
     """The confidence of each object; None if they have none."""
     true_boxes: Sequence[Sequence[float]] | None = None

@@ -93,6 +93,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
         masks={"mask": row.mask_rle},
         regions=row.segments_rle or (),
         objects=row.objects_rle or (),
+        boxes=row.object_boxes,
         confidences=with_own_confidences(row).object_confidences,
     )
 

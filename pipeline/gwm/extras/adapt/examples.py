@@ -11,7 +11,7 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
-from gwm.extras.adapt.example_images import Picture, some_pictures
+from gwm.extras.adapt.example_images import some_pictures
 from gwm.formats.model import (
     LABELLED,
     TYPICAL,
@@ -21,6 +21,7 @@ from gwm.formats.model import (
     read_supervision,
     write_segmenter,
 )
+from gwm.formats.truth.pictures import Picture
 from gwm.formats.validation import read_validation, write_validation
 from gwm.inputs.kinds import Source
 from gwm.io import storage

@@ -14,12 +14,13 @@ from gwm.engine.resolve import check_job_precision, resolve
 from gwm.engine.resources import flow_network, num_cpus_at, torch_device
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.example_files import examples_digest, read_example_masks
-from gwm.extras.adapt.example_images import ExampleSearch, Picture, read_example
+from gwm.extras.adapt.example_images import ExampleSearch, read_example
 from gwm.flow.estimate_flow import load_estimator
 from gwm.formats.annotations import ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, check_precision, fresh_segmenter, with_original_architecture
 from gwm.formats.record import DatasetRecord, read_record
+from gwm.formats.truth.pictures import Picture
 from gwm.inputs.files import READ_AT_ONCE
 from gwm.inputs.kinds import Source
 from gwm.inputs.recordings import recording_of

@@ -21,7 +21,7 @@ from gwm.common.errors import GwmError
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES
 from gwm.io import storage
 
-AUTO, MOT, COCO, YOLO = "auto", "mot", "coco", "yolo"
+AUTO, MOT = "auto", "mot"
 IMAGES = "images"
 """The name under which single images are scored, as one group."""
 
@@ -105,8 +105,9 @@ def read_layout(dataset: str, data: str) -> GroundTruth:
     if dataset == AUTO:
         dataset = found_layout(data)
     if dataset not in LAYOUTS:
+        known = ", ".join((AUTO, *LAYOUTS))
         raise GwmError(
-            f"dataset={dataset} is not known: it is one of {', '.join((AUTO, *LAYOUTS, COCO, YOLO, MOT))}."
+            f"dataset={dataset} is not known: it is one of {known}, coco, yolo, voc, labelme, mot."
         )
     layout = LAYOUTS[dataset]
     frames = storage.join(data, layout.frames)
@@ -151,8 +152,8 @@ def found_layout(data: str) -> str:
     if not fitting:
         raise GwmError(
             f"There is no ground truth in {data} in a layout that gwm knows: images in {data}/images and their masks "
-            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or boxes in a COCO "
-            "JSON file or in YOLO's labels/, or tracks in VIDEO.txt."
+            f"in {data}/masks, or videos in JPEGImages/480p/VIDEO and Annotations/480p/VIDEO, or boxes in COCO, "
+            "YOLO, Pascal VOC or LabelMe files, or tracks in VIDEO.txt."
         )
     if len(fitting) == 1 or fitting[0] == "davis2016":
         return fitting[0]

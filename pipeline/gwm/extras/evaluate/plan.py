@@ -3,8 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, EvaluateConfig
@@ -18,12 +19,17 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import unit_of
 from gwm.formats.model import Model, check_finder, refinement_for
 from gwm.formats.names import sequence_name
+from gwm.formats.truth.pairing import find_image_files
+from gwm.formats.truth.pictures import image_at
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images
 from gwm.inputs.tables import read_columns
 from gwm.media.frames import FrameList, probed_frames
 from gwm.report.page import Sample
 from gwm.tracking.registered_model import model_folder
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model import Segmenter
 
 MODEL_PROTOCOLS = ("label_free", "paper", "oracle")
 PROTOCOLS = ("official", *MODEL_PROTOCOLS)
@@ -46,7 +52,7 @@ def check_inputs(config: EvaluateConfig) -> None:
         raise GwmError("protocol=official scores given masks: give masks=, or use protocol=label_free.")
     if config.model is None and (config.images or config.flow):
         raise GwmError("images= and flow= name the frames that model= segments: give model= too.")
-    if config.model is None and config.tiles > 1:
+    if config.model is None and (config.tiles or 1) > 1:
         raise GwmError("tiles= changes how model= segments the images: give model= instead of masks=.")
     if config.refine.use_flow and not (config.model and config.flow):
         raise GwmError(
@@ -56,8 +62,17 @@ def check_inputs(config: EvaluateConfig) -> None:
         raise GwmError("Give either images= or flow= as the frames to segment, not both.")
 
 
+def trained_tiles(segmenter: "Segmenter") -> int:
+    """The tiles with which a model sees objects at the size that its instance head has learned."""
+    return segmenter.instance_head.tiles if segmenter.finds_instances and segmenter.instance_head else 1
+
+
 def evaluation_job(
-    config: EvaluateConfig, images: Iterable[Source], sequences: Iterable[str] = ()
+    config: EvaluateConfig,
+    images: Iterable[Source],
+    sequences: Iterable[str] = (),
+    *,
+    of_objects: bool = False,
 ) -> Job[EvaluateConfig]:
     """Resolves the job, with its model if it scores one. `images` are the files that this model will read.
 
@@ -70,14 +85,17 @@ def evaluation_job(
         model = Model.open(folder, config.input_scales)
         check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
-        config = replace(config, model=folder, refine=refine)
+        tiles = config.tiles or (trained_tiles(model.segmenter()) if of_objects else 1)
+        if tiles > (config.tiles or 1):
+            say(f"gwm: this model has learned small objects, so it is scored with tiles={tiles}.")
+        config = replace(config, model=folder, refine=refine, tiles=tiles)
     contents = {
         "model_sha256": model.sha256 if model else None,
         "sequences": digest(dict.fromkeys(sequences)),
     }
     job = resolve(
         "evaluate",
-        config,
+        replace(config, tiles=config.tiles or 1),
         None,
         contents,
         model=model,
@@ -153,7 +171,7 @@ def plan_scores(
             in_official=[position in official for position in positions],
             in_paper=[position in paper for position in positions],
             images=images,
-            masks=[predictions.find(sequence, position) for position in positions] if predictions else (),
+            masks=_places(predictions, sequence, positions) if predictions else (),
         )
         size = max(1, len(positions)) if sequence.is_video else IMAGES_AT_ONCE
         planned += [frames.part(first, first + size) for first in range(0, len(positions), size)]
@@ -164,12 +182,20 @@ def plan_scores(
     return planned
 
 
+def _places(predictions: Predictions, sequence: AnnotatedSequence, positions: Sequence[int]) -> list[Place]:
+    if sequence.is_video:
+        return [predictions.find(sequence, position) for position in positions]
+    return predictions.find_images(
+        [(sequence.frame_urls[at], sequence.frame_urls[at]) for at in positions]
+    ).places
+
+
 def image_files(planned: Sequence[FramesToScore]) -> Iterator[Source]:
     """The files that tell the value range of deep images, as in `gwm segment`: still images and first frames."""
     for frames in planned:
         if frames.images.kind == "files":
             for url in frames.images.pick([0] if frames.is_video else frames.frame_index).urls:
-                yield Source(url=url, name=url, kind="image")
+                yield image_at(url)
 
 
 def _frame_finder(config: EvaluateConfig, truth: GroundTruth) -> FindFrames:
@@ -185,24 +211,21 @@ def _layout_frames(sequence: AnnotatedSequence) -> FrameList:
 
 
 def _given_frames(spec: str, limits: DecodeLimits, *, is_video: bool) -> FindFrames:
-    """Frames of `images=`: videos and folders of frames by their last name, single images by their stem."""
-    sources: dict[str, Source] = {}
+    """Frames of `images=`: videos and folders of frames by their last name, single images by their paths."""
     with without_notes():
         found = [*find_images(spec, frames=None if is_video else False, limits=limits)]
-    for source in found:
-        name = sequence_name(source.name)
-        sources[name.rsplit(".", 1)[0] if source.kind == "image" else name] = source
 
     def find(sequence: AnnotatedSequence) -> FrameList:
-        names = [sequence.name] if sequence.is_video else sequence.frame_names
-        missing = next((name for name in names if name not in sources), None)
-        if missing is not None:
-            raise GwmError(f"images={spec} holds no {missing}.")
-        source = sources[names[0]]
         if not sequence.is_video:
-            return FrameList(kind="files", urls=tuple(sources[name].url for name in names))
+            if not all(urls := find_image_files(sequence.frame_urls, found, limits)):
+                raise GwmError(f"images={spec} holds no {sequence.frame_names[urls.index('')]}.")
+            return FrameList(kind="files", urls=tuple(urls))
+        videos = [each for each in found if sequence_name(each.name) == sequence.name]
+        if len(videos) != 1:
+            several = " and ".join(each.name for each in videos[:2])
+            raise GwmError(f"images={spec} holds {f'both {several} as' if videos else 'no'} {sequence.name}.")
         with as_gwm_error(UnitError):
-            return probed_frames(source, limits)
+            return probed_frames(videos[0], limits)
 
     return find
 

@@ -7,12 +7,14 @@ without a video's suffix. Members of a zip are read in memory; their names never
 
 import math
 import zipfile
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits
 from gwm.extras.evaluate.layouts import AnnotatedSequence, frame_name
@@ -22,6 +24,9 @@ from gwm.formats.manifest import unit_of
 from gwm.formats.mask_files import Map, decode_mask_file, read_mask_file
 from gwm.formats.masks import decode_mask, readable_mask
 from gwm.formats.names import sequence_name
+from gwm.formats.truth.pairing import Label, Pairing
+from gwm.formats.truth.pictures import Picture
+from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
@@ -49,6 +54,14 @@ class Place:
     """Of a shard's row: what it says, or not a number."""
 
 
+class Paired(NamedTuple):
+    """The masks of some labelled images, the inputs that they were made of, and a warning if these look different."""
+
+    places: list[Place]
+    pictures: list[Picture]
+    doubt: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Predictions:
     """All masks of one prediction."""
@@ -56,27 +69,61 @@ class Predictions:
     url: str
     kind: Kind
     places: dict[tuple[str, int | str], list[Place]] = field(repr=False)
-    """By (sequence, frame index or frame name); by ("", name) for single images."""
+    """By (sequence, frame index or frame name). The sequence of a single image is its folder."""
+    limits: DecodeLimits = field(default_factory=DecodeLimits, repr=False)
     changes: InputChanges | None = field(default=None, repr=False)
     """Of the inputs of mask shards."""
 
     def find(self, sequence: AnnotatedSequence, position: int) -> Place:
         """The place of a frame's mask; GwmError names a mask that is missing or not unique."""
         name = sequence.frame_names[position]
-        keys: list[tuple[str, int | str]] = [(sequence.name, position), (sequence.name, name)]
-        frame = f"{sequence.name}/{name}"
         if not sequence.is_video:
-            keys, frame = [("", name)], name
-        return self._only(keys, frame)
+            return self.find_images([(sequence.frame_urls[position], "")]).places[0]
+        found = self.places.get((sequence.name, position)) or self.places.get((sequence.name, name), [])
+        return self._only(found, f"{sequence.name}/{name}")
 
-    def find_image(self, url: str) -> Place:
-        """The place of a single image's mask, by its folder and name, or else by its name; GwmError as in `find`."""
-        path = PurePosixPath(url)
-        names = path.stem, frame_name(path.stem)  # an export for YOLO calls a.png a.png.jpg
-        return self._only([(folder, name) for name in names for folder in (path.parent.name, "")], path.name)
+    def find_images(self, labels: Sequence[Label]) -> Paired:
+        """Pairs labelled images with the masks of stills or frames; GwmError unless each has one of its own."""
+        by_picture = defaultdict[Picture, dict[Place, None]](dict)
+        videos = {each.name: each for each in self.changes.videos} if self.changes else {}
+        for (_, frame), places in self.places.items():
+            for place in places:
+                index = frame if isinstance(frame, int) else None
+                by_picture[Picture(videos.get(place.source) or self._source(place, index), index)][place] = (
+                    None
+                )
+        changed = self.changes.by_unit.values() if self.changes else ()
+        gone = {name for own in changed for name in own if own[name] in ("moved", "deleted", "unlisted")}
+        sources = dict.fromkeys(each.source for each in by_picture)
+        pairing = Pairing(sources, self.limits, gone)
+        pictures = pairing.pair(labels)
+        lost = [each.name for each in sources if each.kind == "frames" and each.name not in videos]
+        if lost and None in pictures:
+            raise GwmError(
+                f"masks={self.url} holds no mask of {labels[pictures.index(None)][0]}, unless it is a frame of "
+                f"{lost[0]}, whose files cannot be listed: put them back, or run gwm segment with frames=false."
+            )
+        pairs = zip(labels, pictures, strict=True)
+        places = [self._only([*by_picture[each]] if each else [], path) for (path, _), each in pairs]
+        found = [*filter(None, pictures)]
+        doubt = pairing.doubt(labels, found) if self.kind == "shards" else ""
+        if doubt:
+            say(f"gwm: {doubt}")
+        return Paired(places, found, doubt)
 
-    def _only(self, keys: Iterable[tuple[str, int | str]], frame: str) -> Place:
-        found = next((self.places[key] for key in keys if key in self.places), [])
+    def _source(self, place: Place, frame_index: int | None) -> Source:
+        """The input that a mask was made of. Of a PNG, only its own path without the suffix is known."""
+        if self.kind != "shards":
+            name = storage.relative(place.file, self.url) if self.kind == "folder" else place.file
+            name = name.replace("\\", "/")[: -len(".png")]
+            return Source(url=storage.join(self.url, name), name=name, kind="image")
+        root = self.changes and (self.changes.output.root or self.changes.spec)
+        url = storage.follow(root if root and not is_web(root) else self.url, place.source)
+        if frame_index is None:
+            return Source(url=url, name=place.source, kind="image")
+        return Source(url=url, name=place.source, kind="video" if suffix_of(url) in KINDS else "frames")
+
+    def _only(self, found: list[Place], frame: str) -> Place:
         if not found:
             new = self.changes.sentence_of_new() if self.changes else ""
             raise GwmError(f"masks={self.url} holds no mask of {frame}. {new}".strip())
@@ -106,7 +153,7 @@ def find_predictions(url: str, limits: DecodeLimits) -> Predictions:
         kind, places = "folder", _png_places(storage.list_files(url))
     if not places:
         raise GwmError(f"masks={url} holds no masks: PNGs SEQUENCE/FRAME.png, or what gwm segment writes.")
-    return Predictions(url=storage.absolute(url), kind=kind, places=places, changes=changes)
+    return Predictions(url=storage.absolute(url), kind=kind, places=places, limits=limits, changes=changes)
 
 
 def changes_of(masks: str, limits: DecodeLimits) -> InputChanges:
@@ -142,15 +189,14 @@ def read_predictions(
 
 
 def _png_places(files: Iterable[str]) -> dict[tuple[str, int | str], list[Place]]:
-    """Places by the last two names of each PNG's path, and by its own name alone."""
+    """Places by the last two names of each PNG's path."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for file in files:
         pure = PurePosixPath(file.replace("\\", "/"))
         if pure.suffix.lower() != ".png":
             continue
-        name = frame_name(pure.stem)
-        for key in ((sequence_name(pure.parent.name), name), ("", name)):
-            places.setdefault(key, []).append(Place(file=file))
+        key = sequence_name(pure.parent.name), frame_name(pure.stem)
+        places.setdefault(key, []).append(Place(file=file))
     return places
 
 
@@ -183,18 +229,17 @@ def _read_member(url: str, archive: zipfile.ZipFile, name: str) -> bytes:
 
 
 def _shard_places(url: str, limits: DecodeLimits) -> dict[tuple[str, int | str], list[Place]]:
-    """Places by sequence and frame index; of single images by folder and name, and by name alone."""
+    """Places by sequence and frame index; of single images by folder and name."""
     places: dict[tuple[str, int | str], list[Place]] = {}
     for shard in Dataset.read(url, kind="masks").shards():
         columns = read_columns(shard, ("source", "frame_index", "quality"), limits, optional=["quality"])
         for row, (source, frame_index, quality) in enumerate(zip(*columns.values(), strict=True)):
             known = math.nan if quality is None else quality
             place, path = Place(file=shard, row=row, source=source, quality=known), PurePosixPath(source)
-            keys = {(sequence_name(source), frame_index)}
-            if frame_index is None:
-                keys = {(path.parent.name, path.stem), ("", path.stem)}
-            for key in keys:
-                places.setdefault(key, []).append(place)
+            key = (
+                (path.parent.name, path.stem) if frame_index is None else (sequence_name(source), frame_index)
+            )
+            places.setdefault(key, []).append(place)
     return places
 
 

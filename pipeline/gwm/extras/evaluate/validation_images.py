@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any, NamedTuple
 
-from gwm.common.console import Progress
+from gwm.common.console import Progress, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits, EvaluateConfig
 from gwm.engine.resolve import with_original_decoding
@@ -19,18 +19,17 @@ from gwm.extras.evaluate.layouts import (
     found_layout,
     read_layout,
 )
-from gwm.extras.evaluate.objects.evaluate import short_names
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.stages import AT_ONCE, segmented
-from gwm.extras.evaluate.objects.truth import ObjectTruth, find_object_truth
-from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
+from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
+from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores, trained_tiles
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.export.changes import without_notes
 from gwm.formats.comparison import suggested_threshold
 from gwm.formats.masks import instance_columns
 from gwm.formats.model import builtin_segmenter
-from gwm.inputs.kinds import Source
-from gwm.io import storage
+from gwm.formats.truth.objects import ObjectTruth
+from gwm.formats.truth.pictures import image_at
 from gwm.report.page import Sample
 from gwm_model import ObjectFinder, Segmenter
 from gwm_model.images import anchor_positions
@@ -67,22 +66,18 @@ class ValidationImages:
     planned: Sequence[FramesToScore] = ()
 
     @staticmethod
-    def open(data: str) -> "ValidationImages":
+    def open(data: str, classes: Sequence[str] = ()) -> "ValidationImages":
         """Finds the images, so that a wrong path is refused before training."""
         config = EvaluateConfig(data=data, output="")
         with as_gwm_error(GwmError, f"validation={data} cannot be used"):
-            truth = find_object_truth(AUTO, data) or read_layout(_layout_of(data), data)
+            truth = find_object_truth(AUTO, data, classes) or read_layout(_layout_of(data), data)
             planned = _some_of(plan_scores(config, truth, None)) if isinstance(truth, GroundTruth) else []
-        if isinstance(truth, ObjectTruth):
-            images = [truth.images[at] for at in anchor_positions(len(truth.images), MAX_IMAGES)]
-            if missing := next((each.path for each in images if not storage.exists(each.path)), None):
-                raise GwmError(f"validation={data} cannot be used: there is no image {missing}.")
-            truth, files = (
-                replace(truth, images=images),
-                [Source(url=each.path, name=each.path, kind="image") for each in images],
-            )
-        else:
             files = [*image_files(planned)]
+            if isinstance(truth, ObjectTruth):
+                images = [truth.images[at] for at in anchor_positions(len(truth.images), MAX_IMAGES)]
+                truth = with_images(replace(truth, images=images), config)
+                files = [image_at(each.url) for each in truth.images]
+                say(f"gwm: the validation scores {truth.in_words()}")
         with without_notes():
             config = with_original_decoding(config, files, None)
         return ValidationImages(config, builtin_segmenter(), truth, planned)
@@ -159,6 +154,7 @@ def _sample(unit: FramesToScore, number: int, scored: ScoredFrame) -> Sample:
         image=image,
         size=(scored.truth.shape[0], scored.truth.shape[1]),
         objects=objects["objects_rle"],
+        boxes=objects["object_boxes"],
         confidences=objects["object_confidences"],
         truth_url=unit.truth_urls[number],
     )
@@ -171,14 +167,16 @@ def _score_objects(
     urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
     for part in _batches(len(urls), progress):
         for name, finder in finders.items():
-            rows = segmented(replace(finder, min_confidence=0.0), urls[part], limits)
+            tiled = replace(finder, min_confidence=0.0, tiles=trained_tiles(finder.segmenter))
+            rows = segmented(tiled, urls[part], limits)
             for image, row in zip(truth.images[part], rows, strict=True):
                 compared[name].append(compare(image, row, limits, with_masks=with_masks))
                 likeness += [row.object_score] if image.objects else []
     scored = {name: object_scores(images, with_masks=with_masks) for name, images in compared.items()}
     means = {name: {key: round(value, 4) for key, value in own.means.items()} for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
-    shown = zip(compared["trained"], short_names(urls), scored["trained"].images, strict=True)
+    scores |= {**truth.summary(), "classes": scored["trained"].classes}
+    shown = zip(compared["trained"], truth.short_names(), scored["trained"].images, strict=True)
     return Validated(
         {**scores, "objects": means, "min_object_score": suggested_threshold(likeness)},
         [image.sample(name, counts["f1"]) for image, name, counts in shown],

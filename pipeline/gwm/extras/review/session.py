@@ -16,16 +16,15 @@ from gwm.config import DecodeLimits
 from gwm.extras.adapt.example_files import mask_paths, read_example_mask, read_example_masks
 from gwm.extras.adapt.example_images import (
     ExampleSearch,
-    Picture,
     read_example,
     read_with_full_mask,
-    resized_mask,
 )
 from gwm.extras.adapt.examples import example_learner, without_examples
 from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.model import Model, expectation
+from gwm.formats.truth.pictures import Picture, resized_mask
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage

@@ -1,7 +1,7 @@
 """gwm evaluate against true boxes or instances: the job, its summary and its report."""
 
-import posixpath
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -16,14 +16,15 @@ from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
-from gwm.extras.evaluate.objects.truth import ObjectTruth
+from gwm.extras.evaluate.objects.truth import with_images
 from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
-from gwm.extras.evaluate.predictions import Predictions, find_predictions
+from gwm.extras.evaluate.predictions import Place, Predictions, find_predictions
 from gwm.extras.evaluate.report import extreme_frames
 from gwm.extras.evaluate.table import parquet_bytes
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
-from gwm.inputs.kinds import Source
+from gwm.formats.truth.objects import ObjectTruth
+from gwm.formats.truth.pictures import image_at
 from gwm.io import storage
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, write_report
@@ -42,11 +43,12 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         option = "flow=" if config.flow else f"protocol={config.protocol}"
         raise GwmError(f"{option} is for true masks, and {config.data} has separate objects: leave it out.")
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
-    left = {unit.first: unit for unit in _planned(truth, predictions)}
-    urls = [each.path for each in truth.images]
-    if predictions is None and not storage.exists(urls[0]):
-        raise GwmError(f"There is no image {urls[0]}: name the folder of a COCO file's images with images=.")
-    job = evaluation_job(config, (Source(url=url, name=url, kind="image") for url in urls))
+    truth, places, doubt = (
+        _paired(truth, predictions) if predictions else (with_images(truth, config), [], "")
+    )
+    left, urls = {unit.first: unit for unit in _planned(truth, places)}, [each.url for each in truth.images]
+    job = evaluation_job(config, map(image_at, urls), of_objects=True)
+    say(f"gwm: scoring {truth.in_words()}")
     stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
     workload, done = Workload.of_images(len(urls)), dict[int, Sequence[ComparedImage]]()
     with open_run(job, SharedOptions.of(config), workload) as run:
@@ -58,19 +60,20 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             compared = [image for first in sorted(done) for image in done[first]]
             scores = object_scores(compared, with_masks=truth.has_masks)
             rows = [
-                {"image": name, **row} for name, row in zip(short_names(urls), scores.images, strict=True)
+                {"image": name, **row} for name, row in zip(truth.short_names(), scores.images, strict=True)
             ]
             storage.write_bytes(
                 storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
             )
             run.logger.log_metrics(scores.means, are_scores=True)
-            values: dict[str, Any] = {"dataset": truth.dataset, **scores.means, "images": len(rows)}
+            values = {"dataset": truth.dataset, **scores.means, **truth.summary(), "classes": scores.classes}
             values |= {name: sum(row[name] for row in rows) for name in COUNTS}
-            summary = running.write_summary(
-                {"done": len(done)}, **values, **_about_confidences(config, compared)
-            )
-            if "warning" in summary:
-                say(f"gwm: {summary['warning']}")
+            values |= _about_confidences(config, compared)
+            if "warning" in values:
+                say(f"gwm: {values['warning']}")
+            if doubt:
+                values["warning"] = f"{doubt} {values.get('warning', '')}".strip()
+            summary = running.write_summary({"done": len(done)}, **values)
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, running.executor)
         else:
@@ -78,15 +81,17 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     return summary
 
 
-def short_names(urls: Sequence[str]) -> list[str]:
-    """Returns the paths of images below the folder that they have in common."""
-    folder = posixpath.commonprefix([*urls]).rpartition("/")[0]
-    return [url.removeprefix(f"{folder}/") for url in urls]
+def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, list[Place], str]:
+    """Finds each image's mask. Labels that bring no image get the still image that their mask was made of."""
+    places, pictures, doubt = predictions.find_images([(each.path, each.url) for each in truth.images])
+    images = [
+        each if each.url or not place.source or frame is not None else each._replace(url=source.url)
+        for each, place, (source, frame) in zip(truth.images, places, pictures, strict=True)
+    ]
+    return replace(truth, images=images), places, doubt
 
 
-def _planned(truth: ObjectTruth, predictions: Predictions | None) -> list[ImagesToCompare]:
-    """The units of work; GwmError names an image whose mask is missing."""
-    places = [predictions.find_image(each.path) for each in truth.images] if predictions else []
+def _planned(truth: ObjectTruth, places: Sequence[Place]) -> list[ImagesToCompare]:
     parts = (slice(first, first + IMAGES_AT_ONCE) for first in range(0, len(truth.images), IMAGES_AT_ONCE))
     with_masks = truth.has_masks
     return [
@@ -135,6 +140,10 @@ def _write_report(
     figures = [
         (label, f"{100 * summary[name]:.1f}") for name, label in OBJECT_FIGURES.items() if name in summary
     ]
+    classes = [
+        (name, f"{own['true_objects']:,}", f"{100 * own['recall']:.1f}")
+        for name, own in summary["classes"].items()
+    ]
     report = Report(
         title="Scores of objects",
         lead="AP is COCO's average precision, the mean over IoUs from 0.5 to 0.95, and AP50 is that at 0.5. All "
@@ -148,13 +157,16 @@ def _write_report(
                 if lowest is None
                 else f"F1, precision, recall and the samples count objects with a confidence of {lowest:g} or more.",
                 header=("score", "per cent"),
-                rows=figures,
-            )
+                rows=[*figures, ("mean error of an image's count", f"{100 * summary['count_error']:.1f}")],
+            ),
+            Block(title="Classes", header=("class", "true objects", "recall, per cent"), rows=classes),
         ],
         facts={
             "scored": f"objects of {config.model}" if config.masks is None else config.masks,
             "ground truth": config.data,
-            **{name.replace("_", " "): f"{summary[name]:,}" for name in ("images", *COUNTS)},
+            "split": summary["split"],
+            **{name.replace("_", " "): f"{summary[name]:,}" for name in ("images", "empty_images", *COUNTS)},
+            **{f"ignored {name}": f"{count:,}" for name, count in summary["ignored"].items()},
             "gwm": summary["version"],
         },
         samples=draw_samples(samples, config.decode, None, executor=executor),

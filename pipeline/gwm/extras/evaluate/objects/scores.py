@@ -1,20 +1,24 @@
 """Scores found objects against true ones: average precision by pycocotools, and F1. All categories count as one."""
 
 import io
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
+from PIL import UnidentifiedImageError
 from pycocotools import mask as coco
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
-from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.annotations import ImageObjects, Size, object_rle
-from gwm.formats.masks import MaskRow, decode_mask, encode_mask, run_lengths
+from gwm.formats.annotations import Size
+from gwm.formats.masks import MaskRow, decode_mask, encode_mask
+from gwm.formats.truth.files import checked_runs
+from gwm.formats.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList
 from gwm.report.page import Sample
@@ -52,6 +56,7 @@ class ComparedImage:
             image=FrameList(kind="files", urls=(self.url,)),
             size=self.size_px,
             objects=[each["segmentation"]["counts"] for each in shown],
+            boxes=[(x, y, x + w - 1, y + h - 1) for x, y, w, h in (each["bbox"] for each in shown)],
             confidences=[each["score"] for each in shown] if self.has_confidences else None,
             true_boxes=[(x, y, x + w, y + h) for x, y, w, h in (each["bbox"] for each in self.true)],
         )
@@ -62,22 +67,21 @@ class ObjectScores:
     """The scores of some images, from 0 to 1."""
 
     means: dict[str, float]
-    """`ap`, `ap50`, `f1`, `precision` and `recall` of boxes; `mask_ap` and `mask_ap50` if the truth has masks."""
+    """`ap`, `ap50`, `f1`, `precision`, `recall` and `count_error`; `mask_ap` and `mask_ap50` if the truth has masks."""
     images: list[dict[str, Any]]
     """For each image, `true_objects`, `found_objects`, `matched_objects` and `f1`."""
+    classes: dict[str, dict[str, float]]
+    """For each category, `true_objects` and `recall`."""
 
 
 def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
     """Puts a row's objects, or else its mask's components, beside the true ones. GwmError if they do not fit."""
     size = row.height_px or 0, row.width_px or 0
-    if truth.size_px is not None and truth.size_px != size:
-        stated = f"{truth.size_px[1]} x {truth.size_px[0]}"
-        raise GwmError(f"{truth.path} has {size[1]} x {size[0]} pixels, but {stated} in the ground truth.")
-    with as_gwm_error((UnitError, ValueError), f"{truth.path} cannot be scored"):
+    with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), f"{truth.path} cannot be scored"):
         true, found = sandboxed(limits, _annotations, truth, row, size, with_masks)
     has_confidences = row.object_confidences is not None
     return ComparedImage(
-        url=truth.path, size_px=size, true=true, found=found, has_confidences=has_confidences
+        url=truth.url or truth.path, size_px=size, true=true, found=found, has_confidences=has_confidences
     )
 
 
@@ -88,41 +92,43 @@ def _annotations(
     if rles is None:
         rles = [*map(encode_mask, separate_objects(decode_mask(row.mask_rle or b"", *size)))]
     scores = row.object_confidences or [1.0 if row.quality is None else row.quality] * len(rles)
-    scale, true, found = size[::-1] if truth.is_relative else (1, 1), [], []
-    for each in truth.objects:
-        mask = {"segmentation": _checked(object_rle(each, size, scale), size)} if with_masks else {}
-        true.append(
-            {"bbox": np.multiply(each.box, scale * 2).tolist(), "iscrowd": int(each.is_crowd), **mask}
-        )
-    for rle, score in zip(rles, scores, strict=True):
-        runs = _checked(rle, size)
-        found.append({"bbox": coco.toBbox(runs).tolist(), "score": score, "segmentation": runs})
+    true, found = [], []
+    for each in in_pixels(truth, size):
+        mask = {"segmentation": object_runs(each, size)} if with_masks else {}
+        true.append({"bbox": [*each.box], "iscrowd": int(each.is_crowd), "class": each.category, **mask})
+    for rle, score, box in zip(rles, scores, row.object_boxes or [None] * len(rles), strict=True):
+        runs = checked_runs(rle, size)
+        bbox = [*box[:2], box[2] + 1 - box[0], box[3] + 1 - box[1]] if box else coco.toBbox(runs).tolist()
+        found.append({"bbox": bbox, "score": score, "segmentation": runs})
     return true, found
-
-
-def _checked(rle: bytes, size: Size) -> dict[str, Any]:
-    """The RLE as pycocotools takes it, which may never return for runs that do not fill the image."""
-    runs = run_lengths(rle)
-    if runs.sum() != size[0] * size[1] or runs.min() < 0:
-        raise ValueError(f"a mask does not fit {size[1]} x {size[0]} pixels")
-    return {"size": [*size], "counts": rle}
 
 
 def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> ObjectScores:
     """Scores all images together. Objects that are found in a crowd count neither as right nor as wrong."""
-    boxes = _evaluated(images, "bbox")
-    rows = [_counts(image, matches) for image, matches in zip(images, boxes.evalImgs, strict=True)]
+    rows, wanted, recalled = [], Counter[str](), Counter[str]()
+    for image in images:
+        own, (num_found, matches) = (
+            [each["class"] for each in image.true if not each["iscrowd"]],
+            _matches(image),
+        )
+        rows.append((len(own), num_found, len(matches)))
+        wanted.update(own)
+        recalled.update(matches)
     true, found, matched = np.sum(rows, axis=0).tolist()
-    means = _average_precisions(boxes)
+    means = _average_precisions(_evaluated(images, "bbox"))
     means |= {
         "f1": _f1(true, found, matched),
         "precision": matched / max(found, 1),
         "recall": matched / max(true, 1),
+        "count_error": float(np.mean([abs(count - right) / max(right, 1) for right, count, _ in rows])),
     }
     if with_masks:
         means |= {f"mask_{name}": ap for name, ap in _average_precisions(_evaluated(images, "segm")).items()}
     names = "true_objects", "found_objects", "matched_objects"
-    return ObjectScores(means, [{**dict(zip(names, row, strict=True)), "f1": _f1(*row)} for row in rows])
+    classes = {name: {"true_objects": n, "recall": recalled[name] / n} for name, n in wanted.most_common()}
+    return ObjectScores(
+        means, [{**dict(zip(names, row, strict=True)), "f1": _f1(*row)} for row in rows], classes
+    )
 
 
 def _evaluated(images: Sequence[ComparedImage], kind: Literal["bbox", "segm"]) -> COCOeval:
@@ -165,13 +171,22 @@ def _average_precisions(evaluation: COCOeval) -> dict[str, float]:
     return {"ap": float(by_iou.mean()), "ap50": float(by_iou[0].mean())}
 
 
-def _counts(image: ComparedImage, matches: Mapping[str, Any] | None) -> tuple[int, int, int]:
-    """The numbers of true, found and matched objects at an IoU of 0.5; `matches` is None if there are none at all."""
-    if matches is None:
-        return 0, 0, 0
-    is_counted = np.array([*map(image.counts, matches["dtScores"])], np.bool_) & ~matches["dtIgnore"][0]
-    num_true = sum(not each["iscrowd"] for each in image.true)
-    return num_true, int(is_counted.sum()), int(np.count_nonzero(matches["dtMatches"][0][is_counted]))
+def _matches(image: ComparedImage) -> tuple[int, list[str]]:
+    """Matches all boxes that count at an IoU of 0.5, as COCO does; returns their number, and each match's class."""
+    found = sorted(
+        (each for each in image.found if image.counts(each["score"])), key=lambda each: -each["score"]
+    )
+    is_crowd = np.array([each["iscrowd"] for each in image.true], np.bool_)
+    is_free, num_found, classes = ~is_crowd, len(found), []
+    boxes = ([each["bbox"] for each in side] for side in (found, image.true))
+    for overlaps in coco.iou(*boxes, is_crowd.tolist()):
+        best = len(overlaps) - 1 - int((overlaps * is_free)[::-1].argmax())  # the last of equal ones
+        if is_free[best] and overlaps[best] >= 0.5:
+            is_free[best] = False
+            classes.append(image.true[best]["class"])
+        elif (overlaps[is_crowd] >= 0.5).any():
+            num_found -= 1
+    return num_found, classes
 
 
 def _f1(true: int, found: int, matched: int) -> float:

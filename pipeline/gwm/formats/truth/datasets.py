@@ -1,0 +1,346 @@
+"""Finds the label files of a dataset of objects, chooses its split, and finds the images that it brings."""
+
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import PurePosixPath
+from typing import Any
+
+import yaml
+
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.formats.annotations import YOLO_LINE, label_name, text_of
+from gwm.formats.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
+from gwm.formats.truth.objects import ImageObjects, ObjectTruth
+from gwm.formats.truth.pairing import ROBOFLOW, split_named
+from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.io import storage
+from gwm.io.listing import in_order
+
+TO_SCORE, TO_TRAIN = ("val", "test", "train"), ("train", "val", "test")
+"""The first of these splits that a dataset has is read."""
+DESCRIPTIONS = ("data.yaml", "data.yml", "dataset.yaml", "obj.data")
+CLASS_LISTS = ("classes.txt", "obj.names", "_darknet.labels", "labels/classes.txt")
+MARKS = {
+    COCO: re.compile(r'\A(?=.*?"annotations"\s*:\s*\[)(?=.*?"file_name")', re.DOTALL),
+    LABELME: re.compile(r'"shapes"\s*:\s*\['),
+    VOC: re.compile(r"<annotations?[\s>]"),
+    YOLO: re.compile(rf"\A\s*{YOLO_LINE.pattern}"),
+}
+"""What tells a label file from other files with its suffix."""
+SUFFIXES = {COCO: ".json", LABELME: ".json", VOC: ".xml", YOLO: ".txt"}
+
+
+def read_object_truth(
+    data: str, classes: Sequence[str] = (), formats: Sequence[str] = FORMATS, splits: Sequence[str] = TO_SCORE
+) -> ObjectTruth | None:
+    """Reads the boxes or instances in a file or folder; None if it has no labels. GwmError if they are damaged."""
+    if not storage.exists(data):
+        return None
+    with as_gwm_error(UnitError):
+        truth = _Reader(storage.absolute(data), splits).read(formats)
+    return truth and _tidied(truth).of_classes(classes, data)
+
+
+def files_below(folder: str) -> list[str]:
+    """Returns the URLs of all files below a folder, without hidden ones."""
+    return [url for url in storage.list_files(folder) if not SIDE_FILES.search(storage.relative(url, folder))]
+
+
+def images_among(urls: Iterable[str]) -> list[str]:
+    """Returns the URLs that have the suffix of an image."""
+    return [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES]
+
+
+def _tidied(truth: ObjectTruth) -> ObjectTruth:
+    """Joins the entries of an image that is listed twice, and drops repeated objects and those without an area."""
+    images, ignored = dict[str, ImageObjects](), Counter(truth.ignored)
+    for image in truth.images:
+        every = [*(images[image.path].objects if image.path in images else ()), *image.objects]
+        with_area = [each for each in every if min(each.box[2:]) > 0]
+        objects = [*{repr(each): each for each in with_area}.values()]
+        ignored["points, lines or empty boxes"] += len(every) - len(with_area)
+        ignored["duplicate objects"] += len(with_area) - len(objects)
+        images[image.path] = image._replace(
+            objects=objects, fit="stretch" if ROBOFLOW.search(image.path) else image.fit
+        )
+    return replace(truth, images=[*images.values()], ignored=ignored)
+
+
+class _Reader:
+    """Reads one dataset, and lists each of its folders once."""
+
+    def __init__(self, data: str, splits: Sequence[str]) -> None:
+        self._data, self._splits = data, splits
+        self._root = data if storage.is_folder(data) else posixpath.dirname(data)
+        self._by_stem = cache(_files_by_stem)
+
+    def read(self, formats: Sequence[str]) -> ObjectTruth | None:
+        """Returns the labels in the first of these formats that is there."""
+        if self._data != self._root:
+            return self._of_file(self._data)
+        folders = filter(storage.is_folder, (self._root, storage.join(self._root, "annotations")))
+        near = [url for folder in folders for url in storage.list_folder(folder)]
+        if COCO in formats and (found := [*_marked(near, COCO)]):
+            return self._coco(found)
+        if YOLO in formats and (file := _first_of(self._root, DESCRIPTIONS)):
+            return self._of_file(file)
+        files = files_below(self._root)
+        has_labels = storage.is_folder(storage.join(self._root, "labels"))
+        for kind in sorted(formats, key=lambda each: (each == YOLO) != has_labels):
+            if kind == YOLO and any(_marked(files, YOLO)):
+                return self._yolo_folder(files, self._description_near())
+            if found := [*_marked(files, kind)]:
+                return self._coco(found) if kind == COCO else self._per_image(found, files)
+        return None
+
+    def _of_file(self, file: str) -> ObjectTruth | None:
+        match suffix_of(file):
+            case ".yaml" | ".yml" | ".data":
+                return self._yolo_described(file)
+            case ".txt":
+                return self._yolo([file], self._description_near(), "all")
+            case ".json" | ".xml":
+                truth = read_label_file(file)
+                return self._located(truth, file) if truth.dataset == COCO else self._per_image([file], [])
+            case ".zip":
+                raise GwmError(f"{file} is an archive: unpack it, and name its folder.")
+        return None
+
+    def _choose(self, names: Iterable[str]) -> str | None:
+        """Returns the name of the split to read; None if no name is that of a split."""
+        ranks = {name: self._splits.index(split) for name in names if (split := split_named(name))}
+        return min(ranks, key=ranks.__getitem__, default=None)
+
+    def _of_split(self, files: Sequence[str], *, by_name: bool = False) -> tuple[str, list[str]]:
+        """Returns the chosen split and its files, if folders or file names put all of them into splits."""
+        by_split = defaultdict[str, list[str]](list)
+        for url in files:
+            path = PurePosixPath(storage.relative(url, self._root))
+            words = [*path.parent.parts, *(re.split(r"[_.-]", path.stem) if by_name else ())]
+            by_split[next(filter(split_named, words), "all")].append(url)
+        split = None if "all" in by_split else self._choose(by_split)
+        return (
+            (split, by_split[split])
+            if split
+            else (self._choose([posixpath.basename(self._root)]) or "all", [*files])
+        )
+
+    def _file(self, url: str, suffixes: Iterable[str] = IMAGE_SUFFIXES) -> str:
+        """Returns this file if it exists, or else the only one with this stem and such a suffix, or else nothing."""
+        folder, name = posixpath.split(url)
+        stem = posixpath.splitext(name)[0] if suffix_of(name) in suffixes else name
+        found = [
+            each for each in self._by_stem(folder).get(stem, ()) if each == url or suffix_of(each) in suffixes
+        ]
+        return url if url in found else found[0] if len(found) == 1 else ""
+
+    def _coco(self, files: Sequence[str]) -> ObjectTruth:
+        of_instances = [url for url in files if posixpath.basename(url).startswith("instances_")]
+        _, files = self._of_split(of_instances or files, by_name=True)
+        if len(files) > 1:
+            raise GwmError(f"{self._root} has {len(files)} COCO files: name one of them, such as {files[0]}.")
+        return self._located(read_label_file(files[0]), files[0])
+
+    def _located(self, truth: ObjectTruth, file: str) -> ObjectTruth:
+        """Finds a COCO file's images in that of the usual folders which has most of them."""
+        folder, stem = posixpath.dirname(file), PurePosixPath(file).stem
+        subsets = stem.rpartition("_")[2], stem.partition("_")[2] or stem  # instances_val2017
+        of_subset = [f"{parent}/{each}" for each in subsets for parent in (".", "images", "..", "../images")]
+        paths, best = [each.path for each in truth.images], [""] * len(truth.images)
+        bare = [*map(posixpath.basename, paths)]
+        for names in (paths, bare) if len({*bare}) == len({*paths}) else (paths,):
+            for near in ("images", ".", "data", *of_subset, "../images", ".."):
+                if not all(best):
+                    urls = (storage.follow(folder, posixpath.join(near, name)) for name in names)
+                    found = [url if self._file(url) == url else "" for url in urls]
+                    best = min(best, found, key=lambda each: each.count(""))
+        images = [
+            each._replace(path=url or each.path, url=url)
+            for each, url in zip(truth.images, best, strict=True)
+        ]
+        return replace(truth, images=images, split=self._of_split([file], by_name=True)[0])
+
+    def _per_image(self, labels: Sequence[str], files: Sequence[str]) -> ObjectTruth:
+        """Reads a file of Pascal VOC or LabelMe for each image. Only images that a split lists may lack one."""
+        (split, chosen), empty = self._of_split(labels), list[ImageObjects]()
+        lists = {PurePosixPath(url).stem: url for url in files if "/ImageSets/Main/" in url}
+        if listed := self._choose(lists):
+            root, known = lists[listed].rpartition("/ImageSets/")[0], {url[:-4]: url for url in labels}
+            own = {line: known.get(f"{root}/Annotations/{line}") for line in _lines(lists[listed])}
+            split, chosen = listed, [*filter(None, own.values())]
+            paths = (f"{root}/JPEGImages/{line}" for line in own if not own[line])
+            empty = [ImageObjects(self._file(path) or path, [], url=self._file(path)) for path in paths]
+        read = [*in_order(read_label_file, chosen)]
+        images = [
+            self._with_image(each.images[0], url) for each, url in zip(read, chosen, strict=True)
+        ] + empty
+        owners = dict[str, str]()
+        for file, image in zip(chosen, images, strict=False):
+            if owners.setdefault(image.path, file) != file:
+                raise GwmError(f"{owners[image.path]} and {file} are both the labels of {image.path}.")
+        folders = {posixpath.dirname(each.url) for each in images}
+        unlabelled = {url for url in images_among(files) if posixpath.dirname(url) in folders and not listed}
+        ignored = {"images without a label file": len(unlabelled - {each.url for each in images})}
+        return ObjectTruth(read[0].dataset if read else VOC, images, split, ignored=ignored)
+
+    def _with_image(self, image: ImageObjects, file: str) -> ImageObjects:
+        """Finds the image of a label file. Its own name counts first, since renaming leaves the stated one behind."""
+        stated = storage.follow(posixpath.dirname(file), image.path.replace("\\", "/") or file)
+        own = posixpath.splitext(file)[0]
+        own += posixpath.splitext(stated)[1] * (
+            suffix_of(stated) in IMAGE_SUFFIXES and not images_among([own])
+        )
+        paths = [own, stated] if posixpath.basename(own) != posixpath.basename(stated) else [stated, own]
+        url = ""
+        for path in paths:
+            apart = (
+                _swapped(path, "annotations|labels", name) for name in ("JPEGImages", "images", "Images")
+            )
+            url = url or next(filter(None, map(self._file, (path, *apart))), "")
+        return image._replace(path=url or own, url=url)
+
+    def _description_near(self) -> dict[str, Any]:
+        """Returns the classes and keypoints of YOLO labels, from a file in their folder or up to two above it."""
+        for folder in (storage.follow(self._root, up) for up in (".", "..", "../..")):
+            if file := _first_of(folder, CLASS_LISTS):
+                return {"names": _lines(file)}
+            if file := _first_of(folder, DESCRIPTIONS):
+                return _description(file)
+            if not (split_named(name := posixpath.basename(folder)) or re.fullmatch("labels|obj_.*", name)):
+                break
+        return {}
+
+    def _yolo_described(self, file: str) -> ObjectTruth:
+        """Reads the split of a data.yaml, or all that it lists if none has a usual name, or else all beside it."""
+        content = _description(file)
+        if not isinstance(content.get("names"), list | dict):
+            content["names"] = self._description_near().get("names")
+        split = self._choose(key for key in content if content[key])
+        keys = (
+            [split]
+            if split
+            else [key for key in content if str(content[key]).endswith(".txt") and key != "names"]
+        )
+        if not keys:
+            return self._yolo_folder(files_below(self._root), content)
+        named = [
+            each
+            for key in keys
+            for each in (content[key] if isinstance(content[key], list) else [content[key]])
+        ]
+        files = [
+            url for name in named for url in self._named(file, str(content.get("path") or ""), str(name))
+        ]
+        return self._yolo(files, content, " and ".join(keys))
+
+    def _named(self, file: str, root: str, name: str) -> Iterator[str]:
+        """Yields the files of a folder that a data.yaml names and their labels, or the images of a list."""
+        name = name.replace("\\", "/")
+        places = [
+            storage.follow(self._root, posixpath.join(root.replace("\\", "/"), name)),
+            *self._tails(name),
+        ]
+        for url in places:
+            folders = [*filter(storage.is_folder, dict.fromkeys((url, _swapped(url, "images", "labels"))))]
+            if folders:
+                yield from (each for folder in folders for each in files_below(folder))
+                return
+            if storage.exists(url):
+                for line in _lines(url):
+                    paths = [storage.follow(posixpath.dirname(url), line), *self._tails(line)]
+                    yield next((each for each in paths if self._file(each) or self._labels(each)), paths[0])
+                return
+        raise GwmError(f"{file} names the images {name}, which are not in {self._root}.")
+
+    def _tails(self, path: str) -> list[str]:
+        """Returns a path below the root without ever more of its folders, but never without that of its split.
+
+        Paths are often those of another machine. Roboflow puts a needless `../` before them, and CVAT `data/`.
+        """
+        parts = path.split("/")
+        last = max((at for at, part in enumerate(parts) if split_named(part)), default=len(parts) - 1)
+        return [storage.follow(self._root, "/".join(parts[first:])) for first in range(last + 1)]
+
+    def _labels(self, image: str) -> str:
+        """Returns an image's YOLO label file, if it has one in `labels` or beside it."""
+        beside = posixpath.splitext(image)[0] + ".txt"
+        return self._file(_swapped(beside, "images|JPEGImages", "labels"), [".txt"]) or self._file(
+            beside, [".txt"]
+        )
+
+    def _yolo_folder(self, files: Sequence[str], description: Mapping[str, Any]) -> ObjectTruth:
+        inner = [url for url in files if re.search("/(images|labels)/", url.removeprefix(self._root))]
+        files = inner or [*images_among(files), *_marked(files, YOLO, or_empty=True)]
+        is_one = storage.is_folder(storage.join(self._root, "images"))
+        split, chosen = self._of_split([] if is_one else files)
+        return self._yolo(chosen or files, description, split)
+
+    def _yolo(self, files: Sequence[str], description: Mapping[str, Any], split: str) -> ObjectTruth:
+        """Reads the labels of the images among the files; without any image, all label files."""
+        labels, given = {url: self._labels(url) for url in images_among(files)}, description.get("names")
+        texts = {
+            url for url in files if suffix_of(url) == ".txt" and posixpath.basename(url) not in CLASS_LISTS
+        }
+        labels = labels or {_swapped(url[:-4], "labels", "images"): url for url in sorted(texts)}
+        pairs = (
+            given.items() if isinstance(given, dict) else enumerate(given if isinstance(given, list) else ())
+        )
+        names = {int(number): label_name(name) for number, name in pairs if str(number).isdecimal()}
+
+        def read(path: str) -> ImageObjects:
+            file, url, has_keypoints = labels[path], self._file(path), bool(description.get("kpt_shape"))
+            objects = read_yolo_file(file, names, has_keypoints=has_keypoints) if file else []
+            return ImageObjects(url or path, objects, (1, 1), "stretch", url)
+
+        ignored = {"label files without an image": len(texts - {*labels.values()})}
+        return ObjectTruth(YOLO, [*in_order(read, labels)], split, [*names.values()], ignored)
+
+
+def _marked(files: Iterable[str], kind: str, *, or_empty: bool = False) -> Iterator[str]:
+    """Yields the files that are labels of a format."""
+    urls = [url for url in files if suffix_of(url) == SUFFIXES[kind]]
+    for url, text in zip(urls, map(text_of, in_order(storage.read_bytes, urls)), strict=True):
+        if MARKS[kind].search(text.replace(",", ".") if kind == YOLO else text) or (
+            or_empty and not text.strip()
+        ):
+            yield url
+
+
+def _description(file: str) -> dict[str, Any]:
+    """Reads YOLO's data.yaml, or Darknet's obj.data. All values are text, since a class may be called `no`."""
+    text = text_of(storage.read_bytes(file))
+    if suffix_of(file) == ".data":
+        return dict(re.findall(r"(?m)^(\w+) *= *(.*\S)", text))
+    with as_gwm_error(
+        (yaml.YAMLError, ValueError, TypeError, RecursionError), f"{file} is not YOLO's data.yaml"
+    ):
+        content = dict(yaml.load(text, yaml.BaseLoader))  # noqa: S506  it builds only text, lists and mappings
+    return {key: value for key, value in content.items() if value not in ("null", "~") and _is_flat(value)}
+
+
+def _is_flat(value: Any) -> bool:
+    return all(isinstance(each, str) for each in (value.values() if isinstance(value, dict) else value))
+
+
+def _files_by_stem(folder: str) -> dict[str, list[str]]:
+    found = defaultdict[str, list[str]](list)
+    for url in storage.list_folder(folder) if storage.is_folder(folder) else ():
+        found[PurePosixPath(url).stem].append(url)
+    return found
+
+
+def _first_of(folder: str, names: Iterable[str]) -> str | None:
+    return next(filter(storage.exists, (storage.join(folder, name) for name in names)), None)
+
+
+def _lines(url: str) -> list[str]:
+    return [*filter(None, map(str.strip, text_of(storage.read_bytes(url)).replace("\\", "/").splitlines()))]
+
+
+def _swapped(url: str, folders: str, other: str) -> str:
+    """Renames the last folder of a URL that matches `folders`."""
+    return re.sub(rf"(?i)\A(.*)/(?:{folders})(?=/|$)", rf"\1/{other}", url)

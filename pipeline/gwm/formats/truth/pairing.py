@@ -1,0 +1,243 @@
+"""Pairs a label with its image: that whose path, without suffixes, ends most like the label's.
+
+If no image has the label's name, the renamings of Label Studio, of Roboflow and of flat exports are undone. A frame
+of a video is called like its file, or by its number, in a folder that is called like the video.
+"""
+
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from functools import cache
+from urllib.parse import unquote
+
+from gwm.common.console import printable
+from gwm.common.errors import GwmError
+from gwm.config import DecodeLimits
+from gwm.formats.annotations import UPLOADED, label_name
+from gwm.formats.names import safe_key
+from gwm.formats.truth.pictures import SAME_VIEW, Picture, bare_name, likeness
+from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, member_at, suffix_of
+from gwm.inputs.sources import frame_urls
+from gwm.io import storage
+from gwm_model.images import anchor_positions
+
+ROBOFLOW = re.compile(r"(?:_([A-Za-z][A-Za-z0-9]{1,3}))?\.rf\.[0-9A-Za-z]+(?:\.\w+)?$")
+"""What Roboflow makes of a file's suffix: `a.png` becomes `a_png.rf.HASH.jpg`."""
+MOST_COMPARED = 32
+"""At most this many images are read to decide a tie, or to check a whole set of pairs."""
+
+Label = tuple[str, str]
+"""The path of a labelled image, and its URL if the labels bring the image, or else an empty string."""
+
+
+def split_named(name: str) -> str | None:
+    """Returns `train`, `val` or `test` if a name such as `Validation` or `train2017` is that of a split."""
+    found = re.fullmatch(r"(train|val|test)(?:ing|id|idation)?(?:20\d\d)?", name.lower())
+    return found[1] if found else None
+
+
+def name_filter(paths: Iterable[str]) -> Callable[[Source], bool]:
+    """Returns a quick test of whether an input's name occurs in these labels, to sift millions of inputs."""
+    names = {_plain(part) for path in paths for each in _spellings(path) for part in _parts(each)[-2:]}
+
+    def occurs(source: Source) -> bool:
+        parts = _parts(source.name)
+        key = parts if source.kind == "image" else _parts(safe_key(source.name, is_folder=True))
+        return any(_plain(name) in names for name in {parts[-1], key[-1], "/".join(parts)})
+
+    return occurs
+
+
+class _Endings:
+    """Finds the pictures whose paths share the most last parts with a given one."""
+
+    def __init__(self) -> None:
+        self._levels: list[dict[tuple[str, ...], dict[Picture, None]]] = []
+        self.paths: list[tuple[tuple[str, ...], Picture]] = []
+
+    def longest(self, parts: tuple[str, ...]) -> tuple[int, list[Picture]]:
+        """Returns the number of shared parts, counted until one picture is left, and the pictures."""
+        best = 0, list[Picture]()
+        for depth in range(1, len(parts) + 1):
+            if len(self._levels) < depth:
+                self._levels.append(defaultdict(dict))
+                for own, picture in self.paths:
+                    self._levels[-1][own[-depth:]][picture] = None
+            if not (found := self._levels[depth - 1].get(parts[-depth:])) or (
+                depth > 3 and len(best[1]) == 1
+            ):
+                break
+            best = depth, [*found]
+        return best
+
+
+class Pairing:
+    """Finds the image or frame that a label means, among some inputs or their predictions."""
+
+    def __init__(
+        self, sources: Iterable[Source], limits: DecodeLimits, outdated: Container[str] = ()
+    ) -> None:
+        """Sources whose names are `outdated` lose a tie."""
+        self._limits, self._outdated, self._is_folder = limits, outdated, cache(storage.is_folder)
+        self._images, self._videos, self._paths = _Endings(), _Endings(), dict[Picture, str]()
+        self._renamed = defaultdict[str, list[Picture]](list)
+        self._forms = set[str]()
+        """The names of the images with 0 for each digit. A label with such a name is of no unnamed video."""
+        for source in sources:
+            path = source.url if source.url.endswith(source.name) else source.name
+            if source.kind == "image":
+                self._add(Picture(source), source.name, path)
+                continue
+            key = safe_key(source.name, is_folder=True)
+            has_files = source.kind == "frames" and (member_at(source.url) or self._is_folder(source.url))
+            for number, name in enumerate(map(posixpath.basename, frame_urls(source)) if has_files else ()):
+                self._add(Picture(source, number), f"{source.name}/{name}", f"{path}/{name}")
+                self._images.paths.append((_parts(f"{key}/{name}"), Picture(source, number)))
+            self._videos.paths += [(_parts(each), Picture(source)) for each in (path, key)]
+
+    def _add(self, picture: Picture, name: str, path: str) -> None:
+        self._paths[picture] = path
+        self._forms.add(_form(_parts(name)[-1]))
+        self._images.paths.append((_parts(path), picture))
+        for each in {_parts(name)[-1], "/".join(_parts(name))}:
+            self._renamed[_plain(each)].append(picture)
+
+    def title(self, picture: Picture) -> str:
+        """Returns a picture's path for a message."""
+        return self._paths.get(picture) or picture.title
+
+    def fitting(self, path: str, url: str = "") -> list[Picture]:
+        """Returns the pictures that fit a label best: none, its own, or several if it is ambiguous."""
+        for name in _spellings(path):
+            (depth, images), (frames_depth, frames) = self._images.longest(_parts(name)), self._frames(name)
+            if found := frames if frames_depth > depth else images or frames:
+                break
+        has_lost_folders = name != path and "/" not in name
+        if not found:
+            found = self._renamed.get(_plain(stem := _parts(name)[-1]), [])
+            if not (
+                ROBOFLOW.search(path) or (has_lost_folders and stem.isascii())
+            ):  # only folders were joined
+                found = [each for each in found if _plain(_parts(self.title(each))[-1]) != _plain(stem)]
+        compares = url and 1 < len(found) <= MOST_COMPARED
+        alike = {each: likeness(url, each, self._limits) or 0 for each in found} if compares else {}
+        preferences: Sequence[Callable[[Picture], bool]] = (
+            lambda each: each.source.name not in self._outdated,
+            lambda each: alike.get(each) == 1,
+            lambda each: (
+                not has_lost_folders and _parts(name)[-len(own := _parts(each.source.name)) :] == own
+            ),
+            lambda each: _own_suffix(self.title(each)) == _own_suffix(name),
+            lambda each: alike.get(each, 0) >= SAME_VIEW,
+        )
+        for is_preferred in preferences if len(found) > 1 else ():
+            found = [*filter(is_preferred, found)] or found
+        return found
+
+    def _frames(self, path: str) -> tuple[int, list[Picture]]:
+        """Returns the frames that a number means: that of the video which its folder names, or else of each one."""
+        *folders, name = _parts(path)
+        if not (number := re.fullmatch(r"(?:frame[_-]?)?(\d{1,9})", name)):
+            return 0, []
+        depth, videos = self._videos.longest(tuple(folders))
+        names_video = suffix_of(posixpath.dirname(path)) in VIDEO_SUFFIXES
+        if not (videos or names_video or _form(name) in self._forms):
+            some, folder = self._videos.paths[: 2 * MOST_COMPARED], _form("".join(folders[-1:]))
+            videos = [*dict.fromkeys(video for own, video in some if _form(own[-1]) != folder)]
+        frames = []
+        for video, _ in videos:
+            # Where the frames' files have such names, the number is that of a file, and not a position.
+            first = self._paths.get(Picture(video, 0))
+            if video.kind == "video" or (first and _form(_parts(first)[-1]) != _form(name)):
+                frames.append(Picture(video, int(number[1])))
+        return depth + 1 if depth and frames else 0, frames
+
+    def find(self, path: str, url: str = "", subject: str = "") -> Picture | None:
+        """Returns a label's picture, if there is one. GwmError if two fit, or if it is a namesake of the image."""
+        found, label = self.fitting(path, url), subject or f"The labelled image {path}"
+        if len(found) > 1:
+            both = f"{found[0].title} and {found[1].title}"
+            raise GwmError(
+                printable(f"{label} fits both {both}: give it more of its path, or leave one of them out.")
+            )
+        if (
+            found
+            and self._is_elsewhere(path, url, found[0])
+            and not (url and likeness(url, found[0], self._limits) == 1)
+        ):
+            raise GwmError(
+                printable(f"{label} fits only {self.title(found[0])}, which is another image of that name.")
+            )
+        return found[0] if found else None
+
+    def _is_elsewhere(self, path: str, url: str, picture: Picture) -> bool:
+        """Whether the last folder in which the two paths differ is another split, or another one of a series."""
+        own, other = _parts(path), _parts(self.title(picture))
+        depth = len(posixpath.commonprefix([own[::-1], other[::-1]]))
+        if not 0 < depth < min(len(own), len(other)):
+            return False
+        first, second = own[-depth - 1], other[-depth - 1]
+        if (split := split_named(first)) and split_named(second):  # tools export as `train` what has no split
+            return split != split_named(second) and (bool(url) or split != "train")
+        if depth >= len(_parts(picture.source.name)) + (picture.frame_index is not None) or first == "images":
+            return False
+        sibling = f"{url.rsplit('/', depth + 1)[0]}/{second}"
+        return _form(first) == _form(second) or bool(url and self._is_folder(sibling))
+
+    def pair(self, labels: Sequence[Label]) -> list[Picture | None]:
+        """Returns the picture of each label, as `find` does. GwmError also if two labels have the same one."""
+        pictures, owners = [self.find(*label) for label in labels], dict[Picture, str]()
+        for (path, _), picture in zip(labels, pictures, strict=True):
+            if picture and (first := owners.setdefault(picture, path)) != path:
+                raise GwmError(
+                    printable(f"{first} and {path} both fit {self.title(picture)}, which is only one image.")
+                )
+        return pictures
+
+    def doubt(self, labels: Sequence[Label], pictures: Sequence[Picture]) -> str:
+        """Compares some labelled images with their pictures, and returns a warning if they look different."""
+        pairs = [
+            (url, each)
+            for (_, url), each in zip(labels, pictures, strict=True)
+            if url not in ("", self.title(each))
+        ]
+        for url, picture in (pairs[at] for at in anchor_positions(len(pairs), MOST_COMPARED)):
+            if (alike := likeness(url, picture, self._limits)) is not None and alike < SAME_VIEW:
+                return (
+                    f"The labels of {url} are paired with {self.title(picture)}, which looks different: the masks may "
+                    "be of other images."
+                )
+        return ""
+
+
+def find_image_files(paths: Sequence[str], sources: Iterable[Source], limits: DecodeLimits) -> list[str]:
+    """Returns the URL of each labelled image among some still images, or an empty string. GwmError as in `pair`."""
+    pairing = Pairing((each for each in sources if each.kind == "image"), limits)
+    return [each.file if each else "" for each in pairing.pair([(path, "") for path in paths])]
+
+
+def _spellings(path: str) -> Iterator[str]:
+    """Yields a label's path, and then the paths that its image may have had before a tool renamed it."""
+    yield path
+    name = posixpath.basename(path)
+    bare = ROBOFLOW.sub(lambda found: f".{found[1] or 'jpg'}", UPLOADED.sub("", name))
+    yield from (each for each in (bare, unquote(bare), bare.replace("__", "/")) if each != name)
+
+
+def _parts(path: str) -> tuple[str, ...]:
+    return tuple(map(bare_name, label_name(path).split("/")))
+
+
+def _own_suffix(path: str) -> str:
+    """Returns an image's first suffix: gwm keeps it in the names of masks and exports, unless it is `.jpg`."""
+    return f"{path[len(bare_name(path)) :]}.jpg".split(".")[1].lower()
+
+
+def _plain(stem: str) -> str:
+    """Returns a name as far as Roboflow and Label Studio keep it."""
+    return re.sub(r"[\W_]+", "-", stem, flags=re.ASCII).strip("-")
+
+
+def _form(name: str) -> str:
+    return re.sub(r"\d", "0", name)
