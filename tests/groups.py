@@ -12,6 +12,7 @@ SLOW_GROUPS = {
     ),
     "cluster": (
         *("pipeline/cli/", "pipeline/engine/test_growing_cluster.py", "pipeline/test_growing_bucket.py"),
+        "pipeline/test_object_chain.py",
     ),
     "formats": (
         *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/masks/", "pipeline/media/"),

@@ -37,6 +37,7 @@ from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.components import iou
 from tests.fixed_camera import SIZE, footage
 from tests.pretended_gpu import pretended_gpu
+from tests.same_bytes import assert_same_files
 
 COMMAND = sys.executable, "-m", "gwm", "segment", "videos", "masks", "report.num_samples=0"
 
@@ -282,7 +283,7 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
     for sign in ("students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"):
         kill_at(sign, "chunk_images=8")
     subprocess.run([*COMMAND, "chunk_images=8"], check=True)
-    assert result() == result("whole")
+    assert_same_files(result(), result("whole"), Path.cwd())
 
 
 @pytest.mark.slow
@@ -295,7 +296,7 @@ def test_a_kill_while_distilling_changes_no_byte():
     subprocess.run([*COMMAND, "model=builtin"], check=True)
     assert json.loads(Path("masks/summary.json").read_text())["ways"] == {"a.mp4": "distilled"}
     assert segment("model=builtin", output="whole") == DONE
-    assert result() == result("whole")
+    assert_same_files(result(), result("whole"), Path.cwd())
 
 
 def kill_within(stage, *options):
