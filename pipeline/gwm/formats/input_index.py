@@ -2,8 +2,9 @@
 
 import posixpath
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -11,10 +12,10 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from gwm.common.console import say_once
+from gwm.common.console import counted, printable, say_once
 from gwm.formats.manifest import ANY_SIZE, HAS_ERROR, KEY, VERSION, ShardEntry, batches_of, name_digest
 from gwm.formats.shard_index import ShardTable
-from gwm.inputs.checksums import UNKNOWN, checksum, stamp, stamp_of
+from gwm.inputs.checksums import UNKNOWN, UNLISTED, checksum, is_sampled, stamp, stamp_of
 from gwm.inputs.kinds import MISSING, Source
 from gwm.io import storage
 from gwm.io.listing import in_order
@@ -25,7 +26,7 @@ RECORD = np.dtype(
 AS_BYTES = f"S{RECORD.itemsize}"
 """A record viewed as a byte string, which NumPy can sort in place: by name hash, then by unit number."""
 AT_ONCE = 2**22
-MANY_TO_READ = 1000
+MANY_TO_READ, MOST_NAMED = 1000, 10
 
 Places = npt.NDArray[np.int64]
 
@@ -131,7 +132,7 @@ class Ledger:
             return
         own = self._records[first := self.first_places([source.name for source in sources])]
         is_rewritten = (first >= 0) & (own["stamp"] != [*map(stamp_of, sources)]) & ~self._is_changed[first]
-        doubtful = []
+        doubtful: dict[Source, int] = {}
         for number in np.flatnonzero(is_rewritten).tolist():
             source, (_, _, size, expected, stamped) = sources[number], own[number].item()
             if not _fits(size, source.size_bytes) or source.name in self.archives_to_reread:
@@ -139,16 +140,24 @@ class Ledger:
             if expected == UNKNOWN and stamped == stamp(MISSING) ^ source.row_hash:  # it is there now
                 self._is_changed[self._places(source.name)] = True
             elif expected != UNKNOWN and source.version and stamped != stamp(source.version):
-                doubtful.append(source)
+                doubtful[source] = stamped
             elif self._is_described(source):
                 self._settle(source, UNKNOWN)
+        self._compare_checksums(doubtful)
+
+    def _compare_checksums(self, doubtful: Mapping[Source, int]) -> None:
+        """Settles inputs, given with their recorded stamps, by their checksums. Names those that stay in doubt."""
         if len(doubtful) >= MANY_TO_READ:
             say_once(
-                "gwm: many inputs were copied or touched since the last run, so their checksums are compared once."
+                "gwm: many inputs were copied or touched since the last run, so their checksums are compared."
             )
         for source, found in zip(doubtful, in_order(checksum, doubtful), strict=True):
             if found != UNKNOWN:
                 self._settle(source, found)
+        restamped = (
+            s for s, old in doubtful.items() if old not in (UNKNOWN, s.row_hash) and s.version != UNLISTED
+        )
+        _say_unproven([each for each in restamped if not self._is_changed[self._places(each.name)[0]]])
 
     def _is_described(self, source: Source) -> bool:
         """Whether an input's rows hold values from a list, a metadata file or an archive's other files."""
@@ -240,6 +249,17 @@ class Ledger:
         digest, records = name_digest(name), self._records.view(AS_BYTES)
         bounds = np.array([digest, digest.ljust(RECORD.itemsize, b"\xff")], AS_BYTES)
         return range(*np.searchsorted(records, bounds).tolist())
+
+
+def _say_unproven(unchanged: Sequence[Source]) -> None:
+    """Names the rewritten inputs that count as unchanged, although only samples of them were compared."""
+    if names := [each.name for each in compress(unchanged, in_order(is_sampled, unchanged))]:
+        say_once(
+            f"gwm: {counted(len(names), 'large input')} may have changed, or may only have been copied or touched: "
+            f"{printable(', '.join(names[:MOST_NAMED]))}{', …' * (len(names) > MOST_NAMED)}. Samples of the bytes are "
+            "the same, so the earlier results stay. To process an edited file again, rename it, and rerun gwm segment "
+            "or gwm prepare with prune=true."
+        )
 
 
 def _fits(recorded: int, size_bytes: int | None) -> bool:

@@ -18,6 +18,8 @@ from gwm.io import storage
 from gwm.io.listing import in_order
 
 UNKNOWN = 0
+UNLISTED = "unlisted"
+"""The version of an input that no listing has shown, so that only its checksum can tell whether it has changed."""
 NUM_SAMPLES, SAMPLE_BYTES = 16, 2**16
 """Files of at least SMALL_BYTES are checksummed from this many evenly spaced pieces of this size."""
 MAX_FRAMES = 256
@@ -56,6 +58,17 @@ def checksum(source: Source) -> int:
         some = (files[url] for url in frames[:: 1 + len(frames) // MAX_FRAMES])
         return checksum_of_bytes(str([*in_order(lambda file: _of_file(*file), some)]).encode())
     return UNKNOWN
+
+
+def is_sampled(source: Source) -> bool:
+    """Whether an input is so large that its checksum covers only a part of it."""
+    with suppress(UnitError), present(source.url):
+        if source.kind != "frames":
+            return (source.size_bytes or storage.size_bytes(source.url)) >= SMALL_BYTES
+        sizes = dict(storage.list_file_sizes(source.url, is_deep=False))
+        frames = frames_among(sizes)
+        return len(frames) >= MAX_FRAMES or any(sizes[url] >= SMALL_BYTES for url in frames)
+    return False
 
 
 def _of_file(url: str, size_bytes: int, version: str) -> int:

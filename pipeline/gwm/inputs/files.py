@@ -411,3 +411,10 @@ def _errors_of(url: str) -> Iterator[None]:
                 yield
         except UnitError as error:
             raise UnitError(f"{shown(url)} cannot be read: {error}") from error
+
+
+def is_there(url: str) -> bool:
+    """Whether a file or folder exists, and may be looked at."""
+    with suppress(UnitError), present(url):
+        return storage.exists(url)
+    return False

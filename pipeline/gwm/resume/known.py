@@ -3,25 +3,20 @@
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import chain
 
-import numpy as np
-
-from gwm.common.errors import UnitError
 from gwm.formats.dataset import Dataset
-from gwm.formats.input_index import Held, Ledger
+from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, checked_url, checked_urls, name_hash
 from gwm.formats.names import delete_image_files
 from gwm.formats.side_files import SideFiles
-from gwm.inputs.files import present
-from gwm.inputs.kinds import MISSING, Source, is_web
+from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
 from gwm.inputs.lists import name_today
-from gwm.inputs.sources import frame_urls
 from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
+from gwm.resume.comparison import Comparison, name_below
 from gwm.resume.corrections import correct_rows
 from gwm.resume.units import Input, Outcome, Settled, Status
 
@@ -42,10 +37,19 @@ class Findings:
 class Known:
     """Looks up input files in the index of earlier runs' results; counts finished work and notes outdated results."""
 
-    def __init__(self, dataset: Dataset, ledger: Ledger, *, retry: bool, is_dry: bool = False) -> None:
+    def __init__(
+        self,
+        dataset: Dataset,
+        ledger: Ledger,
+        *,
+        retry: bool,
+        is_dry: bool = False,
+        frames: bool | None = None,
+    ) -> None:
+        """If `frames` says how folders of images are read, the results of reading them otherwise are outdated."""
         self._dataset, self._ledger, self._retry, self._is_dry = dataset, ledger, retry, is_dry
         self.findings = Findings()
-        self._was_found = np.zeros(len(ledger), np.bool_)
+        self._comparison, self._frames = Comparison(ledger, dataset.root), frames
         self._outdated: dict[str, set[int] | None] = {}
         """The units to remove, each with the hashes of its outdated images, or None for the whole unit."""
         self._side_files, self._outdated_inputs = SideFiles(dataset), list[ShardEntry]()
@@ -60,23 +64,16 @@ class Known:
     def without_plain(self, sources: Sequence[Source]) -> Iterator[Source]:
         """Yields the input files except images that are done and unchanged, and listed files that were deleted."""
         sources = [s for s in sources if s.version != MISSING or not self._ledger.has_lost(s)]
-        self._ledger.verify(sources)
-        names, sizes = [source.name for source in sources], [source.size_bytes for source in sources]
-        if None in sizes:
+        plain, others = self._comparison.sift(sources)
+        if any(source.size_bytes is None for source in sources):
             self.findings.has_list = True
             if len(self._ledger) and not self.findings.has_unchecked:
                 remote = [
                     source.name for source in sources if source.size_bytes is None and not source.version
                 ]
                 self.findings.has_unchecked = bool((self._ledger.first_places(remote) >= 0).any())
-        places = self._ledger.plain_places(names, sizes)
-        for number, source in enumerate(sources):
-            if source.kind != "image":
-                places[number] = -1
-        plain = places[places >= 0]
-        self._was_found[plain] = True
         self._count_units(self._ledger.units_at(plain))
-        yield from (source for source, place in zip(sources, places, strict=True) if place < 0)
+        yield from others
 
     def as_before(self, source: Source) -> Source:
         """Returns an input URL with the name (maybe signed) and the kind (image or video) that earlier runs gave it."""
@@ -84,7 +81,9 @@ class Known:
             return source
         if public_url(source.url) != source.url and not self._ledger.knows(source.name):
             source = replace(source, name=self._former_names.get(source.name, source.name))
-        is_video = source.kind == "image" and any(unit.entry.video_units for unit in self._find(source))
+        is_video = source.kind == "image" and any(
+            unit.entry.video_units for unit in self._ledger.find(source.name, None)
+        )
         return replace(source, kind="video") if is_video else source
 
     @cached_property
@@ -103,12 +102,11 @@ class Known:
 
         A signed URL that has failed is tried again, because it may have a new signature.
         """
-        if not (held := self._find(source)):
+        if not (held := [unit for unit, _ in self._comparison.results_of(source)]):
             return False
-        held.sort(key=lambda unit: (not unit.is_current, not unit.entry.is_done))
         has_it = held[0].is_current and not (held[0].has_error and (self._retry or is_signed(source.url)))
         for unit in held[has_it:]:
-            self._take_out(source, unit.entry)
+            self._take_out(source.name, unit.entry)
         if not has_it and not all(unit.has_error for unit in held):
             self._outdated_images.append(source.name)
         if has_it:
@@ -124,16 +122,15 @@ class Known:
     def left_of_video(self, source: Source, max_units: int | None) -> Input | None:
         """Returns the remaining work of a video or archive, or None. Marks a replaced file's results for removal."""
         begun = []
-        for unit in self._find(source):
-            if not unit.entry.video_units:  # a stack, of which the first page was taken for a photograph
-                self._take_out(source, unit.entry)
-            elif unit.is_current:
-                begun.append(unit.entry)
+        for unit, outdated in self._comparison.results_of(source):
+            if outdated or not unit.entry.video_units:  # a stack's first page was once taken for a photograph
+                self._take_out(source.name, unit.entry)
             else:
-                self._outdated[unit.entry.unit] = None
-                self._outdated_inputs.append(unit.entry)
-        if source.kind == "frames" and not begun and self._dataset.record.has_old_frames:
-            self._take_out_frames(source)
+                begun.append(unit.entry)
+        if self._frames or (not begun and self._dataset.record.has_old_frames):
+            for name, entry in self._comparison.stills_in(source):
+                self._take_out(name, entry)
+                self._outdated_images.append(name)
         entries = [entry for entry in begun if not (self._retry and entry.num_errors)]
         has_videos = source.kind != "archive" or any(entry.is_video for entry in begun)
         is_unchecked = self._dataset.record.has_old_frames and (
@@ -153,31 +150,32 @@ class Known:
     def _checked(self) -> set[str]:
         return checked_urls(self._dataset.url)
 
-    def _take_out(self, photograph: Source, entry: ShardEntry) -> None:
-        hashes = self._outdated.setdefault(entry.unit, set())
-        if hashes is not None:
-            hashes.add(name_hash(photograph.name))
+    def _take_out(self, name: str, entry: ShardEntry) -> None:
+        """Marks an input's result for removal: an image's row, or a whole unit of a video or archive."""
+        if entry.video_units:
+            self._outdated[entry.unit] = None
+            self._outdated_inputs.append(entry)
+        elif (hashes := self._outdated.setdefault(entry.unit, set())) is not None:
+            hashes.add(name_hash(name))
 
-    def _take_out_frames(self, folder: Source) -> None:
-        """Marks for removal the results of a folder's frames that an older gwm wrongly read as still images."""
-        with suppress(UnitError), present(folder.url):  # a stage says that it is missing
-            for url in frame_urls(folder):
-                frame = Source(url=url, name=storage.path_from(url, self._dataset.root), kind="image")
-                for unit in self._find(frame):
-                    self._take_out(frame, unit.entry)
-
-    def _find(self, source: Source) -> list[Held]:
-        held = self._ledger.find(source.name, source.size_bytes)
-        for unit in held:
-            self._was_found[unit.place] = True
-        return held
+    def _is_read_as_stills(self, video: str, is_named: Callable[[str], bool]) -> bool:
+        """Whether a video of an earlier run is a folder, all of whose frames are still images of this job."""
+        if self._frames is not False or suffix_of(video) in KINDS:
+            return False
+        root, url = self._dataset.root, storage.follow(self._dataset.root, video)
+        is_root = video == name_below(root, root) and not storage.exists(url)
+        names = self._comparison.frame_names(Source(url=root if is_root else url, name=video, kind="frames"))
+        return bool(names) and not self.findings.has_list and all(map(is_named, names))
 
     def look_for_gone(
         self, is_mine: Callable[[int], bool], is_named: Callable[[str], bool], *, prune: bool
     ) -> None:
         """Counts the inputs that no longer exist. With `prune`, also marks their results for removal."""
-        counted = set[int]()
-        for entry, missing in self._ledger.not_found(self._was_found):
+        counted, is_read_as_stills = set[int](), cache(self._is_read_as_stills)
+        for entry, missing in self._comparison.not_found():
+            if entry.is_video and all(map(is_mine, missing)) and is_read_as_stills(entry.source, is_named):
+                self._take_out(entry.source, entry)
+                continue
             mine = {hashed for hashed in missing if is_mine(hashed)} - counted
             if prune and (own := {*filter(is_mine, missing)}):
                 gone = self._prune(entry, own, is_named) - counted
@@ -193,11 +191,9 @@ class Known:
         """Removes the results of deleted input files that the job's input path covers; returns their names' hashes."""
         names = [entry.input_name] if entry.video_units else self._dataset.photographs_in(entry)
         gone = {name_hash(name): name for name in names if name_hash(name) in missing and is_named(name)}
-        if gone and entry.video_units:
-            self._outdated[entry.unit] = None
-            self._outdated_inputs.append(entry)
-        elif gone:
-            self._outdated[entry.unit] = {*gone}
+        for name in gone.values():
+            self._take_out(name, entry)
+        if not entry.video_units:
             delete_image_files(gone.values(), self._dataset.url, self._dataset.naming)
         return {*gone}
 

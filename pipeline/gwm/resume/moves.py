@@ -25,6 +25,7 @@ from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, matched_by
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.resume.comparison import name_below
 from gwm_model.images import anchor_positions
 
 NUM_COMPARED, NUM_LISTED = 8, 64
@@ -51,7 +52,7 @@ def follow_move(
                 listed = islice(
                     find_images(
                         spec,
-                        frames=lambda url, _: known.knows(_name_of(url, folder)),
+                        frames=lambda url, _: known.knows(name_below(url, folder)),
                         archives=True,
                         limits=limits,
                     ),
@@ -177,10 +178,6 @@ def _some_names(known: Ledger) -> list[str]:
         entry.input_name if entry.video_units else entry.source.partition(" to ")[0] for entry in entries
     )
     return [*dict.fromkeys(name for name in names if known.knows(name))]
-
-
-def _name_of(url: str, root: str) -> str:
-    return posixpath.basename(root) if url == root else storage.path_from(url, root)
 
 
 def _are_same(pairs: Iterable[tuple[str, str]], known: Ledger, former_root: str) -> bool:

@@ -25,6 +25,7 @@ from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, find_videos, matched_by, say_repeated_keys, unpacked
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
+from gwm.resume.comparison import was_video
 from gwm.resume.known import Findings, Known
 from gwm.resume.moves import follow_move
 from gwm.resume.shares import Recordings, Shares, share_budget
@@ -181,6 +182,10 @@ class JobInputs:
 
         It includes those in archives and those of other `part=` jobs, and no copies. Clips count as their file's parts.
         """
+        return self._num_videos
+
+    @cached_property
+    def _num_videos(self) -> int:
         sources = [*(self if self.config.part is None else self._listed())]
         recordings = Recordings.of(sources, Ledger(), self._checksums)
         kinds = Counter(source.kind for source in sources if source.name not in recordings.copies)
@@ -197,11 +202,7 @@ class JobInputs:
         return max(1, round(sum(member.kind != "image" for member in members) / len(archives)))
 
     def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
-        """Whether an earlier run read this folder of images as a video; None if the folder is new."""
-        ledger = self.ledger()
-        if ledger.knows(self._name_of(folder)):
-            return True
-        return False if len(ledger) and any(ledger.knows(self._name_of(each)) for each in pictures) else None
+        return was_video(self.ledger(), self.root, folder, pictures)
 
     def ledger(self) -> Ledger:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
@@ -225,11 +226,6 @@ class JobInputs:
     def forget_ledger(self, output: Dataset) -> None:
         """Frees the cached index of finished inputs, because the output has changed."""
         self._found, self._ledger = output, None
-
-    def _name_of(self, url: str) -> str:
-        """Returns an input file's path relative to the input folder, or the folder's name if that is the input."""
-        name = storage.path_from(url, self.root)
-        return self.root.rsplit("/", 1)[-1] if name == "." else name
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
@@ -261,7 +257,11 @@ class JobInputs:
         """
         self._ledger = self._watching(ledger)
         allowed, archives = self.clips_allowed(ledger), _ArchivePair(self.config)
-        known, photographs = Known(dataset, ledger, retry=retry, is_dry=self.is_dry), list[Source]()
+        frames = self.config.frames if isinstance(self.config, SegmentConfig) else None
+        known, photographs = (
+            Known(dataset, ledger, retry=retry, is_dry=self.is_dry, frames=frames),
+            list[Source](),
+        )
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         run_length, sources = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size)), iter(self)
         while some := [*islice(sources, LOOKED_UP_AT_ONCE)]:

@@ -25,7 +25,7 @@ COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 OURS = re.compile(
     r"ledger/checked/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
-    rf"|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
+    rf"|to_correct\.txt|object-limit/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0
