@@ -2,18 +2,17 @@
 
 import posixpath
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from gwm.cli.places import FORMATS, RESULTS, beside, first_value, input_of, with_keys
+from gwm.cli.places import FORMATS, RESULTS, TABLES, beside, first_value, input_of, with_keys
 from gwm.cli.schema import CONFIGS, PLACES
 from gwm.common.console import REFUSED, inform, printable
-from gwm.common.errors import GwmError, UnitError
+from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN, load_config, merged_values
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import kind_of
-from gwm.inputs.files import present
+from gwm.inputs.files import is_there
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_web
 from gwm.inputs.sources import find_images, matched_by
 from gwm.inputs.tables import LIST_SUFFIXES
@@ -65,7 +64,7 @@ def _format_of(output: str, *, has_masks: bool) -> str:
     stem, suffix = posixpath.splitext(output.lower())
     found = next((name for name, ending in FORMATS.items() if ending == suffix), None)
     if suffix in (".csv", ".parquet"):
-        found = next(filter(stem.endswith, ("videos", "events", "tracks", "objects")), None)
+        found = next(filter(stem.endswith, TABLES), None)
     if found is None and has_masks and not suffix:
         return "cutouts"
     if found is None:
@@ -112,17 +111,11 @@ def _refuse_input(source: str, limits: DecodeLimits) -> None:
     if source.lower().endswith(tuple(LIST_SUFFIXES)) and (is_web(source) or storage.exists(source)):
         listed = [*islice(find_images(source, archives=True, limits=limits), LINES_TRIED)]
         if not any(
-            is_web(entry.url) or entry.url.startswith(REFUSED) or _is_there(entry.url) for entry in listed
+            is_web(entry.url) or entry.url.startswith(REFUSED) or is_there(entry.url) for entry in listed
         ):
             name = printable(posixpath.dirname(listed[0].name) if listed[0].span_s else listed[0].name)
             shown = name if len(name) <= LINE_SHOWN else f"{name[:LINE_SHOWN]}…"
             raise GwmError(f"{source} is read as a list of images and videos, and there is no '{shown}'.")
-
-
-def _is_there(url: str) -> bool:
-    with suppress(UnitError), present(url):
-        return storage.exists(url)
-    return False
 
 
 def _refuse_output(source: str, output: str, better: str) -> None:

@@ -63,13 +63,16 @@ Common options:
                           on IN, which takes minutes, and keeps OUT/model.
                           model=builtin uses the built-in model, without any
                           training
-  examples=FOLDER         masks of a few images, if gwm picks the wrong thing
+  examples=FOLDER         masks of a few images, if gwm picks the wrong thing;
+                          with write_objects=true, their boxes (COCO, YOLO, VOC,
+                          LabelMe), of which classes=[pig] chooses categories
   device=cpu              use CPUs even if there is a GPU
   cutouts=true            also write the objects without their background
   write_objects=true      also separate the objects, and track them;
                           min_confidence=0.5 leaves out less confident ones
   tiles=2                 also look at 2 x 2 tiles, to find small objects in
-                          large images; tiles=auto chooses the number
+                          large images, and with an instance head in videos;
+                          tiles=auto chooses the number
   decode.fps=5            segment only this many frames a second;
                           decode.roi=MASK.png segments only a region
   precision=float32       turn off int8 and bfloat16, the faster defaults
@@ -87,7 +90,8 @@ MODEL a folder for the model; default: IN-model
 
 Common options:
   model=START             a model to start from, or builtin
-  examples=FOLDER         masks of a few images to fit the model to
+  examples=FOLDER         masks or boxes of a few images to fit the model to;
+                          classes=[pig] chooses their categories
   device=cpu              use CPUs even if there is a GPU
 """
 
@@ -122,13 +126,14 @@ MODEL  a folder or bucket for the model; default: FLOW-model
 
 MODEL/report.html shows whether training helped on videos that it did not see.
 Rerun the command to resume, or with a larger num_steps to train for longer.
+In crowds, SAM 2 outlines the objects that the instance head learns from;
+instance_labels=components does without it.
 
 Common options:
   num_steps=5000          training steps; default: one for each frame, but at
                           least 300 and at most 20,000
-  validation=FOLDER       images/ with true masks/, or with boxes in COCO's or
-                          YOLO's format, on which the trained and the built-in
-                          model are scored
+  validation=FOLDER       images with true masks or boxes, on which the trained
+                          and the built-in model are scored
   device=cpu              use CPUs even if there is a GPU
   initial_model=MODEL     start from this model, or from builtin
 """
@@ -144,13 +149,14 @@ MASKS  the output of gwm segment, a folder or zip of PNGs, or a model,
        such as builtin
 TRUTH  images in TRUTH/images and their masks in TRUTH/masks, or videos as
        DAVIS 2016, SegTrack v2 or FBMS-59 have them, or MOTChallenge tracks;
-       or, for AP, boxes or instances in COCO's JSON or YOLO's folders
+       or, for AP, boxes or instances in COCO, YOLO, Pascal VOC or LabelMe
+       files, of which classes=[pig] chooses categories
 
 Common options:
   output=SCORES           a folder for the scores; default: MASKS-scores
   protocol=paper          for a model: the ground truth picks the object, as in
                           the paper's code
-  tiles=2                 for a model: also look at 2 x 2 tiles of each image
+  tiles=2                 for a model: also look at 2 x 2 tiles of still images
   device=cpu              use CPUs even if there is a GPU
 """
 
@@ -159,6 +165,7 @@ Converts masks, optical flow or a model into the formats of other tools.
 
   gwm export masks/ cutouts/      each object on a transparent background
   gwm export masks/ masks.json    for COCO's tools
+  gwm export masks/ counts.csv    the number of objects in each image or frame
   gwm export masks/ events.csv    when something was there; tracks.csv: where
   gwm export masks/ videos.csv    which are empty; objects.csv: paths, speeds
   gwm export model/ model.onnx
@@ -171,12 +178,13 @@ Common options:
   format=FORMAT           of masks cutouts, web_cutouts, coco (.json), cvat
                           (.xml), label_studio, yolo, yolo_boxes, youtube_vis,
                           png, prompts (.jsonl, for SAM 2), webdataset, davis,
-                          youtube_vos, videos, events, tracks, objects, mot or
-                          cvat_mot; of flow flo or kitti; of a model onnx or
-                          torch_export
+                          youtube_vos, images, counts, videos, events, tracks,
+                          objects, mot or cvat_mot; of flow flo or kitti; of a
+                          model onnx or torch_export
   background=white        a colour or an image behind cut-outs
-  images=PHOTOS           where the segmented images are, if they have moved
-  polygons=true           write polygons in COCO and YouTube-VIS files
+  images=PHOTOS           where the segmented images are, if they have moved;
+                          or a list of some of them, to export only these
+  polygons=true           write polygons in COCO, CVAT and YouTube-VIS files
   min_quality=0.5         leave out masks that are less sharp
   min_object_score=0.6    leave out images without the trained objects
   min_confidence=0.5      leave out objects that are less confident

@@ -20,9 +20,10 @@ PATHS = ("videos", "images", "flow", "masks", "data", "model", "initial_model", 
 """The options that name files, folders or buckets."""
 RESULTS = {"prepare": "flow", "train": "model", "adapt": "model", "segment": "masks", "evaluate": "scores"}
 """What each command produces, which is the suffix of its default output name."""
+TABLES = ("counts", "videos", "events", "tracks", "objects")
 FORMATS = {"coco": ".json", "prompts": ".jsonl", "onnx": ".onnx", "torch_export": ".pt2", "cvat": ".xml"}
 FORMATS |= {name: f"-{name}.json" for name in ("youtube_vis", "label_studio")}
-FORMATS |= {name: f"-{name}.csv" for name in ("videos", "events", "tracks", "objects")}
+FORMATS |= {name: f"-{name}.csv" for name in TABLES}
 """The ending of the default output name for each export format that is a single file."""
 READ_ONLY = ("hf", "http", "https")
 """Protocols that gwm only reads; results of such inputs go to the current folder."""

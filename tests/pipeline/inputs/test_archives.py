@@ -87,10 +87,10 @@ def test_every_kind_gives_the_masks_of_loose_files(
     assert (done.output / "report.html").read_text().count("data:image/") >= 12
     assert verify(str(done.output)) == []
 
-    for format_, pattern in (("cutouts", "*/*.png"), ("yolo", "images/*/*.jpg")):
+    for format_, pattern in (("cutouts", "*/*.png"), ("yolo", "images/*.jpg")):
         assert main(["export", str(done.output), str(tmp_path / format_), f"format={format_}"]) == 0
         assert len([*(tmp_path / format_).glob(pattern)]) == len(done.rows)
-    assert (tmp_path / "yolo/images/d.parquet/007.jpg").read_bytes() == jpegs[7]
+    assert (tmp_path / "yolo/images/d.parquet__007.jpg").read_bytes() == jpegs[7]
     assert run_segment(tmp_path / "in", "keep_columns=[label]", "cutouts=true").summary["images"] == 0
     assert len([*done.output.glob("cutouts/*/*.png")]) == len(done.rows)
 

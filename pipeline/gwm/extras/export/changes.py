@@ -1,9 +1,8 @@
 """Finds how the inputs of masks or flow have changed since these were made, so that no old result passes for new."""
 
 import logging
-import posixpath
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -12,14 +11,14 @@ from typing import Literal
 
 import numpy as np
 
-from gwm.common.console import LOGGER, REFUSED, counted, printable
+from gwm.common.console import LOGGER, REFUSED, Progress, counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.formats.dataset import MADE_BY, Dataset, quarantine_entry
-from gwm.formats.input_index import Held, Ledger
+from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import KEY, VERSION, ShardEntry, entries_of, name_hash
 from gwm.formats.masks import Inputs, MaskRow
-from gwm.inputs.checksums import UNKNOWN, checksum
+from gwm.inputs.checksums import UNKNOWN, UNLISTED
 from gwm.inputs.files import present, with_size
 from gwm.inputs.kinds import MISSING, Source, is_web, suffix_of
 from gwm.inputs.search import input_root
@@ -28,8 +27,9 @@ from gwm.inputs.tables import LIST_SUFFIXES, read_columns
 from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.resume.comparison import Comparison, was_video
 
-Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted", "renamed"]
+Change = Literal["replaced", "deleted", "moved", "repeated", "unlisted", "renamed", "unchosen"]
 CAUSES: Mapping[Change, str] = {
     "replaced": "changed since",
     "deleted": "deleted or moved since",
@@ -63,9 +63,7 @@ class InputChanges:
         """The change of an image or video of a shard, or of the archive that holds it."""
         if not (own := self.by_unit.get(unit)):
             return None
-        parts = source.split("/")
-        names = ("/".join(parts[:count]) for count in range(len(parts), 0, -1))
-        return next((own[name] for name in names if name in own), None)
+        return next((own[name] for name in with_parents(source) if name in own), None)
 
     def sentence(self, change: Change, consequence: str) -> str:
         """Names the inputs with a change, what follows from it, and the remedy; empty if there are none."""
@@ -94,19 +92,31 @@ class InputChanges:
         return f"its {MADE_BY[self.output.record.kind][1]} command"
 
 
+def with_parents(name: str) -> list[str]:
+    """Returns a name and those of all that hold it, the longest first: its video, its archive and their folders."""
+    parts = name.split("/")
+    return ["/".join(parts[:count]) for count in range(len(parts), 0, -1)]
+
+
 def find_changes(
-    output: Dataset, images: str | None, limits: DecodeLimits, *, with_keys: bool = False
+    output: Dataset,
+    images: str | None,
+    limits: DecodeLimits,
+    *,
+    with_keys: bool = False,
+    only: Collection[str] = (),
 ) -> InputChanges:
     """Compares an output with its inputs, which are at `images` or where it read them. It writes nothing.
 
     A folder's files are read only where its listing leaves a doubt. Inputs on the web count as unchanged.
-    `with_keys` also compares the keys of masks with those that a list gives now.
+    `with_keys` also compares the keys of masks with those that a list gives now. With the names of `only` some
+    inputs, no others are looked at.
     """
     if not (spec := images or output.record.inputs):  # an empty path would be the working directory
         return InputChanges(output, spec)
-    comparison = _Comparison(output, spec, output.record.list_options(limits))
-    with suppress(GwmError, UnitError), without_notes():
-        return comparison.run(with_keys=with_keys)
+    with suppress(GwmError, UnitError):
+        search = _ChangeSearch(output, spec, output.record.list_options(limits))
+        return search.among(only) if only else search.in_listing(with_keys=with_keys)
     return InputChanges(output, spec)
 
 
@@ -125,16 +135,17 @@ def without_notes() -> Iterator[None]:
         LOGGER.removeFilter(is_of_others)
 
 
-class _Comparison:
-    """Compares the manifest of an output with a listing of its inputs."""
+class _ChangeSearch:
+    """Collects what a `Comparison` finds. Unlike a rerun, it also looks at the files that no listing shows."""
 
     def __init__(self, output: Dataset, spec: str, limits: DecodeLimits) -> None:
         self._output, self._spec, self._limits = output, spec, limits
         self._ledger, self._changes = Ledger(rows=output.rows()), InputChanges(output, spec, is_listed=True)
-        self._was_found = np.zeros(len(self._ledger), np.bool_)
+        self._root = output.root_for(spec) or input_root(spec)
+        self._comparison = Comparison(self._ledger, self._root)
 
-    def run(self, *, with_keys: bool) -> InputChanges:
-        """Raises GwmError if the inputs cannot be listed."""
+    def in_listing(self, *, with_keys: bool) -> InputChanges:
+        """Compares all inputs. Raises GwmError if they cannot be listed."""
         record = self._output.record
         columns = [name for name, _ in record.kept_types]  # an input's stamp covers them
         find = find_videos if record.kind == "flow" else partial(find_images, keep_columns=columns)
@@ -143,83 +154,67 @@ class _Comparison:
         sources = find(
             self._spec,
             self._root,
-            frames=self._was_video,
+            frames=partial(was_video, self._ledger, self._root),
             archives=record.has_keys,
             all_resolutions=not record.knows_recordings,
             limits=self._limits,
         )
-        while some := [*islice(sources, AT_ONCE)]:
-            self._changes.videos += [each for each in some if each.kind != "image"]
-            self._compare(some)
-            self._compare_keys()
-        if not self._was_found.all():
-            self._look_for_others()
-        if any("deleted" in own.values() for own in self._changes.by_unit.values()):
+        with Progress("comparison", unit="inputs") as progress:
+            while some := _next_batch(sources):
+                self._changes.videos += [each for each in some if each.kind != "image"]
+                self._compare(some)
+                self._compare_keys()
+                progress.advance(len(some))
+        missing = in_order(lambda each: self._names(*each), self._comparison.not_found())
+        if names := dict.fromkeys(chain.from_iterable(missing)):  # another run may have named them
+            is_own = not record.is_shared and record.is_made_of(self._spec)
+            self.among(names, "unlisted" if is_own or suffix_of(self._spec) in LIST_SUFFIXES else None)
             self._find_moved()
         return self._changes
 
-    @cached_property
-    def _root(self) -> str:
-        return self._output.root_for(self._spec) or input_root(self._spec)
+    def among(self, names: Collection[str], otherwise: Change | None = None) -> InputChanges:
+        """Compares the inputs of these names. One that is there as it was has the change `otherwise`."""
+        with without_notes():
+            inputs = Inputs(self._spec, self._limits, self._root)
+        urls = {name: inputs.frame_list([MaskRow(source=name)]).urls[0] for name in names}
+        sources = [Source(url=url, name=name, kind="video") for name, url in urls.items()]
+        found = self._compare([each for each in sources if not each.url.startswith(REFUSED)], otherwise)
+        for name in urls.keys() - found:
+            for unit in (each for each in self._ledger.find(name, None) if not each.has_error):
+                self._note(name, unit.entry, "deleted")
+        return self._changes
 
-    def _was_video(self, folder: str, pictures: Sequence[str]) -> bool | None:
-        name = posixpath.basename(folder) if folder == self._root else storage.path_from(folder, self._root)
-        if self._ledger.knows(name):
-            return True
-        return (
-            False if any(self._ledger.knows(storage.path_from(url, self._root)) for url in pictures) else None
-        )
-
-    def _compare(self, sources: Sequence[Source]) -> None:
-        ledger = self._ledger
-        ledger.verify(sources)
-        places = ledger.plain_places([each.name for each in sources], [each.size_bytes for each in sources])
-        is_plain = (places >= 0) & [*map(_is_verified, sources)]
-        self._was_found[places[is_plain]] = True
-        self._changes.has_unchanged |= bool(is_plain.any())
-        others = [each for each, plain in zip(sources, is_plain, strict=True) if not plain]
-        for source, held in zip(others, in_order(self._held, others), strict=True):
-            if held:
-                self._note(source.name, held)
-            elif held is not None and not self._is_settled(source):
+    def _compare(self, sources: Iterable[Source], otherwise: Change | None = None) -> set[str]:
+        """Notes the changes of these inputs, and returns the names of those that exist."""
+        found, bare = list[Source](), list[Source]()
+        for each in sources:
+            (found if _has_details(each) or not self._ledger.knows(each.name) else bare).append(each)
+        found += filter(None, in_order(_with_details, bare))
+        plain, others = self._comparison.sift(found)
+        self._changes.has_unchanged |= len(plain) > 0
+        for source in others:
+            for unit, outdated in (results := self._comparison.results_of(source)):
+                self._note(source.name, unit.entry, outdated or otherwise)
+            if any(not outdated for _, outdated in results):
+                for name, entry in self._comparison.stills_in(source):
+                    self._note(name, entry, "repeated")
+            elif not results and not self._is_settled(source):
                 self._changes.num_new += 1
                 self._changes.first_new = self._changes.first_new or source.name
+        return {each.name for each in found}
 
     def _compare_keys(self) -> None:
         for entry, sources in self._ledger.take_described():
             columns = read_columns(self._output.shard_url(entry.unit), ["source", "key"], self._limits)
             keys = dict(zip(*columns.values(), strict=True))
             for source in (each for each in sources if keys.get(each.name, each.key) != each.key):
-                self._changes.by_unit.setdefault(entry.unit, {}).setdefault(source.name, "renamed")
+                self._note(source.name, entry, "renamed")
 
-    def _held(self, source: Source) -> list[Held] | None:
-        """The shards of an input, and whether each is of its present content; None if there is no such file."""
-        if _is_verified(source) or not self._ledger.knows(source.name):
-            return self._ledger.find(source.name, source.size_bytes)
-        with suppress(UnitError), present(source.url):  # a list gives no sizes, and only local versions
-            if not storage.exists(source.url):
-                return None
-            if source.kind != "image" and storage.is_folder(source.url):
-                source = with_size(replace(source, kind="frames"))
-            else:
-                file = storage.details(source.url)
-                source = replace(source, size_bytes=file.size_bytes, version=file.version)
-            expected = self._ledger.checksum_of(source.name)
-            is_same = expected == UNKNOWN or checksum(source) in (expected, UNKNOWN)
-            held = self._ledger.find(source.name, source.size_bytes)
-            return [each._replace(is_current=each.is_current and is_same) for each in held]
-        return self._ledger.find(source.name, None)  # whoever reads it says why that fails
-
-    def _note(self, name: str, held: Sequence[Held], otherwise: Change | None = None) -> None:
-        first = min(held, key=lambda each: (not each.is_current, each.has_error)).entry.unit
-        for each in held:
-            self._was_found[each.place] = True
-            is_second = not each.entry.video_units and each.entry.unit != first
-            change = "replaced" if not each.is_current else "repeated" if is_second else otherwise
-            if change:
-                self._changes.by_unit.setdefault(each.entry.unit, {})[name] = change
-            else:
-                self._changes.has_unchanged = True
+    def _note(self, name: str, entry: ShardEntry, change: Change | None) -> None:
+        if change:
+            self._changes.by_unit.setdefault(entry.unit, {}).setdefault(name, change)
+        else:
+            self._changes.has_unchanged = True
 
     def _is_settled(self, source: Source) -> bool:
         """Whether an input without a shard has failed or was skipped, or may have one under a former name."""
@@ -232,27 +227,6 @@ class _Comparison:
         with suppress(ValueError, KeyError, TypeError, RecursionError):  # the job mends a damaged record
             failed += map(quarantine_entry, self._output.quarantined())
         return Ledger(chain(self._output.skipped(), failed))
-
-    def _look_for_others(self) -> None:
-        """Looks for each input that the listing lacks. Another run into this output may have named it."""
-        inputs = Inputs(self._spec, self._limits, self._root)
-        missing = self._ledger.not_found(self._was_found.copy())
-        names = [*dict.fromkeys(chain.from_iterable(in_order(lambda each: self._names(*each), missing)))]
-        sources = (
-            Source(url=inputs.frame_list([MaskRow(source=name)]).urls[0], name=name, kind="video")
-            for name in names
-        )
-        found = in_order(lambda each: None if each.url.startswith(REFUSED) else self._held(each), sources)
-        record = self._output.record
-        is_list = suffix_of(self._spec) in LIST_SUFFIXES or (
-            not record.is_shared and record.is_made_of(self._spec)
-        )
-        for name, held in zip(names, found, strict=True):
-            if held:
-                self._note(name, held, "unlisted" if is_list else None)
-            else:
-                for each in (each for each in self._ledger.find(name, None) if not each.has_error):
-                    self._changes.by_unit.setdefault(each.entry.unit, {})[name] = "deleted"
 
     def _names(self, entry: ShardEntry, hashes: set[int]) -> list[str]:
         if entry.video_units:
@@ -280,7 +254,24 @@ class _Comparison:
                     own[name] = "moved"
 
 
-def _is_verified(source: Source) -> bool:
+def _next_batch(sources: Iterator[Source]) -> list[Source]:
+    with without_notes():
+        return [*islice(sources, AT_ONCE)]
+
+
+def _with_details(source: Source) -> Source | None:
+    """Returns an input with the size and version that a listing would give it; None if there is no such file."""
+    with suppress(UnitError), present(source.url):
+        if not storage.exists(source.url):
+            return None
+        if source.kind != "image" and storage.is_folder(source.url):
+            return with_size(replace(source, kind="frames", version=source.version or UNLISTED))
+        file = storage.details(source.url)
+        return replace(source, size_bytes=file.size_bytes, version=file.version or UNLISTED)
+    return source  # whoever reads it says why that fails
+
+
+def _has_details(source: Source) -> bool:
     """Whether `Ledger.verify` finds all that can be known of an input's changes."""
     is_local_image = source.kind == "image" and source.version not in ("", MISSING)
     return source.size_bytes is not None or is_local_image or is_web(source.url)

@@ -1,20 +1,24 @@
-"""Writes masks as COCO's JSON of annotations, and videos as that of YouTube-VIS. The only category is "object"."""
+"""Writes masks as COCO's JSON of annotations, and videos as that of YouTube-VIS. There is one category."""
 
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain, groupby
-from operator import attrgetter
 from shutil import copyfileobj
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from gwm.common.console import Progress
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import FoundObject, file_names, labelled_images, object_columns, objects_of
-from gwm.extras.export.shards import by_source, mask_dataset, rows_to_export
+from gwm.extras.export.objects import (
+    FoundObject,
+    converted_images,
+    file_names,
+    find_objects,
+)
+from gwm.extras.export.shards import class_name
 from gwm.formats.masks import MaskRow
 from gwm.io import storage
 
@@ -28,12 +32,12 @@ def write_coco(config: ExportConfig) -> Counter[str]:
     are named by their files if `images` is given, and otherwise by their numbers.
     """
     counts: Counter[str] = Counter()
-    with _lists(config.output, "images") as (images, annotations):
-        found = labelled_images(config, file_names(config), counts, with_outlines=config.polygons)
-        for row, name, objects in found:
+    convert = partial(_annotations, polygons=config.polygons)
+    with _lists(config, "images") as (images, annotations):
+        for row, name, encoded in converted_images(config, file_names(config), counts, convert):
             image_id = images.add(_image(row, name))
-            for each in objects:
-                annotations.add({"image_id": image_id, **_annotation(row, each, config)})
+            for each in encoded:
+                annotations.add_encoded(b'"image_id": %d, %b' % (image_id, each))
     return counts
 
 
@@ -42,23 +46,16 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
 
     Videos are sorted by name. Only one of them is in memory at a time.
     """
-    dataset, names_of = mask_dataset(config), file_names(config)
-    columns = object_columns(dataset)
     counts: Counter[str] = Counter()
-    shards = sorted(dataset.entries(), key=attrgetter("source", "unit"))
-    with (
-        _lists(config.output, "videos") as (videos, annotations),
-        Progress("export", unit="videos") as progress,
-    ):
-        for _, entries in groupby(shards, attrgetter("source")):
-            read = [rows_to_export(dataset.shard_url(entry.unit), config, columns) for entry in entries]
-            for run in by_source(sorted(chain.from_iterable(rows for rows, _ in read), key=_place)):
-                size = {"height": run[0].height_px, "width": run[0].width_px, "length": len(run)}
-                video_id = videos.add({**size, "file_names": names_of(run)})
-                for track in _tracks(run, config):
-                    annotations.add({"video_id": video_id, **size, **track})
-            counts = sum((found for _, found in read), counts)
-            progress.advance(**counts)
+    convert = partial(find_objects, with_outlines=config.polygons)
+    frames = converted_images(config, file_names(config), counts, convert, by_name=True)
+    with _lists(config, "videos") as (videos, annotations):
+        for _, own in groupby(frames, lambda frame: frame[0].source):
+            rows, names, objects = zip(*sorted(own, key=lambda frame: _place(frame[0])), strict=True)
+            size = {"height": rows[0].height_px, "width": rows[0].width_px, "length": len(rows)}
+            video_id = videos.add({**size, "file_names": names})
+            for track in _tracks(rows, objects):
+                annotations.add({"video_id": video_id, **size, **track})
     return counts
 
 
@@ -70,23 +67,32 @@ class _List:
 
     def add(self, values: dict[str, Any]) -> int:
         """Writes an item; returns its number, from 1, which is its id."""
+        return self.add_encoded(_members(values))
+
+    def add_encoded(self, members: bytes) -> int:
+        """Writes an item whose `_members` are encoded already; returns its id."""
         self._length += 1
-        item = json.dumps({"id": self._length, **values}).encode()
-        self._file.write((b"\n" if self._length == 1 else b",\n") + item)
+        self._file.write(b'%b\n{"id": %d, %b}' % (b"," * (self._length > 1), self._length, members))
         return self._length
 
 
+def _members(values: dict[str, Any]) -> bytes:
+    """A JSON object without its braces."""
+    return json.dumps(values)[1:-1].encode()
+
+
 @contextmanager
-def _lists(output: str, media: str) -> Iterator[tuple[_List, _List]]:
+def _lists(config: ExportConfig, media: str) -> Iterator[tuple[_List, _List]]:
     """The two lists of a new JSON file: images or videos, and annotations."""
+    category = CATEGORY | {"name": class_name(config)}
     with (
-        storage.open_write(output) as file,
+        storage.open_write(config.output) as file,
         TemporaryFile() as annotations,  # in the file they follow all images; neither fits into memory
     ):
         file.write(
             b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n'
         )  # some readers insist on them
-        file.write(b'"categories": [' + json.dumps(CATEGORY).encode() + b'],\n"' + media.encode() + b'": [')
+        file.write(b'"categories": [' + json.dumps(category).encode() + b'],\n"' + media.encode() + b'": [')
         yield _List(file), _List(annotations)
         file.write(b'],\n"annotations": [')
         annotations.seek(0)
@@ -99,10 +105,14 @@ def _image(row: MaskRow, name: str) -> dict[str, Any]:
     return image if row.frame_index is None else image | {"video": row.source, "frame_index": row.frame_index}
 
 
-def _annotation(row: MaskRow, found: FoundObject, config: ExportConfig) -> dict[str, Any]:
+def _annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
+    return [_members(_annotation(row, each)) for each in find_objects(row, with_outlines=polygons)]
+
+
+def _annotation(row: MaskRow, found: FoundObject) -> dict[str, Any]:
     annotation = {
         "category_id": CATEGORY["id"],
-        "segmentation": _segmentation(row, found, config),
+        "segmentation": _segmentation(row, found),
         "area": found.area_px,
         "bbox": found.box,
         "iscrowd": 0,
@@ -112,11 +122,9 @@ def _annotation(row: MaskRow, found: FoundObject, config: ExportConfig) -> dict[
     return annotation | {"attributes": {"track_id": found.number}} if is_tracked else annotation
 
 
-def _segmentation(
-    row: MaskRow, found: FoundObject, config: ExportConfig
-) -> dict[str, Any] | list[list[float]]:
+def _segmentation(row: MaskRow, found: FoundObject) -> dict[str, Any] | list[list[float]]:
     """Run lengths, or x and y of all corners in one list for each part."""
-    if config.polygons:
+    if found.outlines:
         return [[*chain.from_iterable(outline)] for outline in found.outlines]
     return {"size": [row.height_px, row.width_px], "counts": found.rle.decode("ascii")}
 
@@ -127,13 +135,13 @@ def _place(row: MaskRow) -> tuple[str, int]:
     return row.source, row.frame_index
 
 
-def _tracks(rows: Sequence[MaskRow], config: ExportConfig) -> Iterator[dict[str, Any]]:
+def _tracks(rows: Sequence[MaskRow], objects: Sequence[Sequence[FoundObject]]) -> Iterator[dict[str, Any]]:
     """The annotations of a video's objects, whose lists have an item for each frame: None where one is not visible."""
     seen: dict[int, list[tuple[Any, list[float], int] | None]] = {}
     for position, row in enumerate(rows):
-        for found in objects_of(row, config.decode, with_outlines=config.polygons):
+        for found in objects[position]:
             frames = seen.setdefault(found.number or 1, [None] * len(rows))
-            frames[position] = _segmentation(row, found, config), found.box, found.area_px
+            frames[position] = _segmentation(row, found), found.box, found.area_px
     for _, frames in sorted(seen.items()):
         lists = {
             name: [frame and frame[item] for frame in frames]

@@ -10,14 +10,22 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from gwm.common.console import say
+from gwm.common.console import inform, say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.changes import CAUSES, Change, find_changes
+from gwm.extras.export.choice import read_choice
 from gwm.extras.export.coco import write_coco, write_youtube_vis
+from gwm.extras.export.counts import write_counts
 from gwm.extras.export.cutouts import write_cutouts
 from gwm.extras.export.flow import write_flo, write_kitti
-from gwm.extras.export.folders import write_davis, write_png, write_webdataset, write_youtube_vos
+from gwm.extras.export.folders import (
+    write_davis,
+    write_images,
+    write_png,
+    write_webdataset,
+    write_youtube_vos,
+)
 from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
 from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.prompts import write_prompts
@@ -58,6 +66,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
     "cutouts": write_cutouts,
     "web_cutouts": write_cutouts,
     "coco": write_coco,
+    "images": write_images,
     "png": write_png,
     "webdataset": write_webdataset,
     "davis": write_davis,
@@ -68,6 +77,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
     "yolo_boxes": write_yolo,
     "label_studio": write_label_studio,
     "cvat": write_cvat,
+    "counts": write_counts,
     **dict.fromkeys(TABLES, write_table),
     "mot": write_mot,
     "cvat_mot": write_cvat_mot,
@@ -76,6 +86,7 @@ FLOW_FORMATS: Mapping[str, Writer] = {"flo": write_flo, "kitti": write_kitti}
 MODEL_FORMATS: Mapping[str, Writer] = {"torch_export": write_network, "onnx": write_network}
 FORMATS = {"masks": MASK_FORMATS, "flow": FLOW_FORMATS, "model": MODEL_FORMATS}
 WITH_IMAGES = (
+    "images",
     "cutouts",
     "web_cutouts",
     "webdataset",
@@ -86,24 +97,21 @@ WITH_IMAGES = (
     "label_studio",
 )
 """Formats that hold the images, or need their size: unless others are named, those of which the masks were made."""
-WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts")
-"""Formats that hold the separate objects of still images."""
+WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts", "counts")
+WITH_TRACKS = ("youtube_vis", "tracks", "objects", "mot", "cvat_mot")
+"""Formats that hold separate objects: of single images and frames, or throughout a video."""
 
 
 def export(config: ExportConfig) -> dict[str, Any]:
     """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
     began = time.monotonic()
     write = _writer(config)
-    if config.min_confidence is not None and config.format not in WITH_OBJECTS:
+    if config.min_confidence is not None and config.format not in (known := WITH_OBJECTS + WITH_TRACKS):
         raise GwmError(
-            f"format={config.format} has no objects with confidences: min_confidence is for {', '.join(WITH_OBJECTS)}."
+            f"format={config.format} has no objects with confidences: min_confidence is for {', '.join(known)}."
         )
     if config.masks is not None and (record := read_record(config.masks)):
         config = replace(config, decode=record.list_options(config.decode))
-    if config.format in WITH_IMAGES:
-        made = mask_dataset(config).record
-        decode = replace(config.decode, value_range=config.decode.value_range or made.value_range)
-        config = replace(config, images=config.images or made.inputs, decode=decode)
     if config.model is None:
         config = with_changes(config)
     with with_model_at_hand(config) as at_hand:
@@ -128,7 +136,15 @@ def with_changes(config: ExportConfig) -> CheckedExport:
     output = (
         with_inputs_nearby(Dataset.read(str(config.flow), kind="flow")) if is_flow else mask_dataset(config)
     )
-    changes = find_changes(output, config.images, config.decode, with_keys=config.format == "webdataset")
+    if choice := read_choice(config, output):
+        config = replace(config, images=choice.images)
+    if config.format in WITH_IMAGES:
+        decode = replace(config.decode, value_range=config.decode.value_range or output.record.value_range)
+        config = replace(config, images=config.images or output.record.inputs, decode=decode)
+    only = choice.inputs if choice else ()
+    changes = find_changes(
+        output, config.images, config.decode, with_keys=config.format == "webdataset", only=only
+    )
     left_out: tuple[Change, ...] = ("moved", "repeated")
     left_out += () if is_table else ("replaced",)
     left_out += ("deleted",) if config.format in WITH_IMAGES else ()
@@ -141,6 +157,8 @@ def with_changes(config: ExportConfig) -> CheckedExport:
         say(
             f"gwm: {changes.sentence(change, 'so the old result is left out' if change in left_out else kept)}"
         )
+    if config.format in ("coco", "cvat") and any(each.kind != "frames" for each in changes.videos):
+        inform("gwm: these labels name pictures inside videos or archives, which format=images writes out.")
     if changes.num_new and not is_table:
         say(f"gwm: {changes.sentence_of_new()}")
     if not changes.is_listed and config.format not in WITH_IMAGES:
@@ -148,7 +166,7 @@ def with_changes(config: ExportConfig) -> CheckedExport:
             f"gwm: {changes.spec or 'the inputs'} cannot be listed, so inputs that were changed, added or deleted are "
             "not named: images= gives their path."
         )
-    return CheckedExport.of(config, changes, left_out)
+    return CheckedExport.of(config, changes, left_out, choice)
 
 
 def _say_if_lower(min_confidence: float, config: ExportConfig) -> None:

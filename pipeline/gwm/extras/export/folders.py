@@ -3,6 +3,7 @@
 | format      | images                             | masks                                         |
 |-------------|------------------------------------|-----------------------------------------------|
 | png         | none                               | PHOTO.png, VIDEO/00000.png: 0, 255            |
+| images      | PHOTO.jpg, VIDEO/00000.jpg         | none                                          |
 | davis       | JPEGImages/480p/SEQUENCE/FRAME.jpg | Annotations/480p/SEQUENCE/FRAME.png: 0, 255   |
 | youtube_vos | JPEGImages/SEQUENCE/FRAME.jpg      | Annotations/SEQUENCE/FRAME.png: palette, 0, 1 |
 | webdataset  | UNIT.tar: KEY.jpg                  | KEY.mask.png: 0, 255; KEY.json describes it   |
@@ -25,6 +26,7 @@ from gwm.config import ExportConfig
 from gwm.extras.export.shards import (
     FileNames,
     by_source,
+    class_name,
     each_shard,
     each_shard_with_images,
     folder_of,
@@ -51,6 +53,22 @@ def write_png(config: ExportConfig) -> Counter[str]:
     return into_folder(config.output, lambda folder: each_shard(dataset, partial(write, folder)))
 
 
+def write_images(config: ExportConfig) -> Counter[str]:
+    """Each image and frame as an upright JPEG, under the name that it has in COCO's and CVAT's files."""
+    inputs, names = inputs_of(config), FileNames(config, mask_dataset(config))
+
+    def write(folder: ExportFolder, shard: str) -> Counter[str]:
+        rows, counts = rows_to_export(shard, config)
+        for run in by_source(rows):
+            for name, jpeg in zip(names(run), inputs.jpegs(run), strict=True):
+                folder.write("/".join(map(safe_key, name.split("/"))), jpeg)
+        return counts
+
+    return into_folder(
+        config.output, lambda folder: each_shard_with_images(config, inputs, partial(write, folder))
+    )
+
+
 def write_davis(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of DAVIS 2016."""
     return into_folder(config.output, _VideoFolders(config, "480p/", encode_mask_png).write)
@@ -63,7 +81,7 @@ def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     def write(folder: ExportFolder) -> Counter[str]:
         counts = folders.write(folder)
         videos = {
-            sequence: {"objects": {"1": {"category": "object", "frames": sorted(frames)}}}
+            sequence: {"objects": {"1": {"category": class_name(config), "frames": sorted(frames)}}}
             for sequence, frames in sorted(folders.seen.items())
         }
         folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())

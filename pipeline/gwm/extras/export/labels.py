@@ -5,11 +5,12 @@
 | yolo         | images/KEY.jpg, labels/KEY.txt, data.yaml | a line: its class and its outline |
 | yolo_boxes   | the same                                  | a line: its class and its box     |
 | label_studio | JSON with a task for each image           | a polygon                         |
-| cvat         | XML of "CVAT for images 1.1"              | a mask                            |
+| cvat         | XML of "CVAT for images 1.1"              | a mask, or a polygon              |
 
-The only class is "object". Label Studio and CVAT also get each object's confidence, if it has one.
+There is one class. Label Studio and CVAT also get each object's confidence, if it has one.
 """
 
+import hashlib
 import json
 import posixpath
 import re
@@ -20,16 +21,20 @@ from shutil import copyfileobj
 from tempfile import TemporaryFile
 from typing import Any
 from urllib.parse import quote
-from xml.sax.saxutils import quoteattr
+from xml.sax.saxutils import escape, quoteattr
 
 import numpy as np
+import yaml
 
 from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
-from gwm.config import DecodeLimits, ExportConfig
+from gwm.config import ExportConfig
 from gwm.extras.export.objects import (
     FoundObject,
+    converted_images,
+    cropped_mask,
     file_names,
+    find_objects,
     joined,
     labelled_images,
     object_columns,
@@ -38,15 +43,17 @@ from gwm.extras.export.objects import (
 from gwm.extras.export.shards import (
     FileNames,
     by_source,
+    class_name,
     each_shard_with_images,
     inputs_of,
     mask_dataset,
     rows_to_export,
+    why_left_out,
 )
 from gwm.extras.export.written import ExportFolder, into_folder
-from gwm.formats.masks import Inputs, MaskRow, decode_mask, readable_mask
-from gwm.formats.names import file_url, safe_key
-from gwm.inputs.sandbox import sandboxed
+from gwm.formats.input_index import Ledger
+from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
 from gwm.inputs.search import input_root
 from gwm.inputs.web import public_url
 from gwm.io import storage
@@ -75,47 +82,56 @@ NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]
 def write_yolo(config: ExportConfig) -> Counter[str]:
     """Folders for training Ultralytics' segmenters or detectors; an image without an object has an empty label."""
     dataset, inputs = mask_dataset(config), inputs_of(config)
-    write_files = partial(
-        _write_yolo_files, config, object_columns(dataset), inputs, FileNames(config, dataset)
+    names, known = FileNames(config, dataset), Ledger(rows=dataset.rows())
+    is_beside_inputs = input_root(str(config.images)) == storage.absolute(
+        storage.join(config.output, "images")
     )
 
+    def write_shard(folder: ExportFolder, shard: str) -> Counter[str]:
+        rows, counts = rows_to_export(shard, config, object_columns(dataset))
+        for run in by_source(rows):
+            for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
+                found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
+                lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
+                key = (
+                    _nested(_yolo_key(row, stem)) if is_beside_inputs else _flat(_yolo_key(row, stem), known)
+                )
+                folder.write(f"images/{key}.jpg", jpeg)
+                folder.write(f"labels/{key}.txt", lines.encode())
+        return counts
+
     def write(folder: ExportFolder) -> Counter[str]:
-        counts = each_shard_with_images(config, inputs, partial(write_files, folder))
-        folder.write("data.yaml", DATA_YAML)
+        counts = each_shard_with_images(config, inputs, partial(write_shard, folder))
+        classes = yaml.safe_dump({"names": {0: class_name(config)}})
+        folder.write("data.yaml", DATA_YAML.partition(b"names:")[0] + classes.encode())
         return counts
 
     return into_folder(config.output, write)
 
 
-def _write_yolo_files(
-    config: ExportConfig,
-    columns: Sequence[str],
-    inputs: Inputs,
-    names: FileNames,
-    folder: ExportFolder,
-    shard: str,
-) -> Counter[str]:
-    rows, counts = rows_to_export(shard, config, columns)
-    for run in by_source(rows):
-        for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
-            found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
-            lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
-            key = _yolo_key(row, stem)
-            folder.write(f"images/{key}.jpg", jpeg)
-            folder.write(f"labels/{key}.txt", lines.encode())
-    return counts
-
-
 def _yolo_key(row: MaskRow, stem: str) -> str:
-    """An image's path below `images`, without the suffix.
-
-    Ultralytics looks for labels where the last folder called `images` is called `labels`. So no other one may be.
-    """
+    """An image's path, made safe for file systems, without the suffix."""
     if row.frame_index is None:
-        key = file_url(row.source, "", ".png").removesuffix(".png").strip("/")
-    else:
-        key = f"{safe_key(row.source)}/{stem}"
+        return file_url(row.source, "", ".png").removesuffix(".png").strip("/")
+    return f"{safe_key(row.source)}/{stem}"
+
+
+def _nested(key: str) -> str:
+    """Renames a path's folders that are called `images`, since Ultralytics puts `labels` in place of the last one."""
     return re.sub(r"(?<![^/])(images_*)/", r"\1_/", key)
+
+
+def _flat(key: str, inputs: Ledger) -> str:
+    """Joins a path's parts by `__`, since supervision and RF-DETR list only one folder.
+
+    A name that is too long, or that another image could have, begins with a hash of the path.
+    """
+    flat = key.removeprefix(f"{DIGEST_MARK}files/").replace("/", "__")
+    may_clash = re.search(r"__|_/|/_", key) or inputs.knows(flat) or inputs.knows(f"{flat}.jpg")
+    if flat == key or (not may_clash and len(flat.encode()) <= MAX_NAME_BYTES):
+        return flat
+    prefix = f"{hashlib.sha256(key.encode()).hexdigest()[:8]}-"
+    return prefix + flat.encode()[len(prefix) - MAX_NAME_BYTES :].decode(errors="ignore")
 
 
 def _shares(row: MaskRow, found: FoundObject) -> str:
@@ -134,13 +150,13 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     Images on a disk are named as Label Studio serves them, from the folder in which that of the images lies.
     """
     counts: Counter[str] = Counter()
-    inputs = inputs_of(config)
+    inputs, label = inputs_of(config), class_name(config)
     addresses_of = partial(_addresses, inputs, posixpath.dirname(input_root(str(config.images))))
     with storage.open_write(config.output) as file:
         file.write(b"[")
         found = labelled_images(config, addresses_of, counts, with_outlines=True)
         for number, (row, address, objects) in enumerate(found):
-            polygons = [_polygon(row, each, str(position)) for position, each in enumerate(objects, 1)]
+            polygons = [_polygon(row, each, str(position), label) for position, each in enumerate(objects, 1)]
             prediction = {"model_version": "gwm", "score": row.quality, "result": polygons}
             task = {"data": {"image": address}, "predictions": [prediction]}
             file.write((b",\n" if number else b"\n") + json.dumps(task).encode())
@@ -153,7 +169,8 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
     images = inputs.frame_list(rows)
     if images.kind == "video":
         raise GwmError(
-            f"format=label_studio has images only, and {rows[0].source} is a video: give its frames to gwm segment."
+            f"format=label_studio has images only, and {rows[0].source} is a video: write its frames with "
+            "format=images, and give them to gwm segment."
         )
     if rows[0].archive is not None:
         raise GwmError(
@@ -170,7 +187,7 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
     ]
 
 
-def _polygon(row: MaskRow, found: FoundObject, name: str) -> dict[str, Any]:
+def _polygon(row: MaskRow, found: FoundObject, name: str, label: str) -> dict[str, Any]:
     """A region of Label Studio, whose corners are percentages of the image's width and height."""
     width, height = row.width_px or 1, row.height_px or 1
     points = [[round(100 * x / width, 4), round(100 * y / height, 4)] for x, y in joined(found.outlines)]
@@ -182,46 +199,63 @@ def _polygon(row: MaskRow, found: FoundObject, name: str) -> dict[str, Any]:
         "original_width": width,
         "original_height": height,
         "image_rotation": 0,
-        "value": {"points": points, "closed": True, "polygonlabels": ["object"]},
+        "value": {"points": points, "closed": True, "polygonlabels": [label]},
         **({} if found.confidence is None else {"score": found.confidence}),
     }
 
 
 def write_cvat(config: ExportConfig) -> Counter[str]:
-    """An XML file of "CVAT for images 1.1", whose images are named as in COCO's."""
+    """An XML file of "CVAT for images 1.1", whose images are named as in COCO's.
+
+    The frames of a single video have their numbers as ids, by which CVAT finds them in a task of that video.
+    """
     counts: Counter[str] = Counter()
-    has_confidences = False
+    label, has_confidences = class_name(config), False
+    sources = {e.source for e in mask_dataset(config).table() if not why_left_out(config, e.unit, e.source)}
+    convert = partial(_cvat_shapes, label=label, polygons=config.polygons)
     with storage.open_write(config.output) as file, TemporaryFile() as images:  # the header depends on them
-        for number, (row, name, objects) in enumerate(labelled_images(config, file_names(config), counts)):
-            image = _attributes(id=number, name=name, width=row.width_px, height=row.height_px)
-            masks = "".join(_cvat_mask(row, each, config.decode) for each in objects)
-            images.write(f"<image {image}>\n{masks}</image>\n".encode())
+        for number, (row, name, shapes) in enumerate(
+            converted_images(config, file_names(config), counts, convert)
+        ):
+            frame = row.frame_index if sources == {row.source} else None
+            image = _attributes(
+                id=number if frame is None else frame, name=name, width=row.width_px, height=row.height_px
+            )
+            images.write(f"<image {image}>\n{shapes}</image>\n".encode())
             has_confidences |= row.object_confidences is not None
-        file.write(CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "").encode())
+        header = CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "")
+        file.write(header.replace(">object<", f">{escape(NOT_IN_XML.sub('?', label))}<").encode())
         images.seek(0)
         copyfileobj(images, file)
         file.write(b"</annotations>\n")
     return counts
 
 
-def _cvat_mask(row: MaskRow, found: FoundObject, limits: DecodeLimits) -> str:
-    left, top, width, height = map(int, found.box)
-    box = {"left": left, "top": top, "width": width, "height": height}
-    with readable_mask(row.source):
-        runs = sandboxed(limits, _runs, found.rle, (row.height_px or 0, row.width_px or 0), **box)
-    rle = ", ".join(map(str, runs))
-    mask = _attributes(label="object", source="auto", occluded=0, rle=rle, **box, z_order=0)
-    inner = (
-        "" if found.confidence is None else f'<attribute name="confidence">{found.confidence:.4f}</attribute>'
-    )
-    return f"<mask {mask}>{inner}</mask>\n"
+def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
+    """The XML elements of an image's objects."""
+    tag, shapes = "polygon" if polygons else "mask", []
+    for found in find_objects(row, with_outlines=polygons):
+        place: dict[str, object]
+        if polygons:
+            place = {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in joined(found.outlines))}
+        else:
+            place = _cvat_mask(row, found)
+        shape = _attributes(label=label, source="auto", occluded=0, **place, z_order=0)
+        inner = (
+            ""
+            if found.confidence is None
+            else f'<attribute name="confidence">{found.confidence:.4f}</attribute>'
+        )
+        shapes.append(f"<{tag} {shape}>{inner}</{tag}>\n")
+    return "".join(shapes)
 
 
-def _runs(rle: bytes, size: tuple[int, int], *, left: int, top: int, width: int, height: int) -> list[int]:
-    """The mask in its box as lengths of runs, row after row; the first is of background, and may be 0."""
-    pixels = decode_mask(rle, *size)[top : top + height, left : left + width].ravel()
-    ends = np.flatnonzero(np.diff(pixels, prepend=False, append=not pixels[-1]))
-    return [int(length) for length in np.diff(ends, prepend=0)]
+def _cvat_mask(row: MaskRow, found: FoundObject) -> dict[str, object]:
+    """A mask's box, and its lengths of runs there, row after row; the first is of background, and may be 0."""
+    mask, (left, top) = cropped_mask(row, found.rle)
+    ends = np.flatnonzero(np.diff(mask.ravel(), prepend=False, append=not mask[-1, -1]))
+    runs = ", ".join(map(str, np.diff(ends, prepend=0)))
+    return {"rle": runs, "left": left, "top": top, "width": mask.shape[1], "height": len(mask)}
 
 
 def _attributes(**values: object) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import folder_of, mask_dataset
+from gwm.extras.export.shards import class_name, folder_of, mask_dataset
 from gwm.extras.export.times import Recordings
 from gwm.extras.export.track_rows import BOX, track_rows
 from gwm.extras.export.written import ExportFolder, into_folder
@@ -36,10 +36,10 @@ def _write_texts(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
 
 
 def _write_archives(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
-    counts = Counter(rows=0)
+    counts, label = Counter(rows=0), " ".join(class_name(config).splitlines())
     for name, lines in mot_sequences(config, counts):
         with folder.open(f"{name}.zip") as file, zipfile.ZipFile(file, "w") as archive:
-            for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", [b"object\n"])):
+            for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", [f"{label}\n".encode()])):
                 member = zipfile.ZipInfo(path)  # without today's date
                 member.compress_type = zipfile.ZIP_DEFLATED
                 with archive.open(member, "w") as text:
@@ -60,9 +60,10 @@ def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[
 
 def _lines(video: VideoMasks, config: ExportConfig, counts: Counter[str]) -> Iterator[bytes]:
     """Frames count from 1, and so do pixels, except for CVAT. It also needs a class and a visibility."""
-    origin = int(config.format != "cvat_mot")
+    is_for_cvat = config.format == "cvat_mot"
+    origin = int(not is_for_cvat)
     for row in track_rows(video, config, counts, hidden=True):
         left, top, right, bottom = (row[side] + origin for side in BOX)
         box = f"{left},{top},{right - left + 1},{bottom - top + 1}"
-        rest = f"1,{int(not row['hidden'])}" if config.format == "cvat_mot" else "-1,-1,-1"
-        yield f"{row['frame_index'] + 1},{row['object_id']},{box},1,{rest}\n".encode()
+        rest = f"1,1,{int(not row['hidden'])}" if is_for_cvat else f"{row['confidence']:.4g},-1,-1,-1"
+        yield f"{row['frame_index'] + 1},{row['object_id']},{box},{rest}\n".encode()

@@ -11,28 +11,24 @@ the boxes with which SAM 2 was trained. The objects of an instance head also hav
 
 import json
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
-from functools import partial
 from typing import Any
 
-import cv2
 import numpy as np
 
-from gwm.common.console import Progress
-from gwm.config import DecodeLimits, ExportConfig
-from gwm.extras.export.objects import object_columns
-from gwm.extras.export.shards import WRITERS, mask_dataset, mask_of, rows_to_export
+from gwm.config import ExportConfig
+from gwm.extras.export.objects import (
+    FoundObject,
+    converted_images,
+    cropped_mask,
+    find_objects,
+    with_components,
+)
 from gwm.formats.masks import MaskRow
 from gwm.io import storage
-from gwm.media.images import Mask
 from gwm_model.postprocessing.components import (
     GRID,
     NUM_POINTS,
     inner_points,
-    separate_objects,
-    split_components,
 )
 
 __all__ = ["GRID", "NUM_POINTS", "write_prompts"]
@@ -40,60 +36,32 @@ __all__ = ["GRID", "NUM_POINTS", "write_prompts"]
 
 def write_prompts(config: ExportConfig) -> Counter[str]:
     """One file for all masks; an image without an object has no line."""
-    dataset = mask_dataset(config)
-    columns = object_columns(dataset)
     counts: Counter[str] = Counter()
-    with (
-        storage.open_write(config.output) as file,
-        Progress("export", unit="shards") as progress,
-        ThreadPoolExecutor(WRITERS) as threads,
-    ):
-        for shard in dataset.shards():
-            rows, found = rows_to_export(shard, config, columns)
-            for prompts in threads.map(partial(_prompts, limits=config.decode), rows):
-                file.writelines(json.dumps(prompt).encode() + b"\n" for prompt in prompts)
-                found["prompts"] += len(prompts)
-            counts += found
-            progress.advance(**counts)
-    return counts
+    with storage.open_write(config.output) as file:
+        for _, _, prompts in converted_images(config, lambda rows: [""] * len(rows), counts, _prompts):
+            file.writelines(json.dumps(prompt).encode() + b"\n" for prompt in prompts)
+            counts["prompts"] += len(prompts)
+    return +counts
 
 
-def _prompts(row: MaskRow, limits: DecodeLimits) -> list[dict[str, Any]]:
-    """The lines of an image or frame, one for each of its objects."""
-    image = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
-    confidences = zip(row.object_ids or (), row.object_confidences or (), strict=False)
-    others = {number: {"confidence": confidence} for number, confidence in confidences}
-    return [
-        {**image, "object_id": number, **_prompt(mask), **others.get(number, {})}
-        for number, mask in _objects(row, limits)
-        if mask.any()
-    ]
+def _prompts(row: MaskRow) -> list[dict[str, Any]]:
+    """The lines of an image or frame, one for each of its objects.
 
-
-def _objects(row: MaskRow, limits: DecodeLimits) -> Iterator[tuple[int, Mask]]:
-    """Number and mask of each object that `gwm segment write_objects=true` has found.
-
-    Without that option, each component of a photograph's mask is an object. The mask of a video's
-    frame is then one object, because components of two frames cannot be matched. Specks belong to none.
+    Where none were told apart, a frame's mask is one object, because components of two frames cannot be matched.
     """
-    if row.object_ids is not None:
-        for number, rle in zip(row.object_ids, row.objects_rle or (), strict=True):
-            yield number, mask_of(replace(row, mask_rle=rle), limits)
-        return
-    mask = mask_of(row, limits)
-    if row.frame_index is not None:
-        yield 1, split_components(mask) > 0
-        return
-    yield from enumerate(separate_objects(mask), 1)
+    image = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
+    objects = find_objects(with_components(row, as_one=row.frame_index is not None))
+    return [image | _prompt(row, each) for each in objects]
 
 
-def _prompt(mask: Mask) -> dict[str, Any]:
-    """The area, box and points of an object [H, W]."""
-    left, top, width, height = cv2.boundingRect(mask.astype(np.uint8))
-    points = inner_points(mask[top : top + height, left : left + width])
+def _prompt(row: MaskRow, found: FoundObject) -> dict[str, Any]:
+    mask, origin = cropped_mask(row, found.rle)
+    left, top, width, height = map(int, found.box)
     return {
-        "area_px": int(np.count_nonzero(mask)),
+        "object_id": found.number,
+        "area_px": found.area_px,
         "box": [left, top, left + width - 1, top + height - 1],
-        "points": [[left + x, top + y] for x, y in points],
+        "points": np.add(inner_points(mask), origin).tolist(),
         "labels": [1] * NUM_POINTS,
+        **({} if found.confidence is None else {"confidence": found.confidence}),
     }

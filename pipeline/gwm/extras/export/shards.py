@@ -1,22 +1,26 @@
 """Reads the shards of a dataset, their rows and their masks for all formats."""
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from itertools import compress, groupby, islice
 from pathlib import PurePosixPath
+from typing import TypeVar
+
+import joblib
 
 from gwm.common.console import Progress, printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.changes import Change, InputChanges
+from gwm.extras.export.choice import Choice
 from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import checked_url, checked_urls, unit_of
-from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, readable_mask
+from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, own_column, readable_mask
 from gwm.formats.names import safe_key
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
@@ -25,8 +29,10 @@ from gwm.media.images import Mask
 from gwm.media.video import probe
 from gwm.resume.moves import with_inputs_nearby
 
-WRITERS = 4
-"""Number of shards that are processed at the same time: one is decoded while another waits for storage."""
+T = TypeVar("T")
+
+WRITERS, MOST_WRITERS = 4, 16
+"""A shard for each core is processed at a time, within these limits: one is decoded while another waits for storage."""
 OBJECT_COLUMNS = ("object_ids", "objects_rle")
 CONFIDENCES = "object_confidences"
 LEFT_OUT = ("segments_rle", "alpha_png", "object_boxes", CONFIDENCES, *OBJECT_COLUMNS)
@@ -40,24 +46,32 @@ class CheckedExport(ExportConfig):
     changes: InputChanges
     left_out: tuple[Change, ...]
     """Inputs with these changes are not exported."""
+    choice: Choice | None = None
 
     @staticmethod
-    def of(config: ExportConfig, changes: InputChanges, left_out: tuple[Change, ...]) -> "CheckedExport":
+    def of(
+        config: ExportConfig,
+        changes: InputChanges,
+        left_out: tuple[Change, ...],
+        choice: Choice | None = None,
+    ) -> "CheckedExport":
         """Adds the changes to a config."""
         options = {each.name: getattr(config, each.name) for each in fields(ExportConfig)}
-        return CheckedExport(**options, changes=changes, left_out=left_out)
+        return CheckedExport(**options, changes=changes, left_out=left_out, choice=choice)
 
 
 def why_left_out(config: ExportConfig, unit: str, source: str) -> Change | None:
     """The change for which an image or video of a shard is not exported, if any."""
     if not isinstance(config, CheckedExport):
         return None
+    if config.choice and unit not in config.choice.units:
+        return "unchosen"
     return change if (change := config.changes.of(unit, source)) in config.left_out else None
 
 
 def count_left_out(changes: Iterable[Change | None]) -> Counter[str]:
     """The summary's counts of images with these changes. It is no error to leave out the second mask of an image."""
-    found = Counter(filter(None, changes))
+    found = Counter(change for change in changes if change not in (None, "unchosen"))
     return +Counter(outdated=found.total(), errors=found["replaced"] + found["deleted"])
 
 
@@ -68,6 +82,11 @@ def mask_dataset(config: ExportConfig) -> Dataset:
     return with_inputs_nearby(Dataset.read(str(config.masks), kind="masks"))
 
 
+def class_name(config: ExportConfig) -> str:
+    """The name of the only class: that of the model's examples, or else "object"."""
+    return mask_dataset(config).record.class_name or "object"
+
+
 def inputs_of(config: ExportConfig) -> Inputs:
     """The images and videos of the masks to export."""
     return Inputs(str(config.images), config.decode, mask_dataset(config).root_for(str(config.images)))
@@ -76,13 +95,27 @@ def inputs_of(config: ExportConfig) -> Inputs:
 def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counter[str]:
     """Calls `write` with the URL of each shard, a few at a time; returns the sums of its counts."""
     totals: Counter[str] = Counter()
-    shards = dataset.shards()
-    with Progress("export", unit="shards") as progress, ThreadPoolExecutor(WRITERS) as threads:
-        while batch := list(islice(shards, WRITERS)):
-            for counts in threads.map(write, batch):
-                totals += counts
-                progress.advance(**totals)
+    deque(map_shards([*dataset.shards()], lambda shard: (None, write(shard)), totals), maxlen=0)
     return totals
+
+
+def map_shards(
+    shards: Sequence[str], read: Callable[[str], tuple[T, Counter[str]]], totals: Counter[str]
+) -> Iterator[T]:
+    """Yields what `read` makes of each shard, in order, and adds its counts to `totals`. It reads a few ahead."""
+    num_threads = min(MOST_WRITERS, max(WRITERS, joblib.cpu_count()))
+    with (
+        Progress("export", unit="shards", total=len(shards)) as progress,
+        ThreadPoolExecutor(num_threads) as threads,
+    ):
+        futures = (threads.submit(read, shard) for shard in shards)
+        running = deque(islice(futures, num_threads))
+        while running:
+            made, counts = running.popleft().result()
+            running.extend(islice(futures, 1))
+            totals.update(+counts)
+            progress.advance(**totals)
+            yield made
 
 
 def each_shard_with_images(
@@ -148,6 +181,11 @@ class FileNames:
         return Inputs(self._dataset.root or self._dataset.record.inputs, self._config.decode, sources=())
 
 
+def box_columns(dataset: Dataset) -> list[str]:
+    """The name of the column with the objects' boxes, if the masks have one."""
+    return [own_column(dataset, "object_boxes")] if dataset.record.has_times else []
+
+
 def rows_to_export(
     shard: str, config: ExportConfig, more: Sequence[str] = ()
 ) -> tuple[list[MaskRow], Counter[str]]:
@@ -156,16 +194,24 @@ def rows_to_export(
     Columns with regions and separate objects are read only if `more` names them. Objects below `min_confidence` are
     removed from their rows.
     """
-    more = [*more, CONFIDENCES] if "object_ids" in more else more
+    choice = config.choice if isinstance(config, CheckedExport) else None
+    if choice and unit_of(shard) not in choice.units:
+        return [], Counter()
+    boxes = box_columns(mask_dataset(config)) if "object_ids" in more else []
+    more = [*more, CONFIDENCES, *boxes] if "object_ids" in more else more
     columns = read_columns(
         shard,
         (*COLUMNS, *more),
         config.decode,
-        optional=["quality", "object_score", "key", "archive", "position", CONFIDENCES],
+        optional=["quality", "object_score", "key", "archive", "position", CONFIDENCES, *boxes],
     )
+    columns = {"object_boxes" if name in boxes else name: values for name, values in columns.items()}
     rows = [
         MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
     ]
+    if choice:
+        names = FileNames(config, mask_dataset(config))
+        rows = [*compress(rows, (choice.has(name) for run in by_source(rows) for name in names(run)))]
     changes = [why_left_out(config, unit_of(shard), row.source) for row in rows]
     rows = [row for row, change in zip(rows, changes, strict=True) if not change]
     found = [with_own_confidences(row) for row in rows if row.mask_rle is not None]
@@ -186,8 +232,7 @@ def rows_to_export(
 
 def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -> MaskRow:
     """The row without its objects of a lower confidence; GwmError for a still image that has no confidences."""
-    if row.frame_index is not None:
-        say_once("gwm: min_confidence applies to still images only, so all objects of videos are kept.")
+    if row.frame_index is not None and row.object_confidences is None:
         return row
     if row.object_confidences is None:
         raise GwmError(
@@ -199,6 +244,7 @@ def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -
         row,
         object_ids=[*compress(row.object_ids or (), is_kept)],
         objects_rle=[*compress(row.objects_rle or (), is_kept)],
+        object_boxes=row.object_boxes and [*compress(row.object_boxes, is_kept)],
         object_confidences=[*compress(row.object_confidences, is_kept)],
     )
 

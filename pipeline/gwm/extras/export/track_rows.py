@@ -11,7 +11,14 @@ import cv2
 from gwm.common.console import printable, say_once
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import object_columns
-from gwm.extras.export.shards import is_sharp_enough, mask_dataset, shows_object, without_tracks
+from gwm.extras.export.shards import (
+    CONFIDENCES,
+    box_columns,
+    is_sharp_enough,
+    mask_dataset,
+    shows_object,
+    without_tracks,
+)
 from gwm.extras.export.tables import Row
 from gwm.extras.recordings.events import recorded_rows
 from gwm.extras.recordings.videos import VideoMasks
@@ -99,10 +106,14 @@ def _gap(one: Row, other: Row) -> float:
 def _frames(
     video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
 ) -> Iterator[list[dict[str, Any]]]:
-    """Shard by shard, the frames with the run lengths of their `objects` by number; none below `min_quality`."""
-    scores = ["object_score"] if config.min_object_score else []
+    """Shard by shard, the frames with the run lengths of their `objects` by number; none below a threshold.
+
+    `of_head` has the confidence and the box of each object that an instance head has found.
+    """
+    scores, dataset = ["object_score"] if config.min_object_score else [], mask_dataset(config)
+    of_head = [CONFIDENCES, *box_columns(dataset)] if columns and dataset.record.frames_as_stills else []
     for rows in recorded_rows(
-        video, ["height_px", "width_px", "quality", *scores, *(columns or ["mask_rle"])]
+        video, ["height_px", "width_px", "quality", *scores, *of_head, *(columns or ["mask_rle"])]
     ):
         for row in rows:
             numbers, masks = (row["object_ids"], row["objects_rle"]) if columns else ([1], [row["mask_rle"]])
@@ -115,6 +126,12 @@ def _frames(
                 counts["low_object_score"] += 1
             with readable_mask(video.name):
                 row["objects"] = dict(zip(numbers, masks, strict=True)) if is_kept else {}
+                pairs = zip(*(row[name] or () for name in of_head), strict=True)
+                row["of_head"] = dict(zip(row["objects"], pairs, strict=False))
+            for number, (confidence, _) in row["of_head"].items():
+                if confidence < (config.min_confidence or 0):
+                    del row["objects"][number]
+                    counts["low_confidence"] += 1
             row["num_seen"] = len(row["objects"])
         yield rows
 
@@ -137,7 +154,7 @@ def _between(before: Row, after: Row, time_s: float) -> Row:
     share = (time_s - before["time_s"]) / ((after["time_s"] - before["time_s"]) or 1.0)
     return {
         name: round(before[name] + share * (after[name] - before[name]), None if name in BOX else 2)
-        for name in (*BOX, "x", "y")
+        for name in (*BOX, "x", "y", "confidence")
     }
 
 
@@ -156,7 +173,9 @@ def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
             if box := box_of(rle, *size):
                 left, top, right, bottom = box
                 moments = cv2.moments(decode_mask(rle, *size)[top : bottom + 1, left : right + 1].view("u1"))
-                found[-1][number] = dict(zip(BOX, box, strict=True)) | {
+                confidence, sides = row["of_head"].get(number, (1, box))
+                found[-1][number] = dict(zip(BOX, sides, strict=True)) | {
+                    "confidence": confidence,
                     "x": round(left + moments["m10"] / moments["m00"], 2),
                     "y": round(top + moments["m01"] / moments["m00"], 2),
                     "area_px": int(moments["m00"]),

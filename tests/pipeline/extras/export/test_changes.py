@@ -1,5 +1,6 @@
 """Inputs change after their masks or flow were made: no export and no evaluation passes an old result for a new one."""
 
+import json
 import shutil
 import tarfile
 from dataclasses import dataclass, replace
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 
 from gwm.commands.segment import segment
+from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits, EvaluateConfig, ReportConfig
 from gwm.extras.demo.scenes import write_video
@@ -19,6 +21,8 @@ from gwm.extras.export.changes import find_changes
 from gwm.extras.export.export import FLOW_FORMATS, MASK_FORMATS, WITH_IMAGES
 from gwm.extras.export.times import TABLES
 from gwm.formats.dataset import Dataset
+from gwm.inputs import checksums
+from gwm.resume.verify import verify
 from tests.pipeline.conftest import moving_texture
 from tests.pipeline.extras.export.test_export import exported
 
@@ -262,3 +266,128 @@ def test_an_output_that_names_no_inputs_is_not_compared_with_the_working_directo
     output = Dataset.open(str(tmp_path / "masks"), kind="masks", values={}, schema_version=1)
     changes = find_changes(output, None, DecodeLimits())
     assert (changes.is_listed, changes.num_new) == (False, 0)
+
+
+def names_in_coco(masks: str, **values: Any) -> list[str]:
+    exported("coco", output := Path(masks).with_name("coco.json"), masks=masks, **values)
+    return sorted(image["file_name"] for image in json.loads(output.read_text())["images"])
+
+
+@pytest.mark.parametrize(
+    "folder", ["cat", *(pytest.param(each, marks=pytest.mark.slow) for each in ("", "cat/*.bmp"))]
+)
+def test_a_folder_that_is_read_in_another_way_has_each_image_once(
+    folder: str, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec, count = (
+        str(Inputs(tmp_path / "inputs", "frames", is_listed=False).folder / folder),
+        3 if folder else 6,
+    )
+    for frames in (True, False, True):
+        segment(config := segment_stages.config(images=spec, frames=frames, write_files=True))
+        assert [frame is not None for _, frame in segment_stages.masks(config)] == [frames] * count
+        assert not [*Path(config.output).rglob("*.png" if frames else "*.mp4")]
+        assert len(names_in_coco(config.output)) == count
+    assert "prune" not in capsys.readouterr().err
+    assert verify(config.output) == []
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_frame_that_is_also_a_still_image_is_exported_once(
+    order: int, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A run that names only some frames must not remove the video's masks."""
+    inputs = Inputs(tmp_path / "inputs", "frames", is_listed=False)
+    for pattern, frames in [("", None), ("*/1.bmp", False)][::order]:
+        segment(config := segment_stages.config(images=str(inputs.folder / pattern), frames=frames))
+    assert names_in_coco(config.output) == [f"{name}/{n}.bmp" for name in ("cat", "dog") for n in range(3)]
+    assert "taken off" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_listed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["image", "tar", "frames"])
+def test_an_edit_between_the_samples_of_a_checksum_is_named(
+    kind: str,
+    is_listed: bool,
+    segment_stages: Any,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def warnings(command: Any, given: Any) -> list[str]:
+        say_once.cache_clear()
+        command(given)
+        return [line for line in capsys.readouterr().err.splitlines() if "may have changed" in line]
+
+    limits = (
+        {"MAX_FRAMES": 3} if kind == "frames" else {"SMALL_BYTES": 999, "NUM_SAMPLES": 2, "SAMPLE_BYTES": 9}
+    )
+    for name, value in limits.items():
+        monkeypatch.setattr(checksums, name, value)
+    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    config, dog = segment_stages.config(images=inputs.spec), inputs.path("dog")
+    assert not warnings(segment, config) + warnings(names_in_coco, config.output)
+    with (dog / "1.bmp" if kind == "frames" else dog).open("r+b") as file:
+        file.seek(5000)
+        file.write(bytes(500))
+    for command, given in ((names_in_coco, config.output), (segment, config)):
+        (line,) = warnings(command, given)
+        assert f"touched: {dog.name}. " in line
+    assert not warnings(segment, config)
+    dog.rename(inputs.path("elk"))
+    assert segment(replace(config, images=inputs.spec, prune=True))["images"] == inputs.num_images
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_listed", "line", "expected"),
+    [
+        ("image", False, "dog.bmp", ["dog.bmp"]),
+        ("image", False, "../inputs/dog.bmp", ["dog.bmp"]),
+        ("image", True, "dog.bmp", ["dog.bmp"]),
+        ("tar", False, "dog.tar/dog.bmp", ["dog.tar/dog.bmp"]),
+        ("frames", False, "{}/inputs/dog/1.bmp", ["dog/1.bmp"]),
+        ("video", False, "dog.mp4/00002.jpg", ["dog.mp4/00002.jpg"]),
+        ("video", False, "dog.mp4", [f"dog.mp4/0000{n}.jpg" for n in range(3)]),
+    ],
+)
+def test_a_list_chooses_what_is_exported(
+    kind: str,
+    is_listed: bool,
+    line: str,
+    expected: list[str],
+    segment_stages: Any,
+    tmp_path: Path,
+    capsys: Any,
+) -> None:
+    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    segment_stages.run(config := segment_stages.config(images=inputs.spec))
+    inputs.put("cat", 3)
+    (few := tmp_path / "masks/few.txt").write_text(f"{line.format(tmp_path)}\nelk.jpg\n")
+    assert names_in_coco(config.output, images=str(few)) == expected
+    summary = exported("yolo", tmp_path / "yolo", masks=config.output, images=str(few))
+    assert len([*tmp_path.glob("yolo/images/*.jpg")]) == summary["images"] == len(expected)
+    assert "errors" not in summary
+    if kind == "video":
+        assert exported("videos", tmp_path / "v.csv", masks=config.output, images=str(few))["videos"] == 1
+    said = capsys.readouterr().err
+    assert "such as elk.jpg" in said
+    assert "rerun" not in said
+    few.write_text("elk.jpg\n")
+    with pytest.raises(GwmError, match="has no result for 1 line"):
+        names_in_coco(config.output, images=str(few))
+
+
+def test_yolo_has_one_folder_without_clashes_unless_it_lies_beside_the_images(
+    segment_stages: Any, tmp_path: Path
+) -> None:
+    names = ["a__b", "a/b", "a/b/c", "a__b/c", "a/b__c", "a_/d", "a/_d", f"{'ü' * 99}/{'x' * 99}"]
+    for name in names:
+        (path := tmp_path / f"set/images/{name}.jpg").parent.mkdir(parents=True, exist_ok=True)
+        cv2.imwrite(str(path), moving_texture(1, 48, 64)[0])
+    segment_stages.run(config := segment_stages.config(images=str(tmp_path / "set/images")))
+    for output in ("yolo", "set"):
+        exported("yolo_boxes", tmp_path / output, masks=config.output)
+    flat = {path.stem for path in tmp_path.glob("yolo/images/*.jpg")}
+    assert len(flat) == len([*tmp_path.glob("set/**/*.jpg")]) == len(names)
+    assert flat > {"a__b", "a__b__c"}
+    assert all((tmp_path / f"set/labels/{name}.txt").exists() for name in names)

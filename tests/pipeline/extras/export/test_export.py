@@ -15,6 +15,7 @@ import torch
 import webdataset
 from PIL import Image
 from pycocotools.coco import COCO
+from torchvision.datasets import CocoDetection
 
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
@@ -294,3 +295,11 @@ def test_masks_that_do_not_fit_a_format_or_the_images_are_refused(
     twins = Masks(tmp_path / "videos", tmp_path / "masks", tiny_model)
     with pytest.raises(GwmError, match=r"horse and .*horse would both be exported to the folder horse"):
         exported("davis", tmp_path / "davis", masks=twins.url, images=twins.images)
+
+
+def test_torchvision_finds_every_image_and_frame_of_coco_upright(masks: Masks, tmp_path: Path) -> None:
+    for name in ("coco", "images"):
+        exported(name, tmp_path / name, masks=masks.url)
+    read = CocoDetection(tmp_path / "images", str(tmp_path / "coco"))
+    sizes = [(each["width"], each["height"]) for each in read.coco.loadImgs(read.ids)]
+    assert [read[number][0].size for number in range(22)] == sizes

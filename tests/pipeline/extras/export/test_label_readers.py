@@ -1,24 +1,21 @@
 """Labels are read by the tools that they are for, in an environment of their own: gwm needs none of them."""
 
 import json
-import os
 import re
 import shutil
-import subprocess
-import sys
-import sysconfig
-import venv
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from tests.pipeline.extras.export.test_labels import FAR, NEAR, Masks, drawn, row_of
+from gwm.extras.demo.scenes import write_video
+from tests.other_tools import dataset_tools, run_program
+from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, Masks, drawn, row_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("label_readers")]
 
 GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
-READERS = ("datumaro>=1.13", "label-studio-sdk>=2.1", "supervision>=0.34")
-NAMES = ("a.jpg", 'Kühe & <"Kälber"> 100%.jpg', "images/a.jpg")
+NAMES = ("a.jpg", 'Kühe & <"Kälber"> 100%.jpg', "images/a.jpg", "cam/1/a.png")
 AREAS = [120, 200]
 """Pixels of the two objects of each photograph."""
 
@@ -31,9 +28,12 @@ SUPERVISION = """
 import supervision
 for name in ("runs", "outlines"):
     read = supervision.DetectionDataset.from_coco(
-        "photos", f"{name}.json", force_masks=True, mask_rasterizer="pycocotools"
+        "coco/images", f"{name}.json", force_masks=True, mask_rasterizer="pycocotools"
     )
-    say([mask.sum() for mask in found.mask] for _, _, found in read)
+    say([mask.sum() for mask in found.mask] if len(found) else [] for _, _, found in read)
+for name in ("yolo", "yolo_boxes"):
+    read = supervision.DetectionDataset.from_yolo(f"{name}/images", f"{name}/labels", f"{name}/data.yaml")
+    say(found.box_area for _, _, found in read)
 """
 ULTRALYTICS = """
 import cv2
@@ -58,8 +58,8 @@ say([area(numpy.array(line.split()[1:], float)) for line in lines] for lines in 
 DATUMARO = """
 import datumaro
 shapes = (datumaro.Mask, datumaro.Polygon)
-for name in ("cvat", "coco"):
-    read = datumaro.Dataset.import_from(name, name)
+for name in ("cvat", "cvat-polygons", "coco"):
+    read = datumaro.Dataset.import_from(name, name[:4])
     say([each.get_area() for each in item.annotations if isinstance(each, shapes)] for item in read)
 """
 LABEL_STUDIO = """
@@ -83,69 +83,62 @@ say([each["area"] for each in found if each["image_id"] == number] for number in
 convert_coco_to_ls("outlines.json", "converted.json")
 for task in json.load(open("converted.json")):
     regions = task["annotations"][0]["result"]
-    assert sum(region["type"] == "polygonlabels" for region in regions) == 2
+    assert sum(region["type"] == "polygonlabels" for region in regions) in (0, 2)
 """
 
 
 @pytest.fixture(scope="module")
-def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A Python with the tools, which takes what they need from this environment where it can."""
-    folder = tmp_path_factory.mktemp("readers")
-    venv.create(folder, with_pip=False)
-    (packages,) = (folder / "lib").glob("python*/site-packages")
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    install = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install", "--quiet"]
-    subprocess.run([*install, *READERS], check=True)
-    # It asks for another build of OpenCV than the one that is here.
-    subprocess.run([*install, "--no-deps", "ultralytics>=8.4", "ultralytics-thop"], check=True)
-    return folder / "bin" / "python"
-
-
-@pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Photographs with two objects each, in all formats, where the tools look for them."""
-    folder = tmp_path_factory.mktemp("labels")
-    masks = Masks(folder / "made", [row_of(name, {1: drawn(NEAR), 2: drawn(FAR)}) for name in NAMES])
+    """Photographs, an empty one and a folder of frames in all formats, and a video in all but Label Studio's."""
+    folder, both = tmp_path_factory.mktemp("labels"), {1: drawn(NEAR), 2: drawn(FAR)}
+    rows = [*(row_of(name, both) for name in NAMES), row_of("empty.jpg", {}), row_of("walk", both, 0)]
+    masks = Masks(folder / "made", rows)
+    with_video = Masks(folder / "more", rows, [row_of("cam/v.mp4", both, frame) for frame in range(2)])
+    write_video(masks.images / "cam/v.mp4", np.zeros((2, *SIZE, 3), np.uint8))
     shutil.copytree(masks.images, folder / "photos")
     images = {"images": str(folder / "photos")}
-    (folder / "cvat").mkdir()
     (folder / "coco" / "annotations").mkdir(parents=True)
-    shutil.copy(masks.exported("coco"), folder / "runs.json")
-    shutil.copy(masks.exported("coco", polygons=True), folder / "outlines.json")
+    shutil.copy(with_video.exported("coco", **images), folder / "runs.json")
+    shutil.copy(with_video.exported("coco", polygons=True, **images), folder / "outlines.json")
     shutil.copy(folder / "outlines.json", folder / "coco" / "annotations" / "instances_train.json")
     shutil.copy(masks.exported("label_studio", **images), folder / "tasks.json")
-    shutil.copy(masks.exported("cvat"), folder / "cvat" / "labels.xml")
-    shutil.copytree(masks.exported("yolo", **images), folder / "yolo")
-    for name in ("cvat", "coco"):
-        shutil.copytree(folder / "photos", folder / name / "images")
+    for name in ("cvat", "cvat-polygons", "coco"):
+        shutil.copytree(with_video.exported("images", **images), folder / name / "images")
+    for name in ("cvat", "cvat-polygons"):
+        shutil.copy(
+            with_video.exported("cvat", polygons=name != "cvat", **images), folder / name / "labels.xml"
+        )
+    for name in ("yolo", "yolo_boxes"):
+        shutil.copytree(with_video.exported(name, **images), folder / name)
     (labels,) = re.findall(r"^```xml\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
     (folder / "labels.xml").write_text(labels)
     return folder
 
 
 @pytest.mark.parametrize(
-    ("program", "num_files"),
+    ("program", "counts"),
     [
-        pytest.param(SUPERVISION, 2, id="supervision"),
-        pytest.param(ULTRALYTICS, 2, id="ultralytics"),
-        pytest.param(DATUMARO, 2, id="datumaro"),
-        pytest.param(LABEL_STUDIO, 1, id="label_studio"),
+        pytest.param(SUPERVISION, [(1, 7)] * 4, id="supervision"),
+        pytest.param(ULTRALYTICS, [(1, 7), (0, 7)], id="ultralytics"),
+        pytest.param(DATUMARO, [(1, 7)] * 3, id="datumaro"),
+        pytest.param(LABEL_STUDIO, [(1, 5)], id="label_studio"),
     ],
 )
-def test_a_tool_reads_all_objects(python: Path, folder: Path, program: str, num_files: int) -> None:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    environment |= {"LOCAL_FILES_DOCUMENT_ROOT": str(folder), "YOLO_CONFIG_DIR": str(folder)}
+def test_a_tool_reads_all_objects(folder: Path, program: str, counts: list[tuple[int, int]]) -> None:
+    """`counts` are the images without and with objects, in each export that the program reads."""
+    environment = {"LOCAL_FILES_DOCUMENT_ROOT": str(folder), "YOLO_CONFIG_DIR": str(folder)}
     environment |= {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false"}
-    done = subprocess.run(
-        [python, "-c", BEGIN + program],
-        cwd=folder,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    read = [
-        json.loads(line.removeprefix("areas")) for line in done.stdout.splitlines() if line[:5] == "areas"
-    ]
-    assert read == num_files * [len(NAMES) * [AREAS]]
+    lines = run_program(dataset_tools(), BEGIN + program, folder, **environment).splitlines()
+    read = [sorted(json.loads(line.removeprefix("areas"))) for line in lines if line[:5] == "areas"]
+    assert read == [num_empty * [[]] + num_others * [AREAS] for num_empty, num_others in counts]
+
+
+def test_supervision_draws_the_detections_of_the_python_guide(tmp_path: Path) -> None:
+    (line,) = re.findall(r"`(sv\.Detections.*?)`", GUIDE.with_name("python.md").read_text())
+    program = f"""
+import numpy as np, supervision as sv, types
+found = types.SimpleNamespace(boxes=np.array([[0.0, 0, 8, 8]]), masks=np.ones((1, 8, 8), bool), confidences=np.ones(1))
+for annotator in (sv.BoxAnnotator(), sv.MaskAnnotator()):
+    print(annotator.annotate(np.zeros((8, 8, 3), np.uint8), {line}.with_nms()).any())
+"""
+    assert run_program(dataset_tools(), program, tmp_path).split() == ["True", "True"]

@@ -10,17 +10,21 @@ from xml.etree import ElementTree
 
 import cv2
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
+import yaml
 from pycocotools import mask as coco
 from pycocotools.coco import COCO
 
+from gwm.cli.main import main
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
-from gwm.extras.export.objects import FINE_PIXELS, Outline, joined, outlines_of
+from gwm.extras.export.objects import FINE_PIXELS, Outline, cropped_mask, joined, outlines_of
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from gwm.formats.manifest import input_key, shard_metadata
+from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
 
 SIZE = 40, 60
 ODD_NAME = 'Kühe & <"Kälber">\n\x01 100%.png'
@@ -55,16 +59,25 @@ def row_of(source: str, objects: Mapping[int, np.ndarray] | np.ndarray, frame: i
 class Masks:
     """Masks as `gwm segment` writes them, a shard for each list of rows, and the photographs of the first one."""
 
-    def __init__(self, folder: Path, *shards: Sequence[MaskRow]) -> None:
+    def __init__(self, folder: Path, *shards: Sequence[MaskRow], **recorded: Any) -> None:
         self.folder, self.images = folder, folder / "my photos"
         has_objects = shards[0][0].object_ids is not None
         config = SegmentConfig(images="i", model="m", output=str(folder / "masks"), write_objects=has_objects)
         dataset = Dataset.open(
-            config.output, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
+            config.output,
+            kind="masks",
+            values={**result_values(config), **recorded},
+            schema_version=MASK_SCHEMA_VERSION,
         )
         for number, rows in enumerate(shards):
-            table = mask_table(rows, source=rows[0].source, segments=False, objects=has_objects)
-            dataset.write_shard(f"u{number}", table)
+            table = mask_table(
+                rows,
+                source=rows[0].source,
+                segments=False,
+                objects=has_objects,
+                confidences=rows[0].object_confidences is not None,
+            )
+            dataset.write_shard(f"u{number}", with_times_and_boxes(table, (), dataset, rows))
         for row in shards[0]:
             path = self.images / (
                 row.source if row.frame_index is None else f"{row.source}/{row.frame_index}.jpg"
@@ -185,13 +198,15 @@ def test_yolo_finds_the_label_of_each_image(tmp_path: Path) -> None:
     rows = [row_of(name, {1: drawn(NEAR), 2: drawn(FAR, (0, 0, 2, 2))}) for name in names]
     masks = Masks(tmp_path, [*rows, row_of("empty.jpg", {}), row_of("walk", {1: drawn(NEAR)}, 0)])
     folder = masks.exported("yolo", images=str(masks.images))
-    images = sorted(path for path in (folder / "images").rglob("*") if path.is_file())
+    images = sorted(path for path in (folder / "images").iterdir() if path.is_file())
     assert len(images) == 7
-    assert {"a.jpg", "a.png.jpg", "empty.jpg", "0.jpg"} <= {path.name for path in images}
+    assert {"a.jpg", "a.png.jpg", "empty.jpg", "images__a.jpg", "walk__0.jpg"} <= {
+        path.name for path in images
+    }
     for image in images:
         before, _, after = str(image).rpartition("/images/")
         lines = Path(before, "labels", after).with_suffix(".txt").read_text().splitlines()
-        assert len(lines) == {"empty.jpg": 0, "0.jpg": 1}.get(image.name, 2)
+        assert len(lines) == {"empty.jpg": 0, "walk__0.jpg": 1}.get(image.name, 2)
         assert cv2.imread(str(image)).shape == (*SIZE, 3)
         for line, mask in zip(lines, (drawn(NEAR), drawn(FAR, (0, 0, 2, 2))), strict=False):
             number, *shares = map(float, line.split())
@@ -243,3 +258,76 @@ def test_a_damaged_mask_is_one_sentence(tmp_path: Path, name: str) -> None:
     with pytest.raises(GwmError, match=r"a\.jpg has a mask that cannot be read"):
         masks.exported(name, images=str(masks.images), polygons=True)
     assert not (tmp_path / name / "first").exists()
+
+
+def test_a_cropped_mask_is_the_mask_in_its_box() -> None:
+    noise = np.random.default_rng(0).random(SIZE) < 0.7
+    for mask in (*SHAPES.values(), noise, noise & drawn(NEAR, FAR), drawn((3, 0, 4, 40))):
+        left, top, width, height = cv2.boundingRect(mask.view(np.uint8))
+        found, origin = cropped_mask(row_of("a.jpg", mask), encode_mask(mask))
+        assert origin == (left, top)
+        assert np.array_equal(found, mask[top : top + height, left : left + width])
+
+
+def test_counts_have_zeros_and_the_frames_in_order(tmp_path: Path) -> None:
+    both = {1: drawn(NEAR), 2: drawn(FAR)}
+    late, early = [row_of("v.mp4", {}, 2)], [row_of("v.mp4", both, 0), row_of("v.mp4", {2: drawn(FAR)}, 1)]
+    Masks(tmp_path, late, [row_of("=a.jpg", both), row_of("b.jpg", {})], early)
+    for name in ("counts.csv", "counts.parquet"):
+        assert main(["export", str(tmp_path / "masks"), str(tmp_path / name)]) == 0
+    assert (tmp_path / "counts.csv").read_text().splitlines() == [
+        "image,source,frame_index,objects",
+        "'=a.jpg,'=a.jpg,,2",
+        "b.jpg,b.jpg,,0",
+        *(f"v.mp4/0000{frame}.jpg,v.mp4,{frame},{2 - frame}" for frame in range(3)),
+    ]
+    assert pq.read_table(tmp_path / "counts.parquet")["objects"].to_pylist() == [2, 0, 2, 1, 0]
+
+
+def test_without_objects_components_are_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    masks = Masks(tmp_path, [row_of("a.jpg", drawn(NEAR, FAR)), row_of("b.jpg", drawn())])
+    assert masks.exported("counts").read_text().splitlines()[1:] == ["a.jpg,a.jpg,,2", "b.jpg,b.jpg,,0"]
+    assert "connected components are counted" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["no", 'Kühe: <"&"> {0}'])
+def test_labels_carry_the_name_of_the_class(tmp_path: Path, name: str) -> None:
+    masks = Masks(tmp_path, [row_of("walk", {1: drawn(NEAR)}, 0)], class_name=name)
+    images = {"images": str(masks.images)}
+    for each in ("coco", "youtube_vis"):
+        assert json.loads(masks.exported(each).read_text())["categories"][0]["name"] == name
+    assert yaml.safe_load((masks.exported("yolo", **images) / "data.yaml").read_text())["names"] == {0: name}
+    (task,) = json.loads(masks.exported("label_studio", **images).read_text())
+    assert task["predictions"][0]["result"][0]["value"]["polygonlabels"] == [name]
+    cvat = ElementTree.parse(masks.exported("cvat"))
+    assert cvat.findtext(".//label/name") == cvat.find(".//mask").get("label") == name
+
+
+def test_frames_keep_their_stored_boxes_and_lose_unconfident_objects(tmp_path: Path) -> None:
+    row = row_of("v.mp4", {1: drawn(NEAR), 2: drawn(FAR)}, 0)
+    row = replace(row, object_confidences=[0.4, 0.9], object_boxes=[[5, 5, 24, 14], [30, 20, 49, 39]])
+    masks = Masks(tmp_path, [row])
+    (found,) = json.loads(masks.exported("coco", min_confidence=0.5).read_text())["annotations"]
+    assert (found["bbox"], found["score"], found["area"]) == ([30, 20, 20, 20], 0.9, 120)
+    assert json.loads(masks.exported("prompts", min_confidence=0.5).read_text())["box"] == [30, 20, 49, 39]
+    assert masks.exported("counts", min_confidence=0.95).read_text().endswith(",0,0\n")
+
+
+def test_cvat_gets_polygons_and_the_frame_numbers_of_one_video(tmp_path: Path) -> None:
+    masks = Masks(tmp_path, [row_of("v.mp4", {1: drawn(NEAR)}, 8)], [row_of("v.mp4", {}, 4)])
+    late, early = ElementTree.parse(masks.exported("cvat", polygons=True)).iter("image")
+    assert (late.get("id"), early.get("id")) == ("8", "4")
+    corners = [(*map(float, each.split(",")),) for each in late.find("polygon").get("points").split(";")]
+    assert np.array_equal(filled(corners), drawn(NEAR))
+
+
+def test_tracks_have_the_boxes_and_confidences_of_the_instance_head(tmp_path: Path) -> None:
+    row = row_of("v.mp4", {1: drawn(NEAR), 2: drawn(FAR)}, 0)
+    row = replace(row, object_confidences=[0.4, 0.9], object_boxes=[[5, 5, 24, 14], [30, 20, 49, 39]])
+    masks, output = Masks(tmp_path, [row], frames_as_stills=True), Dataset(url=f"{tmp_path}/masks")
+    table = output.read_shard("u0")
+    metadata = {**table.schema.metadata, **shard_metadata(input_key("v.mp4", 1), 1, b"")}
+    output.write_shard("u0", table.replace_schema_metadata(metadata))
+    lines = ["1,1,6,6,20,10,0.4,-1,-1,-1", "1,2,31,21,20,20,0.9,-1,-1,-1"]
+    assert (masks.exported("mot") / "v.txt").read_text().splitlines() == lines
+    assert (masks.exported("mot", min_confidence=0.5) / "v.txt").read_text().splitlines() == lines[1:]

@@ -124,10 +124,10 @@ def test_a_new_label_does_not_replace_an_edited_one(
     export: Export, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     export("yolo", "both", tmp_path)
-    (mine := tmp_path / "images/a/0.jpg").write_text("mine")
+    (mine := tmp_path / "images/a__0.jpg").write_text("mine")
     summary = export("yolo", "one", tmp_path)
     assert (mine.read_text(), summary["unwritten_files"], is_partial(summary)) == ("mine", 1, True)
-    assert "images/a/0.jpg, could not be written" in capsys.readouterr().err
+    assert "images/a__0.jpg, could not be written" in capsys.readouterr().err
     mine.unlink()
     assert not is_partial(export("yolo", "one", tmp_path))
     assert cv2.imread(str(mine)).shape == (48, 64, 3)
