@@ -6,6 +6,7 @@ from typing import Any
 import pyarrow as pa
 
 from gwm.cli.command_line import read_command_line
+from gwm.cli.effects import warn_of_idle_options
 from gwm.common.load_config import as_overrides, load_config
 from gwm.common.local_ray import local_ray_environment
 from gwm.common.torch_setup import keeping_torch_settings
@@ -24,7 +25,9 @@ def segment(images: str | Path, output: str | Path | None = None, **values: Any)
     with local_ray_environment(config.placement.address), keeping_torch_settings():
         from gwm.commands.segment import segment as run  # Ray reads the environment when it is imported
 
-        return run(config)
+        summary = run(config)
+        warn_of_idle_options(config, [*as_overrides(values)], summary)
+        return summary
 
 
 def events(output: str | Path, **values: Any) -> pa.Table:
@@ -41,5 +44,7 @@ def _table(name: str, masks: str | Path, values: dict[str, Any]) -> pa.Table:
     from gwm.extras.export.export import with_changes  # it loads the codecs
     from gwm.extras.export.times import arrow_table
 
-    words = as_overrides(values | {"format": name, "masks": masks, "output": name})
-    return arrow_table(with_changes(load_config(ExportConfig, None, [*words])))
+    words = [*as_overrides(values | {"format": name, "masks": masks, "output": f"{name}.parquet"})]
+    table = arrow_table(with_changes(config := load_config(ExportConfig, None, words)))
+    warn_of_idle_options(config, words, {"command": "export"})
+    return table

@@ -285,6 +285,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _run_command(name: str, words: list[str], path: str | None, print_config: bool, dry_run: bool) -> int:
     """Reads a command's config, runs the command, and shows its result; returns the exit code."""
     from gwm.cli.command_line import read_command_line
+    from gwm.cli.effects import warn_of_idle_options
     from gwm.cli.last_words import show_plan
     from gwm.cli.places import input_of, with_keys
     from gwm.common.load_config import config_yaml
@@ -300,7 +301,13 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
         return DONE
     if name != "export":
         keep_ray_to_this_machine(config.placement.address)
-    return _run_and_show(lambda: import_command(name)(config), input_of(name, config), config.output)
+
+    def run() -> Mapping[str, Any]:
+        summary = import_command(name)(config)
+        warn_of_idle_options(config, words, summary)
+        return summary
+
+    return _run_and_show(run, input_of(name, config), config.output)
 
 
 def _run_and_show(command: Callable[[], Mapping[str, Any]], source: str, output: str) -> int:
