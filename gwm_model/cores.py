@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 from queue import SimpleQueue
 from threading import Event, Lock
 from typing import Any, TypeVar
@@ -35,6 +35,12 @@ def survive_fork(device: str = "cpu") -> None:
                 'A forked process cannot use the GPU: start it by multiprocessing.get_context("spawn").'
             )
         torch.set_num_threads(1)
+
+
+def in_lists(given: Iterable[Given], size: int) -> Iterator[list[Given]]:
+    """Yields consecutive items in lists of this size; the last may be shorter."""
+    left = iter(given)
+    return iter(lambda: [*islice(left, size)], [])
 
 
 def on_all_cores(compute: Callable[[Given], Made], given: Iterable[Given]) -> Iterator[Made]:

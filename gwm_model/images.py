@@ -40,6 +40,11 @@ class InputSize:
     multiple_px: int
     """The patch size, of which both sides of the input are multiples."""
 
+    @property
+    def side_px(self) -> float:
+        """The side of a square with the area of the input."""
+        return float((self.size[0] * self.size[1]) ** 0.5)
+
     def for_image(self, height_px: int, width_px: int) -> tuple[int, int]:
         """Returns the network's input height and width for an image of this size."""
         return self.for_shape(height_px / width_px)

@@ -6,7 +6,7 @@ from gwm.common.load_config import load_config
 from gwm.config import TrainConfig
 
 OPTIONS = (
-    *("segmenter.height_px=56", "segmenter.width_px=84", "precision=float32"),
+    *("segmenter.height_px=56", "segmenter.width_px=84", "precision=float32", "instance_labels=components"),
     *("num_steps=4", "batch_size=4", "optimizer.warmup_steps=2", "placement.train_worker.num_cpus=0.5"),
 )
 """Words for `gwm train`; a later word replaces an earlier one."""

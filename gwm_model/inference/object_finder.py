@@ -25,7 +25,7 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
-from gwm_model.cores import on_all_cores, on_device, survive_fork
+from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
@@ -37,6 +37,7 @@ from gwm_model.images import (
     digest_of,
     encode_downscaled,
     scaled_size,
+    tile_zoom,
 )
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
@@ -53,8 +54,8 @@ from gwm_model.inference.merge import (
     merge_regions,
 )
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
-from gwm_model.inference.tiles import with_tiles
-from gwm_model.inference.transfer import outputs_on_cpu
+from gwm_model.inference.tiles import FeatureExtractor, tiles_of, view_of, with_tiled_masks, with_tiled_view
+from gwm_model.inference.transfer import outputs_on_cpu, to_cpu
 from gwm_model.inference.uncrop import uncropped, without_bars
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
@@ -167,13 +168,29 @@ class ObjectFinder:
         """Runs `predict` on still images and on overlapping tiles of each; returns one merged output per image."""
         plain = replace(self, tiles=1, with_instances=True)
         small = [*map(plain.downscaler, map(as_pixels, images))]
-        # Tiles need no crop, and beside an instance head no refined mask.
-        method = "none" if self.segmenter.finds_instances else self.refine.method
-        closer = replace(
-            plain, refine=replace(self.refine, method=method, remove_bars=False, crop_refinement=False)
+        outputs = plain.predict(small, features=features, within=within)
+        if not self.segmenter.finds_instances:
+            closer = replace(plain, refine=replace(self.refine, remove_bars=False, crop_refinement=False))
+            for some in in_lists(range(len(images)), -(-self.batch_size // self.tiles**2)):
+                found = closer.predict([tile for at in some for tile in tiles_of(images[at], self.tiles)])
+                for at, own in zip(some, in_lists(found, self.tiles**2), strict=True):
+                    outputs[at] = with_tiled_masks(outputs[at], own, self.tiles)
+            return outputs
+        sizes, zoom = (
+            [input_size(self.inputs, len(each), each.shape[1]) for each in small],
+            tile_zoom(self.tiles),
         )
-        outputs = zip(plain.predict(small, features=features, within=within), images, strict=True)
-        return [with_tiles(output, image, self.tiles, closer.predict) for output, image in outputs]
+        order = sorted(range(len(images)), key=sizes.__getitem__)  # tiles of one shape share batches
+        extractor = FeatureExtractor(
+            self.segmenter, self.resolved_precision, self._images_at_once, self.progress
+        )
+        maps = extractor.of_tiles(
+            (images[at], (zoom * sizes[at][0], zoom * sizes[at][1]), sizes[at]) for at in order
+        )
+        views = [view_of(self.segmenter, each) for each in maps]
+        for at, view, cells in zip(order, views, to_cpu([each.cells for each in views]), strict=True):
+            outputs[at] = with_tiled_view(outputs[at], view._replace(cells=cells), self.tiles)
+        return outputs
 
     @property
     def downscaler(self) -> Downscaler:
@@ -290,7 +307,8 @@ class ObjectFinder:
             kept_maps = maps if features == "all" else []
             with torch.inference_mode():
                 cells = self.segmenter.instance_cells(maps) if with_views else ()
-            views: Sequence[tuple[View, ...]] = [(View(each),) for each in cells] or [()] * len(indices)
+            seen = [(View(each, calibration=self.segmenter.calibration),) for each in cells]
+            views: Sequence[tuple[View, ...]] = seen or [()] * len(indices)
             rows = zip(indices, scores, views, regions, kept, objects, *kept_maps, strict=True)
             return {
                 index: NetworkOutput(masks, own, probability, tuple(own_maps), object_score=score, views=view)
@@ -454,9 +472,9 @@ def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> 
 
     `name` is a folder that `gwm train` wrote, or else a repository on the Hugging Face hub.
     """
-    return ObjectFinder(
-        segmenter=Segmenter.from_pretrained(name, device=device), batch_size=default_batch_size(device)
-    )
+    segmenter = Segmenter.from_pretrained(name, device=device)
+    tiles = segmenter.calibration.learned_tiles
+    return ObjectFinder(segmenter=segmenter, batch_size=default_batch_size(device), tiles=tiles)
 
 
 def default_batch_size(device: torch.device | str) -> int:

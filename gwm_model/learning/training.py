@@ -249,9 +249,15 @@ def train_step(
     A batch whose loss or gradient is not finite changes nothing; its `gradient_norm` is not finite then, on every
     rank: the gradients of all ranks are averaged.
     """
+    return apply_gradients(optimizer, backward(module, batch, precision), learning_rate, max_gradient_norm)
+
+
+def apply_gradients(
+    optimizer: torch.optim.Optimizer, loss: Tensor, learning_rate: float, max_gradient_norm: float
+) -> dict[str, float]:
+    """Clips the gradients of a loss, and takes a step if they are finite; returns what `train_step` does."""
     for group in optimizer.param_groups:
         group["lr"] = learning_rate
-    loss = backward(module, batch, precision)
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     norm = nn.utils.clip_grad_norm_(parameters, max_gradient_norm)
     if torch.isfinite(norm):

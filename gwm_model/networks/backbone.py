@@ -101,13 +101,17 @@ class Backbone(nn.Module):
         """Sets training mode, except that a frozen backbone stays in evaluation mode."""
         return super().train(mode and not self.config.frozen)
 
+    def grid_of(self, size_px: tuple[int, ...]) -> list[int]:
+        """Returns the rows and columns of a transformer's patches in an image of this height and width."""
+        return [(side - self.patch_px) // self.stride_px + 1 for side in size_px]
+
     def forward(self, images: Float[Tensor, "B 3 H W"]) -> list[Tensor]:
         """Feature maps [B, C, h, w] of the configured blocks; RGB in [0, 1], sides a multiple of the patch."""
         images = (images - self.mean) / self.std
         with torch.set_grad_enabled(torch.is_grad_enabled() and not self.config.frozen):
             if not self.is_transformer:
                 return list(self.network(images))
-            grid = [(side - self.patch_px) // self.stride_px + 1 for side in images.shape[2:]]
+            grid = self.grid_of(images.shape[2:])
             if isinstance(self.network, DinoV2):
                 tokens = self.network(images, self.config.blocks)
             elif self.config.features == "keys":

@@ -8,6 +8,9 @@ import torch
 from jaxtyping import Float
 from torch import Tensor, nn
 
+from gwm_model.config import Calibration
+from gwm_model.networks.prototypes import NUM_PROTOTYPES
+
 WIDTH = 64
 DILATIONS = (1, 2, 4, 1)
 USUAL_DISTANCE = 3.0
@@ -32,8 +35,15 @@ class InstanceHead(nn.Module):
             for step in DILATIONS
         )
         self.output = nn.Sequential(nn.GELU(), nn.Conv2d(WIDTH, 4 * 6, 1), nn.PixelShuffle(2))
-        self.tiles = 1
-        """With this many tiles along a side, its training images show their objects at the size that it learned."""
+        self.calibration = Calibration()
+        self.prototypes: Tensor | None
+        """The k-means centres of its objects' deepest features, if it knows other objects than those that move."""
+        self.register_buffer("prototypes", None)
+
+    def add_prototypes(self, channels: int) -> None:
+        """Gives the head empty prototypes, unless it has some."""
+        if self.prototypes is None:
+            self.prototypes = self.stem.weight.new_zeros(NUM_PROTOTYPES, channels)
 
     def forward(self, maps: Float[Tensor, "B C i j"]) -> Float[Tensor, "B 6 h w"]:
         """Maps concatenated backbone features to 4 box distances, an IoU logit and an objectness logit per cell."""

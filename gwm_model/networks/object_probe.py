@@ -81,10 +81,6 @@ class ObjectProbes(nn.Module):
         """Returns how much each image's most similar patches resemble the trained objects, from 0 to 1."""
         return score_of(_similarity(unit_patches(deepest), self.prototypes))
 
-    def likeness(self, deepest: Float[Tensor, "B C h w"]) -> Float[Tensor, "B P h w"]:
-        """The cosine similarity of each patch to the nearest prototype of the trained objects."""
-        return torch.unflatten(_similarity(unit_patches(deepest), self.prototypes), 2, deepest.shape[2:])
-
     def in_new_scenes(
         self, change: Float[Tensor, "B P h w"], deepest: Float[Tensor, "B C h w"]
     ) -> Float[Tensor, "B P h w"]:

@@ -22,13 +22,14 @@ from gwm_model.config import (
     CONFIG_FILE,
     WEIGHTS_FILE,
     BackboneConfig,
+    Calibration,
     SegmenterConfig,
     Supervision,
 )
 from gwm_model.cores import survive_fork
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
-from gwm_model.networks.appearance import Appearance
+from gwm_model.networks.appearance import Appearance, unit_patches
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
@@ -54,6 +55,8 @@ class Segmenter(nn.Module):
         self.appearance: Appearance | None = None
         self.instance_head: InstanceHead | None = None
         """Tells objects apart. `gwm train` adds it to the default model when everything else is trained."""
+        self.class_name: str | None = None
+        """What the user's examples call the objects, if they are of one class."""
         self.supervision: Supervision | None = None
         """The record of the example masks that the model has seen, if any."""
         if config.architecture == "unet":
@@ -167,15 +170,28 @@ class Segmenter(nn.Module):
 
     @property
     def finds_instances(self) -> bool:
-        """Whether the model separates instances: it has an instance head, and was not refitted to example masks."""
-        return self.instance_head is not None and self.object_probe is not None and self.supervision is None
+        """Whether the model separates instances: it has an instance head, and prototypes of that head's objects."""
+        if (head := self.instance_head) is None:
+            return False
+        return head.prototypes is not None or (self.object_probe is not None and self.supervision is None)
+
+    @property
+    def calibration(self) -> Calibration:
+        """How the instance head's output is read; the defaults for a model without one."""
+        return (
+            self.instance_head.calibration if self.instance_head and self.finds_instances else Calibration()
+        )
 
     def instance_cells(self, features: list[Tensor]) -> Float[Tensor, "B 7 h w"]:
         """Returns 7 maps: 4 distances to the box, expected IoU, objectness, and similarity to trained objects."""
-        if self.instance_head is None or self.object_probe is None:
+        if (head := self.instance_head) is None or self.backbone is None:
             raise ValueError("this segmenter has no instance head")
-        distances, logits = torch.split(self.instance_head(joined(features).float()), [4, 2], 1)
-        likeness = F.interpolate(self.object_probe.likeness(features[-1].float()), scale_factor=2.0)
+        maps = joined(features).float()
+        distances, logits = torch.split(head(maps), [4, 2], 1)
+        known = head.prototypes, self.object_probe and self.object_probe.prototypes[0]
+        prototypes = torch.cat([each for each in known if each is not None])
+        likeness = (unit_patches(maps[:, -self.backbone.channels[-1] :]) @ prototypes.T).amax(2)
+        likeness = F.interpolate(likeness.reshape(maps[:, :1].shape), scale_factor=2.0)
         return torch.cat([distances, logits.sigmoid(), likeness], 1)
 
     def finds_objects(self, *, still: bool) -> bool:
@@ -266,6 +282,10 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     description = {"format_version": FORMAT_VERSION, "segmenter": dataclasses.asdict(segmenter.config)}
     if segmenter.supervision is not None:
         description["examples"] = dataclasses.asdict(segmenter.supervision)
+    if segmenter.calibration != Calibration():
+        description["calibration"] = dataclasses.asdict(segmenter.calibration)
+    if segmenter.class_name:
+        description["class_name"] = segmenter.class_name
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
@@ -278,6 +298,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         description = json.loads(path.read_text())
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
         Supervision.of(description)
+        Calibration(**description.get("calibration", {}))
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -332,7 +353,10 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
             f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
         ) from error
     segmenter.config = config
-    segmenter.supervision = Supervision.of(json.loads((Path(path) / CONFIG_FILE).read_text()))
+    description = json.loads((Path(path) / CONFIG_FILE).read_text())
+    segmenter.supervision, segmenter.class_name = Supervision.of(description), description.get("class_name")
+    if segmenter.instance_head is not None:
+        segmenter.instance_head.calibration = Calibration(**description.get("calibration", {}))
     return segmenter.to(device).eval()
 
 
@@ -346,7 +370,9 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
         other.load_state_dict(weights)
     except RuntimeError as error:
         raise ValueError(first_line(error)) from error
-    other.config, other.supervision = config, segmenter.supervision
+    other.config, other.supervision, other.class_name = config, segmenter.supervision, segmenter.class_name
+    if other.instance_head is not None:
+        other.instance_head.calibration = segmenter.calibration
     return other.eval()
 
 
@@ -359,6 +385,8 @@ def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segme
         segmenter.residual_head.add_probe()
     if "instance_head.stem.weight" in weights and segmenter.backbone is not None:
         segmenter.instance_head = InstanceHead(sum(segmenter.backbone.channels))
+        if "instance_head.prototypes" in weights:
+            segmenter.instance_head.add_prototypes(segmenter.backbone.channels[-1])
     if "head.least_peak" in weights and segmenter.backbone is not None:
         segmenter.head = PeakedProbe(sum(segmenter.backbone.channels))
     return segmenter

@@ -34,8 +34,17 @@ def intersections(some: Boxes, others: Boxes) -> Float[np.ndarray, "N M"]:
 
 def ious(some: Boxes, others: Boxes) -> Float[np.ndarray, "N M"]:
     """The intersection over union of each pair of boxes."""
-    both = intersections(some, others)
-    return np.asarray(both / np.maximum(area(some)[:, None] + area(others) - both, 1e-12))
+    return paired_ious(some[:, None], others)
+
+
+def paired_ious(some: Boxes, others: Boxes) -> np.ndarray:
+    """The intersection over union of each box with its counterpart."""
+    width, height = (
+        np.minimum(some[..., at + 2], others[..., at + 2]) - np.maximum(some[..., at], others[..., at])
+        for at in (0, 1)
+    )
+    both = np.maximum(width, 0) * np.maximum(height, 0)
+    return np.asarray(both / np.maximum(area(some) + area(others) - both, 1e-12))
 
 
 def gaps(some: Boxes, others: Boxes) -> np.ndarray:

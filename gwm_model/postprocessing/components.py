@@ -38,6 +38,15 @@ def separate_objects(
     return [labels == number for number in range(1, int(labels.max(initial=0)) + 1)]
 
 
+def main_parts(mask: Bool[np.ndarray, "H W"], share: float = 0.15) -> Bool[np.ndarray, "H W"]:
+    """Returns a mask without the components that have less than this share of its pixels."""
+    count, labels = cv2.connectedComponents(mask.view(np.uint8))
+    if count <= 2:
+        return mask
+    areas = np.bincount(labels[mask])
+    return np.asarray((areas >= min(share * areas.sum(), areas.max()))[labels])
+
+
 def around(mask: Bool[np.ndarray, "H W"], margin_px: int = 0) -> tuple[slice, slice]:
     """Returns the row and column slices of a mask's bounding box, with a margin."""
     left, top, width, height = cv2.boundingRect(np.ascontiguousarray(mask).view(np.uint8))

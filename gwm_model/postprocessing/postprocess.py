@@ -23,7 +23,7 @@ from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA, separate_objects
 from gwm_model.postprocessing.instances import Instance, find_instances
-from gwm_model.postprocessing.sam import load_sam
+from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import upsample
 from gwm_model.postprocessing.votes import View
 
@@ -48,7 +48,7 @@ class NetworkOutput:
     object_score: Float[Tensor, ""] | None = None
     """How strongly the image resembles the trained objects, 0 to 1; None for models without an object probe."""
     views: tuple[View, ...] = ()
-    """The instance head's outputs for the whole image and then for each tile; empty if the head did not run."""
+    """The instance head's outputs for the whole image and then for its tiles; empty if the head did not run."""
     tiles: int = 1
     """The number of tiles along each side of the image."""
 
@@ -93,7 +93,7 @@ class Prediction:
 
     @property
     def boxes(self) -> Float[np.ndarray, "N 4"]:
-        """The tight box of each object as x1, y1, x2, y2 in pixels, as torchvision and supervision take them."""
+        """The box of each object as x1, y1, x2, y2 in pixels, as torchvision and supervision take them."""
         instances = self.instances
         if instances is None:
             instances = [Instance.of(mask, self.quality) for mask in self.objects]
@@ -142,7 +142,10 @@ def postprocess(
     probability, regions, instances = _enlarged(refined, size_px), None, None
     if output.views:
         lowest = min(min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else min_confidence
-        instances = find_instances(output.views, size_px, pixels, within=within, min_confidence=lowest)
+        sam = load_sam(device, QUICK_SIDE_PX) if config.method == "sam2" else None
+        instances = find_instances(
+            output.views, size_px, pixels, within=within, min_confidence=lowest, sam=sam
+        )
     if instances and output.tiles > 1:  # the mask gains the small objects, whatever `min_confidence` is
         for each in instances:
             probability[each.place][each.mask & (each.confidence >= MIN_CONFIDENCE)] = 1.0

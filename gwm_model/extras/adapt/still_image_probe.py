@@ -34,6 +34,7 @@ from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.images import Image
 from gwm_model.inference.stray_parts import border_of, cut_costs, sides_along
+from gwm_model.learning.ridge import moments_of, solve_ridge
 from gwm_model.networks.appearance import affinity_of, unit_patches
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.postprocessing.components import iou
@@ -188,23 +189,13 @@ def fit_probe(
     channels, device = len(features[0]), features[0].device
     moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=device)
     for maps, wanted in zip(features, targets, strict=True):
-        target = wanted.flatten()[None].float()
-        rows = torch.cat([maps.flatten(1).float(), torch.ones_like(target), target])
-        moments += rows @ rows.T
-    moments /= moments[channels, channels].clone()  # the number of patches
-    means, wanted_mean = moments[:channels, channels], moments[channels, -1]
-    covariance = moments[:channels, :channels] - means.outer(means)
-    variance = covariance.diagonal().mean().clamp_min(1e-12)
-    ridge, right_side = REGULARISATION * variance, moments[:channels, -1] - means * wanted_mean
-    if start is not None:
-        pull = PULL / len(features) * variance
-        ridge += pull
-        right_side += pull * start.linear.weight.detach().flatten().to(right_side) / STEEPNESS
-    identity = torch.eye(channels, dtype=torch.float64, device=device)
-    slope = torch.linalg.solve(covariance + ridge * identity, right_side)
+        moments += moments_of(maps.flatten(1), wanted.flatten()[None].float())
+    towards = 0.0 if start is None else start.linear.weight.detach().flatten().to(moments) / STEEPNESS
+    slope, bias = solve_ridge(
+        moments, REGULARISATION, 0.0 if start is None else PULL / len(features), towards
+    )
     probe = LinearProbe(channels)
-    bias = wanted_mean - means @ slope - 0.5
-    weights = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1)}
+    weights = {"weight": slope.view(1, -1, 1, 1), "bias": bias.view(1) - 0.5}
     probe.linear.load_state_dict({name: STEEPNESS * each.float() for name, each in weights.items()})
     return probe.to(device)
 

@@ -16,6 +16,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
+from gwm.formats.instance_record import read_instance_record
 from gwm.formats.model import Model, describe_backbone
 from gwm.formats.validation import (
     IMAGES_FILE,
@@ -115,7 +116,8 @@ def summarise(
     job = training.job
     checked, comparison = read_validation(job.output.url), read_comparison(job.output.url)
     no_gain = no_gain_warning(comparison, others.get("validation"))
-    warnings = divergence_warning(state.history), no_gain, *warnings
+    record = read_instance_record(job.output.url) if others.get("instance_head") else None
+    warnings = divergence_warning(state.history), no_gain, record.warning() if record else "", *warnings
     if any(warnings):
         checked["warning"] = " ".join(filter(None, (*warnings, checked.get("warning"))))
     summary = write_summary(
@@ -131,8 +133,9 @@ def summarise(
         fraction_read=training.fraction_read,
         flows=[each.url for each in training.flow.datasets],
         **({"held_out": comparison.summary()} if comparison else {}),
+        **({"instances": record.summary()} if record else {}),
         **checked,
         **others,
     )
-    write_training_report(job.config, summary, comparison, state.history, samples, training.flow)
+    write_training_report(job.config, summary, comparison, state.history, samples)
     return summary

@@ -96,8 +96,7 @@ class Model:
     @property
     def needs_tiles(self) -> bool:
         """Whether the instance head learned from objects that are too small to be found without tiles."""
-        head = self._loaded().instance_head
-        return self.finds_instances and head is not None and head.tiles > 1
+        return self._loaded().calibration.tiles > 1
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
@@ -307,7 +306,7 @@ def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, dev
         input_scales=config.input_scales,
         batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
-        tiles=int(config.tiles),
+        tiles=int(config.tiles or model.segmenter(device).calibration.learned_tiles),
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
 

@@ -4,7 +4,10 @@ import math
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
 from itertools import islice
+
+import numpy as np
 
 from gwm.common.console import Progress, say
 from gwm.common.errors import UnitError
@@ -19,15 +22,16 @@ from gwm.inputs.sources import find_images, unpacked
 from gwm.masks.load_chunk import load_frames_as_stills, load_stills
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.video import close_video, probe
-from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.config import MAX_TILES, MIN_CONFIDENCE, RefineConfig
 from gwm_model.images import Downscaled, anchor_positions, as_pixels, tile_zoom
+from gwm_model.postprocessing.boxes import size
 from gwm_model.stills import Downscaler
 
 LISTED, SAMPLED = 1024, 6
 """The sample has the second number of images, spread over the first number of inputs."""
 CHOICES = (1, 2, 4, 6, 8)
-MAX_ENLARGEMENT = 1.7
-"""Tiles are not tried if the network would see the pixels of most images enlarged by more than this."""
+SAME_SIZE = 1.4
+"""A head that has learned at one scale keeps its tiles unless the objects differ in size by more than this factor."""
 LEAST_GAIN, FEW_OBJECTS = 1.25, 0.25
 """More tiles are chosen if they find this many times as many objects in an image, and the second number more."""
 
@@ -75,28 +79,55 @@ def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[tuple[Dow
 
 
 def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
-    """Segments a few images with ever more tiles until few more objects appear; returns the best count, and why."""
+    """Segments a few images with several numbers of tiles; returns the best number, and why."""
+    from gwm_model.inference.tiles import MAX_ENLARGEMENT, usual_size  # it imports torch
+
     if not (sample := [*_sample(config, Downscaler.of(model.inputs, config.refine, CHOICES[-1]))]):
         return 1, "the first inputs have no readable image for which tiles are used"
-    found, best = dict[int, float](), 1
-    plain = replace(config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None)
-    most_zoom = math.inf
+    quick = RefineConfig(method="none", remove_bars=config.refine.remove_bars)
+    plain = replace(
+        config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None, refine=quick, flow=None
+    )
+    usual, learned = (
+        sorted((each for _, each in sample), key=max)[len(sample) // 2],
+        model.segmenter().calibration,
+    )
+    most_zoom = MAX_ENLARGEMENT * max(usual) / max(model.inputs.for_image(*usual))
+    allowed = [
+        each
+        for each in range(1, MAX_TILES + 1)
+        if each <= learned.learned_tiles or tile_zoom(each) <= most_zoom
+    ]
+
+    @cache
+    def found(tiles: int) -> tuple[float, list[float]]:
+        """Returns the sum of an image's confidences, and each object's size as the network sees it without tiles."""
+        finder, total, sizes = open_object_finder(replace(plain, tiles=tiles), model, "cpu"), 0.0, []
+        for image, size_px in sample:
+            (each,) = finder.segment([finder.downscaler(as_pixels(image))], [size_px])
+            total += float(each.confidences.sum()) / len(sample)
+            sizes += (size(each.boxes) * model.inputs.side_px / math.prod(size_px) ** 0.5).tolist()
+        progress.advance()
+        return total, sizes
+
     with Progress("choosing tiles", unit="trials") as progress:
-        for tiles in CHOICES:
-            if tile_zoom(tiles) > most_zoom:
-                break
-            finder = open_object_finder(replace(plain, tiles=tiles), model, "cpu")
-            usual = sorted((size for _, size in sample), key=max)[len(sample) // 2]
-            most_zoom = MAX_ENLARGEMENT * max(usual) / max(model.inputs.for_image(*usual))
-            images = ((finder.downscaler(as_pixels(image)), size) for image, size in sample)
-            sums = [finder.segment([image], [size])[0].confidences.sum() for image, size in images]
-            found[tiles] = float(sum(sums)) / len(sums)
-            progress.advance()
-            if found[tiles] > LEAST_GAIN * found[best] + FEW_OBJECTS:
+        if learned.object_px and (sizes := found(learned.tiles)[1]):
+            size_px = usual_size(np.array(sizes))
+            misfit = {each: abs(math.log(size_px * tile_zoom(each) / learned.object_px)) for each in allowed}
+            best = (
+                learned.tiles
+                if misfit[learned.tiles] < math.log(SAME_SIZE)
+                else min(allowed, key=misfit.__getitem__)
+            )
+            return best, "with it, the objects of a sample are nearest to the size that the model has learned"
+        counts, best = dict[int, float](), 1
+        for tiles in filter(allowed.__contains__, CHOICES):
+            counts[tiles] = found(tiles)[0]
+            if counts[tiles] > LEAST_GAIN * counts[best] + FEW_OBJECTS:
                 best = tiles
-            elif (
-                tiles > 1 and found[tiles] > 2 * FEW_OBJECTS
-            ):  # with fewer, the objects may be too small as yet
+            elif tiles > 1 and counts[tiles] > 2 * FEW_OBJECTS:  # with fewer, they may be too small as yet
                 break
-    counts = ", ".join(f"{count:.1f} with tiles={tiles}" for tiles, count in found.items())
-    return best, f"weighted by their confidence, the objects of a sample image number {counts}"
+    if not any(counts.values()):
+        return learned.learned_tiles, "a sample of the images shows no object"
+    listed = ", ".join(f"{count:.1f} with tiles={tiles}" for tiles, count in counts.items())
+    return best, f"weighted by their confidence, the objects of a sample image number {listed}"

@@ -2,29 +2,25 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from gwm.common.console import counted, version
 from gwm.common.fingerprint import digest
 from gwm.config import DecodeLimits, TrainConfig
 from gwm.formats.comparison import KEPT_SHARE, MASKS, MAX_SUGGESTED, Comparison, read_held_out_frames
-from gwm.formats.flow_reader import FlowDataset, FrameReader
-from gwm.formats.masks import instance_columns
-from gwm.formats.model import Model
+from gwm.formats.instance_record import PICTURES, InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
-from gwm.media.pictures import encode_jpeg, picture_size
 from gwm.report.curves import History, history_curve
-from gwm.report.draw import SIDE_PX, draw_samples, objects_picture
+from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, Sample, update_report
-from gwm_model.images import anchor_positions, encode_downscaled, resize_image
+from gwm_model.images import anchor_positions
 
 LEAST_GAIN = 0.01
 """A gain in overlap below this counts as no gain."""
 VIDEOS_LISTED = 10
 FEW_VIDEOS = 10
 """With fewer videos than this, which videos a probe is trained or scored on matters more than how many."""
-MAX_VALIDATION_SAMPLES, MAX_FRAME_SAMPLES = 12, 4
+MAX_VALIDATION_SAMPLES = 12
 OBJECT_FIGURES = {
     "ap50": "box AP50",
     "ap": "box AP",
@@ -67,12 +63,10 @@ def write_training_report(
     comparison: Comparison | None,
     history: History,
     samples: Sequence[Sample] = (),
-    flow: FlowDataset | None = None,
 ) -> None:
     """Writes report.html beside the model, unless the existing report is up to date.
 
-    `samples` are the validation images with their objects, from the worst to the best. Without any, the report shows
-    the objects of an instance head in some frames of `flow`.
+    `samples` are the validation images with their objects, from the worst to the best.
     """
     if config.report.num_samples == 0:
         return
@@ -98,7 +92,7 @@ def write_training_report(
             if gain
             else None,
             warning=summary.get("warning", ""),
-            blocks=[*_blocks(config, summary, comparison, history, samples, flow)],
+            blocks=[*_blocks(config, summary, comparison, history, samples)],
             facts={"flow": config.flow, "frames": f"{summary['frames']:,}", "steps": f"{summary['steps']:,}"},
         )
 
@@ -111,14 +105,13 @@ def _blocks(
     comparison: Comparison | None,
     history: History,
     validated: Sequence[Sample],
-    flow: FlowDataset | None,
 ) -> Iterator[Block]:
     validation = summary.get("validation")
     yield _comparison_block(comparison, validation)
     if validated:
         yield _objects_block(validated, min(config.report.num_samples, MAX_VALIDATION_SAMPLES))
-    elif flow is not None and summary.get("instance_head"):
-        yield _frames_block(config.output, flow, min(config.report.num_samples, MAX_FRAME_SAMPLES))
+    if (record := read_instance_record(config.output)) and record.ap50 is not None:
+        yield _instances_block(config.output, record)
     if comparison is not None and comparison.by_num_videos:
         yield _more_videos_block(comparison)
     if threshold := (validation or summary.get("held_out") or {}).get("min_object_score"):
@@ -159,29 +152,21 @@ def _objects_block(samples: Sequence[Sample], count: int) -> Block:
     )
 
 
-def _frames_block(model: str, flow: FlowDataset, count: int) -> Block:
-    from gwm_model import ObjectFinder  # it imports torch
-
-    finder, reader, samples = ObjectFinder(segmenter=Model.open(model).segmenter()), FrameReader(flow), []
-    for frame_id in anchor_positions(flow.num_frames, count):
-        image, frame_index = reader.read_image(frame_id)
-        size = picture_size(len(image), image.shape[1], SIDE_PX)
-        objects = instance_columns(finder.segment([encode_downscaled(image)], [size])[0])
-        sample = Sample(
-            name=flow.sources([frame_id])[0],
-            frame_index=frame_index,
-            size=size,
-            objects=objects["objects_rle"],
-            confidences=objects["object_confidences"],
-        )
-        shown = resize_image(image, *size)
-        pictures = {"image": encode_jpeg(shown), "objects": encode_jpeg(objects_picture(shown, sample))}
-        samples.append(replace(sample, pictures=pictures))
+def _instances_block(model: str, record: InstanceRecord) -> Block:
+    stored = ([*map(storage.read_if_present, picture_urls(model, at))] for at in range(len(record.frames)))
     return Block(
-        title="Objects",
-        text="With write_objects=true, gwm segment gives each object of a still image a mask, a box and a confidence. "
-        "These frames are from the training videos, so new scenes will look worse: validation= shows and scores those.",
-        samples=samples,
+        title="Objects in held-out frames",
+        text=f"{record.choice()} These frames were not trained on, and the head has a box AP50 of "
+        f"{100 * (record.ap50 or 0):.0f} against their labels. Dark regions are left out of the loss, and the worst "
+        "frame comes first. If the labels are not the objects that you mean, give gwm segment a few images with boxes "
+        "as examples=.",
+        samples=[
+            Sample(
+                name=video, frame_index=index, pictures=dict(zip(PICTURES, filter(None, own), strict=True))
+            )
+            for (video, index), own in zip(record.frames, stored, strict=True)
+            if all(own)
+        ],
     )
 
 

@@ -19,6 +19,8 @@ from gwm_model.networks.residual_head import ResidualHead
 
 GATE_FRAMES, GATE_PATCHES = 192, 128
 """Number of frames to which the gates are fitted, and of patches per frame for the scene gate."""
+ONE_FRAME_IN, MAX_GATE_FRAMES = 16, 4096
+"""A large training samples more frames, so that rare kinds of objects get prototypes; each then gives less scenery."""
 OBJECT_PATCHES, OBJECT_LABEL = 16, 0.5
 """Most object patches sampled per frame, and the pseudo-label value above which a patch counts as object."""
 SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
@@ -28,7 +30,9 @@ SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
 def gate_frames(loader: BatchLoader) -> list[int]:
     """Returns the ids of evenly spread frames whose features will represent the training scenes and objects."""
     config = loader.config
-    return anchor_positions(loader.flow.num_frames, min(GATE_FRAMES, config.num_steps * config.batch_size))
+    num_read = min(loader.flow.num_frames, config.num_steps * config.batch_size)
+    count = min(num_read, max(GATE_FRAMES, num_read // ONE_FRAME_IN), MAX_GATE_FRAMES)
+    return anchor_positions(loader.flow.num_frames, count)
 
 
 def fit_gates(
@@ -41,12 +45,13 @@ def fit_gates(
     """Fits the head's k-means centres of training scenes and objects to sample frames; all ranks get the same."""
     config, flow = loader.config, loader.flow
     ids = gate_frames(loader)
+    thinned = max(0.25, min(1.0, GATE_FRAMES / len(ids)))
     scenes, objects, scenery, means = (
         torch.zeros(len(ids), *shape, device=loader.device)
         for shape in (
-            (GATE_PATCHES, head.channels[-1]),
+            (round(thinned * GATE_PATCHES), head.channels[-1]),
             (OBJECT_PATCHES, head.channels[-1]),
-            (SCENERY_PATCHES, head.channels[-1]),
+            (round(thinned * SCENERY_PATCHES), head.channels[-1]),
             (sum(head.channels),),
         )
     )
@@ -59,7 +64,7 @@ def fit_gates(
         for row, place in enumerate(some):
             maps, generator = [each[row : row + 1] for each in batch.features], np.random.default_rng(place)
             (patches,) = unit_patches(maps[-1])
-            scenes[place] = patches[generator.choice(len(patches), GATE_PATCHES)].to(loader.device)
+            scenes[place] = patches[generator.choice(len(patches), scenes.shape[1])].to(loader.device)
             means[place] = joined(maps).float().mean((0, 2, 3)).to(loader.device)
             if batch.pseudo_labels is not None:
                 covered = _covered(batch.pseudo_labels[row], maps[-1])

@@ -61,20 +61,20 @@ class HeldOutVideos:
 
     def __init__(self, loader: BatchLoader, flow: FlowDataset, split: VideoSplit) -> None:
         """Sets up reading of validation frames; `loader` is the training's, and `flow` includes held-out videos."""
-        self._split, self._loader = split, loader
+        self._split, self.loader = split, loader
         self._latest: list[_Compared] = []
         self._similarities: dict[int, tuple[Tensor, Tensor]] = {}
         """The validation probes' `similarities` of each batch, by its first frame; they cost more than all else."""
         if split.holds_out:
             no_cache = SampleCache(loader.cache.file, max_bytes=0)
-            self._loader = BatchLoader(
+            self.loader = BatchLoader(
                 flow.of_videos(split.fold >= 0), loader.segmenter, no_cache, loader.config
             )
 
     @cached_property
     def _batches(self) -> list[tuple[list[int], TrainBatch]]:
         """The ids and batches of the validation frames; the frames of a batch are of one fold."""
-        loader, ids = self._loader, np.array(compared_frames(self._loader))
+        loader, ids = self.loader, np.array(compared_frames(self.loader))
         if self._split.holds_out:
             loader.held_out = frozenset(ids.tolist())  # so they get pseudo-labels with any head
         folds = self._split.fold[loader.videos_of(ids.tolist())]
@@ -87,7 +87,7 @@ class HeldOutVideos:
         videos = defaultdict[str, list[list[float]]](list)
         for frame in frames:
             masks = frame.builtin, frame.trained, *frame.by_share
-            recording = self._loader.flow.recordings.get(frame.video, frame.video)
+            recording = self.loader.flow.recordings.get(frame.video, frame.video)
             videos[recording].append([iou(mask, frame.label, both_empty=0) for mask in masks])
         if not videos:
             return None
@@ -115,10 +115,10 @@ class HeldOutVideos:
                 encode_jpeg(overlay(image, covered_shares(mask.numpy(), *image.shape[:2])))
                 for mask in (frame.label, frame.builtin, frame.trained)
             )
-            yield HeldOutFrame(frame.video, self._loader.reader.read_image(frame.frame_id)[1], [*drawn])
+            yield HeldOutFrame(frame.video, self.loader.reader.read_image(frame.frame_id)[1], [*drawn])
 
     def _compared(self) -> list[_Compared]:
-        batches, segmenter = self._batches, self._loader.segmenter
+        batches, segmenter = self._batches, self.loader.segmenter
         was_training = segmenter.training
         segmenter.eval()
         compared = [frame for ids, batch in batches for frame in self._compare_batch(ids, batch)]
@@ -128,7 +128,7 @@ class HeldOutVideos:
     @torch.no_grad()
     def _compare_batch(self, ids: list[int], frames: TrainBatch) -> list[_Compared]:
         """Returns the masks of those frames of a batch in which something moves."""
-        loader, segmenter, batch = self._loader, self._loader.segmenter, frames.to(self._loader.device)
+        loader, segmenter, batch = self.loader, self.loader.segmenter, frames.to(self.loader.device)
         head, maps, deepest = segmenter.residual_head, joined(batch.features), batch.features[-1]
         labels = cast("Tensor", frames.pseudo_labels) > SURE / 2
         prior = cast("LinearProbe", loader.general_probe).linear(maps)

@@ -24,7 +24,6 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
             torch.manual_seed(config.seed)
             return fresh_segmenter(config.segmenter)
     segmenter = copy.deepcopy(model.segmenter())
-    segmenter.instance_head = None  # each training makes its own, after the segmenter
     found, wanted, usual = map(flatten, (segmenter.config, config.segmenter, SegmenterConfig()))
     given: dict[str, Any] = {
         key: wanted[key] for key in wanted if wanted[key] not in (found[key], usual[key])

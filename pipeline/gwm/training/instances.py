@@ -4,54 +4,80 @@ Training goes in rounds. Each takes the next frames that the segmenter was train
 new composites. So memory is that of one round, and more steps see more of the dataset. A round follows from the seed
 and its number, and each of its samples belongs to one place of the batch. So a resumed training is exact, and each rank
 prepares only the samples of its own places.
+
+With SAM 2's labels, the first frames get a further round, and from then on the head's own objects prompt SAM.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, islice
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate, chain, islice
+from typing import cast
 
 import numpy as np
 import torch
-import torch.distributed
-from torch import Tensor
 
 from gwm.config import TrainConfig
 from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
+from gwm.formats.instance_record import InstanceRecord, picture_urls, read_instance_record
 from gwm.io import storage
+from gwm.media.pictures import encode_jpeg
 from gwm.training.batches import BatchLoader, Share
-from gwm.training.ranks import Ranks
-from gwm_model.cores import one_thread_each
-from gwm_model.learning.instance_composites import composite
-from gwm_model.learning.instance_labels import Cutout, LabelledFrame, objects_of
-from gwm_model.learning.instance_loss import InstanceLoss, cell_targets
-from gwm_model.learning.pseudo_labels import NO_LABEL
+from gwm.training.instance_labels import LEAST_AGREEMENT, InstanceLabeller, Labels
+from gwm.training.log import Event
+from gwm.training.ranks import Ranks, gathered, summed
+from gwm_model.config import Calibration
+from gwm_model.cores import in_lists
+from gwm_model.images import anchor_positions, tile_zoom
+from gwm_model.inference.object_finder import default_batch_size
+from gwm_model.inference.tiles import FeatureExtractor, usual_size
+from gwm_model.learning.instances.calibration import (
+    Matches,
+    Scale,
+    average_precision,
+    features_at,
+    objects_in,
+    scale_for,
+    threshold_for_new_scenes,
+)
+from gwm_model.learning.instances.composites import composite, scaled_composite
+from gwm_model.learning.instances.fitting import (
+    HeadTrainer,
+    Sample,
+    ignore_lookalikes,
+    learn_prototypes,
+    make_samples,
+    new_head,
+    object_patches,
+)
+from gwm_model.learning.instances.labels import LabelledFrame, sizes_of
+from gwm_model.learning.instances.loss import cell_targets
+from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import joined
-from gwm_model.networks.instance_head import InstanceHead
-from gwm_model.networks.precision import autocast, inference_precision
+from gwm_model.networks.precision import inference_precision
+from gwm_model.postprocessing.instances import Instance
+from gwm_model.postprocessing.sam import Sam
 
 FOLDER = "instances"
-"""In a training's output, until it has finished: the checkpoints of the instance head."""
+"""In a training's output, until it has finished: the instance head's checkpoints, and SAM's labels."""
 ROUND_DRAWS = 2400
 """A round lasts for about this many samples, which is 300 steps of the default batch size."""
 ROUND_FRAMES, ROUND_COMPOSITES = 256, 256
 """Objects are cut from the first number of frames. Up to half of these are trained on, beside the composites."""
 MIN_CUTOUTS = 8
-"""With fewer objects to paste in the first round, no head is trained."""
-LEARNING_RATE, WEIGHT_DECAY, MAX_GRADIENT_NORM, DROPOUT = 3e-3, 0.05, 2.0, 0.2
+"""With fewer objects to paste in all rounds together, no head is trained."""
+HELD_OUT_FRAMES, HELD_OUT_SHARE = 32, 1 / 8
+"""The head is checked and calibrated on so many frames that it has not seen, but on no larger share of all."""
+FURTHER_ROUNDS = 1
+STORED_ENLARGEMENT = 3.0
+"""The head learns at no scale that enlarges the frames of flow shards by more."""
+SMALL_OBJECTS = 0.08
+"""A head of components needs tiles if a usual one has less than this share of the input's side."""
 NO_OBJECTS = (
     "No instance head was trained, because the pseudo-labels show too few whole, moving objects. With this model, "
     "gwm segment with write_objects=true takes the connected components of each mask. Train on videos in which objects "
     "move apart from each other, and lie wholly inside the frame."
 )
-
-
-class Sample(NamedTuple):
-    """One training example for the instance head: an image's backbone features, and its box and objectness targets."""
-
-    maps: Tensor
-    """The backbone's features [i, j, C] in float16."""
-    targets: Tensor
 
 
 def _num_steps(config: TrainConfig) -> int:
@@ -64,123 +90,221 @@ def num_rounds(config: TrainConfig) -> int:
 
 
 def round_frames(loader: BatchLoader, number: int) -> list[int]:
-    """Returns the ids of the frames from which one round cuts its objects."""
+    """Returns the ids of the frames from which one round cuts its objects, and of as many more as may be held out."""
     config = loader.config
     first = number * config.num_steps // num_rounds(config)
     steps = min(config.num_steps - first, -(-ROUND_DRAWS // config.batch_size))
     drawn = chain.from_iterable(islice(loader.frame_ids(config.batch_size, first), steps))
-    return [*dict.fromkeys(drawn)][:ROUND_FRAMES]
+    return [*dict.fromkeys(drawn)][: ROUND_FRAMES + HELD_OUT_FRAMES]
 
 
 class InstanceTraining:
     """One rank's training of the instance head, from its newest checkpoint on."""
 
-    def __init__(self, loader: BatchLoader, ranks: Ranks, report: Callable[[float], None]) -> None:
-        """Builds the head and its optimiser, and resumes from any checkpoint; `report` is told the fraction done."""
-        self._loader, self._share, self._report = loader, ranks.share, report
-        self._config = config = loader.config
-        self.num_steps, self._num_rounds = _num_steps(config), num_rounds(config)
-        with torch.random.fork_rng([]):
-            torch.manual_seed(config.seed)
-            self.head = InstanceHead(sum(loader.segmenter.backbone.channels))  # type: ignore[union-attr]
-        self.head.to(loader.device, memory_format=torch.channels_last)  # type: ignore[call-overload]
-        self._optimizer = torch.optim.AdamW(self.head.parameters(), LEARNING_RATE, weight_decay=WEIGHT_DECAY)
-        # An extended training draws other frames, and so must not find these checkpoints.
-        self._checkpoints = Checkpoints(storage.join(config.output, FOLDER, str(config.num_steps)))
-        checkpoint, _ = ranks.newest_checkpoint(self._checkpoints)
-        self.state = (
-            from_bytes(checkpoint.content, self.head, self._optimizer) if checkpoint else TrainingState()
-        )
-        self._module = ranks.wrap(InstanceLoss(self.head))
+    def __init__(
+        self,
+        loader: BatchLoader,
+        ranks: Ranks,
+        sam: Sam | None,
+        tell: Callable[[Event], None],
+        *,
+        holds_out: bool,
+    ) -> None:
+        """Settles the labels, builds the head unless the segmenter has one, and resumes from any checkpoint."""
+        self._loader, self._share, self._sam, self._tell = loader, ranks.share, sam, tell
+        config, segmenter = loader.config, loader.segmenter
+        self._config, self._reported = config, -1
+        self._ending_round: int | None = None
+        """The number of the round of SAM's labels that the next step ends."""
+        self._channels = cast("Backbone", segmenter.backbone).channels
+        precision = inference_precision(segmenter, loader.device, config.precision)
+        self._extractor = FeatureExtractor(segmenter, precision, default_batch_size(loader.device))
+        # An extended training draws other frames, and so must not find these files.
+        self._folder = storage.join(config.output, FOLDER, str(config.num_steps))
+        self._labeller, first = self._labeller_of(loader, ranks.share), round_frames(loader, 0)
+        self._held_out = first[::-1][: holds_out * min(HELD_OUT_FRAMES, int(HELD_OUT_SHARE * len(first)))]
+        self._record = self._settled_record()
+        self._scale = self._record.scale and Scale(*self._record.scale)
+        self._rounds = self._usable_rounds()
+        """The number of each round's frames, for `round_frames`."""
+        self.num_steps, self.state = _num_steps(config) * bool(self._rounds), TrainingState()
+        if self._scale and config.instance_steps is None:
+            self.num_steps += FURTHER_ROUNDS * self.num_steps // num_rounds(config)
+        if not self._rounds:
+            return
+        head = segmenter.instance_head = segmenter.instance_head or new_head(self._channels, config.seed)
+        if self._scale:
+            head.add_prototypes(self._channels[-1])
+        self._trainer = HeadTrainer(head, loader.device, self.num_steps, config.batch_size, config.seed)
+        self._checkpoints = Checkpoints(self._folder)
+        if checkpoint := ranks.newest_checkpoint(self._checkpoints)[0]:
+            self.state = from_bytes(checkpoint.content, head, self._trainer.optimizer)
+        self._trainer.module = ranks.wrap(self._trainer.module)
 
-    def batches(self) -> Iterator[list[Tensor]]:
-        """Yields this rank's features and targets of each step that is left; none if there are too few objects."""
-        size = self._config.batch_size
-        for number in range(self._num_rounds):
-            start, stop = (each * self.num_steps // self._num_rounds for each in (number, number + 1))
+    def batches(self) -> Iterator[dict[int, list[Sample]]]:
+        """Yields, for each step that is left, the samples of this rank's places of the batch."""
+        for number in range(len(self._rounds)):
+            start, stop = (each * self.num_steps // len(self._rounds) for each in (number, number + 1))
             if self.state.step >= stop:
                 continue
-            if not (samples := self._round(number, stop - start)):
-                return
+            if self._scale:
+                self.write_checkpoint()  # this head prompts SAM, also in a rerun
+            samples = self._round(number, stop - start)
             for step in range(self.state.step, stop):
-                random = np.random.default_rng([self._config.seed, 1, step])
-                drawn = random.random(size)
-                kept = random.random((size, 1, 1, self.head.stem.in_channels), np.float32) > DROPOUT
-                own = [samples[place][int(drawn[place] * len(samples[place]))] for place in samples]
-                maps, targets = (torch.stack(each).to(self._loader.device) for each in zip(*own, strict=True))
-                dropout = torch.from_numpy(kept[[*samples]] / np.float32(1 - DROPOUT)).to(maps.device)
-                yield [(maps.float() * dropout).permute(0, 3, 1, 2), targets]
-                self._report((number + (1 + (step + 1 - start) / (stop - start)) / 2) / self._num_rounds)
-            del samples
+                self._ending_round = number if self._scale and step == stop - 1 else None
+                yield samples
+                self._report(number + (1 + (step + 1 - start) / (stop - start)) / 2)
+            samples.clear()
 
-    def step(self, batch: Sequence[Tensor]) -> None:
-        """Updates the head once. The rate rises for a tenth of the steps, and falls to zero in the last 70 %."""
-        step, steps = self.state.step, self.num_steps
-        rate = LEARNING_RATE * min(1.0, (step + 1) / (0.1 * steps), (steps - step) / (0.7 * steps))
-        self._optimizer.param_groups[0]["lr"] = rate
-        self._optimizer.zero_grad()
-        self._module(*batch).backward()
-        if torch.nn.utils.clip_grad_norm_(self.head.parameters(), MAX_GRADIENT_NORM).isfinite():
-            self._optimizer.step()
-        self.state.step += 1
+    def step(self, samples: dict[int, list[Sample]]) -> dict[str, float]:
+        """Updates the head once, and at the end of a round its prototypes; returns the loss and the gradient norm."""
+        if self._ending_round is not None:
+            own = {place: object_patches(each, self._channels[-1]) for place, each in samples.items()}
+            patches = torch.cat([each for _, each in sorted(gathered(own, self._share).items())])
+            learn_prototypes(self._trainer.head, patches, self._ending_round)
+        return self._trainer.step(self.state.step, samples)
 
     def write_checkpoint(self) -> None:
         """On rank 0, writes the head and its optimiser, which are the same on all ranks."""
         if self._share.rank == 0 and self.state.step:
-            self._checkpoints.write(self.head, self._optimizer, self.state)
+            self._checkpoints.write(self._trainer.head, self._trainer.optimizer, self.state)
+
+    def calibrate(self, of_other_videos: BatchLoader | None) -> None:
+        """On rank 0, calibrates the head on held-out videos or else frames, and records its fit to their labels."""
+        head, loader, ids = self._trainer.head, of_other_videos or self._loader, self._held_out
+        if of_other_videos is not None:
+            ids = anchor_positions(loader.flow.num_frames, HELD_OUT_FRAMES)
+        ids, frames, _ = self._labels(self._labeller_of(loader, Share()), ids, len(self._rounds))
+        head.calibration = Calibration()
+        if self._scale:
+            head.calibration = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
+        if not len(sizes := sizes_of(frames)):
+            return
+        if not self._scale and usual_size(sizes) < SMALL_OBJECTS * loader.segmenter.inputs().side_px:
+            head.calibration = Calibration(tiles=2)
+        found = [*map(self._detect, frames)]
+        matches = [*map(Matches.of, found, frames)]
+        head.calibration = replace(head.calibration, threshold=threshold_for_new_scenes(matches))
+        order = sorted(
+            (at for at, each in enumerate(matches) if each.num_true),
+            key=lambda at: average_precision([matches[at]]),
+        )
+        shown = [order[place] for place in anchor_positions(len(order), self._config.report.num_samples // 2)]
+        for number, at in enumerate(shown):
+            kept = [each for each in found[at] if each.confidence >= head.calibration.threshold]
+            for url, picture in zip(
+                picture_urls(self._config.output, number), _pictures(frames[at], kept), strict=True
+            ):
+                storage.write_bytes(url, picture)
+        names = [(loader.flow.sources([ids[at]])[0], loader.reader.read_image(ids[at])[1]) for at in shown]
+        replace(self._record, ap50=round(average_precision(matches), 4), frames=names).write(
+            self._config.output
+        )
+
+    def _labeller_of(self, loader: BatchLoader, share: Share) -> InstanceLabeller:
+        def report(done: int, total: int) -> None:
+            self._tell({"outlined": done, "total": total})
+
+        return InstanceLabeller(loader, share, self._sam, f"{self._folder}-labels", report)
+
+    def _frames(self, number: int) -> list[int]:
+        return [each for each in round_frames(self._loader, number) if each not in self._held_out][
+            :ROUND_FRAMES
+        ]
+
+    def _settled_record(self) -> InstanceRecord:
+        """Chooses the kind of labels and the scale, by the first frames with motion, unless an earlier run has."""
+        own = {} if self._share.rank else {0: read_instance_record(self._config.output) or InstanceRecord()}
+        record = gathered(own, self._share)[0]
+        if record.labels != "components" and record.scale is None:
+            ids = self._labeller.with_motion(map(self._frames, range(num_rounds(self._config))))
+            agreement, frames = self._labeller.agreement(ids), []
+            if record.labels == "sam2" or (agreement is not None and agreement < LEAST_AGREEMENT):
+                frames = self._labeller.outlines(ids, 1.0).frames
+            is_enough = len(sizes := sizes_of(frames)) >= (1 if record.labels == "sam2" else 2 * MIN_CUTOUTS)
+            record = InstanceRecord(agreement=agreement)
+            if is_enough:
+                max_zoom = STORED_ENLARGEMENT / float(np.median([each.scale for each in frames]))
+                record = replace(
+                    record,
+                    labels="sam2",
+                    scale=scale_for(sizes, max_zoom, self._loader.segmenter.inputs()),
+                )
+            if self._share.rank == 0:
+                record.write(self._config.output)
+        self._tell({"said": record.choice()})
+        return record
+
+    def _usable_rounds(self) -> list[int]:
+        """Numbers the rounds' frames; there is no round if all of them together have too few objects."""
+        numbers = [*range(num_rounds(self._config))]
+        if self._scale:
+            return [0] * FURTHER_ROUNDS + numbers
+        counts = (sum(map(len, self._labeller.components(self._frames(each)).cutouts)) for each in numbers)
+        return numbers if any(total >= MIN_CUTOUTS for total in accumulate(counts)) else []
+
+    def _labels(self, labeller: InstanceLabeller, ids: list[int], number: int) -> Labels:
+        if self._scale is None:
+            return labeller.components(ids)
+        return labeller.outlines(ids, tile_zoom(self._scale.tiles), number, self._detect if number else None)
+
+    def _detect(self, frame: LabelledFrame) -> list[Instance]:
+        tiles = (self._scale or self._trainer.head.calibration).tiles
+        return objects_in(
+            self._loader.segmenter, frame, [features_at(self._extractor, frame, tiles)], Calibration()
+        )
 
     def _round(self, number: int, num_steps: int) -> dict[int, list[Sample]]:
-        """Computes features and targets of real and copy-paste images for `num_steps` steps, keyed by batch index."""
-        size = self._config.batch_size
-        ids, frames, cutouts = self._labelled_frames(number)
-        if not frames or (number == 0 and sum(map(len, cutouts)) < MIN_CUTOUTS):
-            return {}
-        each_place = -(-min(ROUND_COMPOSITES, num_steps * size) // size)
-        num_real = min(len(frames), ROUND_FRAMES // 2, num_steps * size // 2)
-        precision = inference_precision(self._loader.segmenter, self._loader.device, self._config.precision)
+        """Computes a round's samples, by their place in the batch. Frames without objects are passed over."""
+        size, scale = self._config.batch_size, self._scale
+        for of_frames in self._rounds[number:] + self._rounds[:number]:
+            ids, frames, cutouts = self._labels(self._labeller, self._frames(of_frames), number)
+            if frames and (scale or cutouts):
+                break
+        num_real = 0 if scale else min(len(frames), ROUND_FRAMES // 2, num_steps * size // 2)
 
-        @torch.no_grad()
-        def made(index: int) -> Sample:
-            if index < num_real:
-                frame, features = frames[index], self._loader.batch([ids[index]], 0, Share()).features
-            else:
-                frame = composite(
-                    frames, cutouts, np.random.default_rng([self._config.seed, 2, number, index])
-                )
-                pixels = torch.from_numpy(frame.image).permute(2, 0, 1)[None].to(self._loader.device)
-                with autocast(self._loader.device, precision):
-                    features = self._loader.segmenter.features(pixels / 255.0)
-            maps = joined(features)[0].permute(1, 2, 0).half().contiguous().cpu()
-            return Sample(
-                maps, torch.from_numpy(cell_targets(frame.objects, (2 * len(maps), 2 * maps.shape[1])))
+        def drawn(index: int) -> LabelledFrame:
+            random = np.random.default_rng([self._config.seed, 2, number, index])
+            if scale is None:
+                return composite(frames, cutouts, random)
+            return scaled_composite(
+                frames[index % len(frames)], cutouts, tile_zoom(scale.tiles), scale.side_px, random
             )
 
-        places = self._share.part(range(size))
-        own = [index for index in range(num_real + each_place * size) if index % size in places]
-        samples = {index: made(index) for index in own if index < num_real}  # the loader has its own threads
-        others = own[len(samples) :]
-        with one_thread_each(self._loader.device) as on_cores:
-            for index, sample in zip(others, on_cores(made, others), strict=True):
-                samples[index] = sample
-                self._report((number + len(samples) / len(own) / 2) / self._num_rounds)
-        return {place: [samples[index] for index in own if index % size == place] for place in places}
+        places, each_place = (
+            self._share.part(range(size)),
+            -(-min(ROUND_COMPOSITES, num_steps * size) // size),
+        )
+        own, samples = [index for index in range(num_real + each_place * size) if index % size in places], []
+        for some in in_lists((index for index in own if index < num_real), size):
+            maps = joined(self._loader.batch([ids[index] for index in some], 0, Share()).features)
+            targets = (
+                cell_targets(frames[index].objects, (2 * maps.shape[2], 2 * maps.shape[3])) for index in some
+            )
+            samples += map(Sample.of, maps.to(self._loader.device), targets)
+        for sample in make_samples(self._extractor, drawn, own[len(samples) :]):
+            samples.append(sample)
+            self._report(number + len(samples) / len(own) / 2)
+        if scale:
+            ignore_lookalikes(samples, partial(summed, share=self._share))
+        return {place: samples[first :: len(places)] for first, place in enumerate(places)}
 
-    def _labelled_frames(self, number: int) -> tuple[list[int], list[LabelledFrame], list[list[Cutout]]]:
-        """Returns the frame ids, instance label maps and cut-out objects (by video) for one round of training."""
-        loader, ids, found = self._loader, round_frames(self._loader, number), {}
-        for frame_id in self._share.part(ids):
-            self._report(number / self._num_rounds)
-            batch = loader.batch([frame_id], 0, Share())
-            if (
-                batch.pseudo_labels is not None
-                and (label := batch.pseudo_labels[0].numpy()).min() != NO_LABEL
-            ):
-                found[frame_id] = objects_of(batch.images[0].permute(1, 2, 0).contiguous().numpy(), label)
-        if self._share.world_size > 1:
-            of_ranks = [found] * self._share.world_size
-            torch.distributed.all_gather_object(of_ranks, found)
-            found = {frame_id: each for of_rank in of_ranks for frame_id, each in of_rank.items()}
-        ids, by_video = [each for each in ids if each in found], defaultdict[int, list[Cutout]](list)
-        for frame_id, video in zip(ids, loader.videos_of(ids).tolist(), strict=True):
-            by_video[video] += found[frame_id][1]
-        return ids, [found[each][0] for each in ids], [*filter(None, by_video.values())]
+    def _report(self, rounds: float) -> None:
+        if (done := int(100 * rounds / len(self._rounds))) != self._reported:
+            self._tell({"instances": done})
+        self._reported = done
+
+
+def _pictures(frame: LabelledFrame, found: list[Instance]) -> Iterator[bytes]:
+    """Yields a JPEG of a frame's labels, in which ignored pixels are dark, and one of the head's objects."""
+    objects = np.zeros_like(frame.objects)
+    for number, each in enumerate(found, 1):
+        objects[each.place][each.mask] = number
+    for numbers in (frame.objects, objects):
+        colours = (
+            np.random.default_rng(0).integers(40, 256, (numbers.max() + 2, 3))[numbers]
+            * (numbers > 0)[..., None]
+        )
+        is_edge = (numbers > 0) & np.any(np.gradient(numbers), 0)
+        opacity = (0.45 * (numbers != 0) + 0.55 * is_edge)[..., None]
+        yield encode_jpeg((frame.image + opacity * (colours - frame.image)).astype(np.uint8))

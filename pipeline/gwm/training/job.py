@@ -26,6 +26,7 @@ from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
 from gwm.training import instances, label_store
 from gwm.training.initial import initial_segmenter
+from gwm.training.instance_labels import teacher_of
 from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, set_up_training, train_worker
@@ -73,6 +74,13 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
     if not is_finished and not uses_ray(workload, SharedOptions.of(config).cluster):
         set_up_training(job.config.placement.train_worker)
     segmenter = initial_segmenter(job.config, job.model)
+    if segmenter.instance_head is not None and not segmenter.config.backbone.frozen:
+        say(
+            "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
+        )
+        segmenter.instance_head = None
+    elif existing is not None and not existing.may_use_teacher:
+        segmenter.instance_head = None  # the version that started this training made a new one
 
     if existing is not None:
         _continue_output(job, existing, is_extended=start == "extended")
@@ -235,7 +243,9 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             flow=flow,
             events=Listener(log.take),
             split=split,
-            trains_instances=running.is_main and training.trains_instances,
+            trains_instances=(with_head := running.is_main and training.trains_instances),
+            sam=teacher_of(job.config, may_use=job.output.record.may_use_teacher) if with_head else None,
+            calibrates=job.output.record.may_use_teacher,
         )
         with log.nested:
             if running.executor.on_ray:

@@ -14,6 +14,12 @@ from gwm.io import storage
 from gwm.tracking.mlflow_logger import MlflowLogger
 
 Event = dict[str, Any]
+PHASES = {
+    "prepared": ("pseudo-labels", "frames"),
+    "outlined": ("instance labels", "frames"),
+    "instances": ("instance head", "per cent"),
+}
+"""The events that report the work around the segmenter's steps, with its name and unit."""
 LEAST_LOSS = 0.05
 LOGS_AVERAGED, DIVERGED = 3, 2.0
 """The loss has diverged if the median of its last 3 logged values is twice its lowest, and above the first value."""
@@ -60,7 +66,7 @@ class TrainingLog:
         self.logged_step = 0
         self.said: set[str] = set()
         self.nested = ExitStack()
-        self._phase: Progress | None = None
+        self._phase: tuple[str, Progress] | None = None
         self._history, self._has_warned = list[dict[str, float]](), False
 
     def take(self, event: Event) -> None:
@@ -69,13 +75,14 @@ class TrainingLog:
             self._follow(event["state"])
             if event.get("begins") and self.state.step:
                 inform(f"gwm: training resumes from step {self.state.step}.")
-        elif "prepared" in event:
-            self._show_phase("pseudo-labels", "frames", event["prepared"], event["total"])
-        elif "instances" in event:
-            self._show_phase("instance head", "per cent", event["instances"], 100)
-        elif "reached" in event:
-            if event["reached"] > self.logged_step:
-                self.progress.reach(event["reached"])
+        elif phase := next(filter(event.__contains__, PHASES), None):
+            self._show_phase(*PHASES[phase], event[phase], event.get("total", 100))
+        elif "of_head" in event:
+            self.logger.log_metrics(event["of_head"], step=event["step"])
+        elif "said" in event:
+            say(f"gwm: {event['said']}")
+        elif event.get("reached", 0) > self.logged_step:
+            self.progress.reach(event["reached"])
         elif "values" in event:
             self._log(event["values"])
         elif event.get("saved"):
@@ -92,8 +99,10 @@ class TrainingLog:
 
     def _show_phase(self, name: str, unit: str, done: int, total: int) -> None:
         """Shows the progress of the work before the segmenter's first step, or after its last."""
-        self._phase = self._phase or self.nested.enter_context(Progress(name, unit=unit, total=total))
-        self._phase.reach(done)
+        if self._phase is None or self._phase[0] != name:
+            self.nested.close()
+            self._phase = name, self.nested.enter_context(Progress(name, unit=unit, total=total))
+        self._phase[1].reach(done)
         key = re.sub(r"\W", "_", name)
         self.progress.advance(0, **{key: done, f"{key}_total": total})  # `gwm status` reads progress.json
         if done == total:

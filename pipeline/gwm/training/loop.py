@@ -4,11 +4,12 @@ import json
 import math
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from threading import current_thread, main_thread
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -46,6 +47,7 @@ from gwm_model.learning.training import (
     train_step,
 )
 from gwm_model.networks.segmenter import Segmenter
+from gwm_model.postprocessing.sam import Sam
 
 NUM_PICTURES = 6
 HEIGHT_PX = 120
@@ -86,6 +88,10 @@ METRICS_FILE = "metrics.json"
 SECONDS_BETWEEN_NEWS = 2.0
 """Minimum time between progress events; one step of a large network on a CPU takes about as long."""
 SOURCES_NAMED = 3
+BAD_HEAD = (
+    "More than max_bad_batches={} batches gave a loss or gradient that is not finite, the last ones of the instance "
+    "head: train into another output with precision=float32, or with instance_steps=0 to do without that head."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +109,10 @@ class TrainJob:
     """The split into training and validation videos; None skips validation on other videos."""
     trains_instances: bool = False
     """Whether an instance head is trained after the segmenter."""
+    sam: Sam | None = None
+    """That head's teacher, if it may be needed. The driver loads it, so that no worker downloads weights."""
+    calibrates: bool = True
+    """Whether frames are held out to calibrate that head; not in a training that an earlier version started."""
 
 
 @contextmanager
@@ -136,31 +146,26 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
     finally:
         rank.loader.pseudo_labels.store.write()
     batches = rank.loader.batches(config.batch_size, state.step, rank.share)
-    try:
-        for batch in rank.learning_appearance(batches):
-            if state.step >= config.num_steps or state.bad_batches > config.max_bad_batches:
-                break
-            with uninterrupted():
-                rank.is_whole = False
-                rank.step(batch)
-                rank.is_whole = True
-            if rank.must_stop:
-                rank.write_checkpoint()
-                rank.tell({"saved": state.step})
-                return
-            rank.after_step()
-    except KeyboardInterrupt:
-        if rank.is_whole:
-            rank.write_checkpoint()
-            rank.tell({"saved": state.step})
-        raise
-    if state.bad_batches > config.max_bad_batches:
-        state.stopped = rank.why_stopped()
-    elif job.trains_instances and not rank.train_instance_head():
-        return
-    elif rank.share.rank == 0:
+    if (
+        rank.take_steps(rank, rank.learning_appearance(batches), rank.after_step)
+        and rank.train_instance_head()
+    ):
         rank.finish()
-    rank.tell({"state": state})
+    if not rank.must_stop:
+        rank.tell({"state": state})
+
+
+class Trained(Protocol):
+    """What `Rank.take_steps` trains: the segmenter, or the instance head."""
+
+    state: TrainingState
+    num_steps: int
+
+    def step(self, batch: Any, /) -> dict[str, float]:
+        """Updates the weights once; returns metrics, among them `gradient_norm`."""
+
+    def write_checkpoint(self) -> None:
+        """Saves the weights and the state."""
 
 
 class Rank:
@@ -173,12 +178,14 @@ class Rank:
         self.segmenter = job.segmenter or initial_segmenter(config, job.model)
         add_validation_probes(self.segmenter, split := job.split)
         self.segmenter.to(torch_device(place))
+        # An initial model's instance head takes no part in the segmenter's steps and checkpoints.
+        self.initial_head, self.segmenter.instance_head = self.segmenter.instance_head, None
         if torch_device(place) == "cpu":  # 7 % less time; on GPUs it was not measured
             self.segmenter.head.to(memory_format=torch.channels_last)
         module = SegmenterLoss(self.segmenter, config.objective)
         self.optimizer = make_optimizer(module, config.optimizer)
         self.checkpoints = Checkpoints(storage.join(config.output, CHECKPOINTS))
-        self.state = self.restored_state()
+        self.state, self.num_steps = self.restored_state(), config.num_steps
         self.module = ranks.wrap(module)
         self.module.train()
         is_alone = self.share.world_size == 1 and torch_device(place) == "cuda"
@@ -198,8 +205,6 @@ class Rank:
         )
         self.notice: object = None
         self.told_s, self.must_stop = 0.0, False
-        self.is_whole = True
-        """False during a step, when the weights and the optimiser state are inconsistent and must not be saved."""
         self.idle_since_s = time.monotonic()
         """When this rank began to wait for its next batch."""
 
@@ -237,40 +242,75 @@ class Rank:
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
         return values
 
-    def train_instance_head(self) -> bool:
-        """Gives the trained segmenter its instance head, if there are usable objects; False if it was asked to stop."""
-
-        def report(share: float) -> None:
-            if share == 1 or time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
-                self.tell({"instances": int(100 * share)})
-
-        training = InstanceTraining(self.loader, self.ranks, report)
+    def take_steps(self, trained: Trained, batches: Iterator[Any], after_step: Callable[[], None]) -> bool:
+        """Trains to the last step, with checkpoints; False if it was asked to stop, or too many batches were bad."""
+        state, config, is_whole = trained.state, self.config, True
+        most_bad = config.max_bad_batches - (0 if trained is self else self.state.bad_batches)
         try:
-            for batch in training.batches():
+            for batch in batches:
+                if state.step >= trained.num_steps or state.bad_batches > most_bad:
+                    break
                 with uninterrupted():
-                    training.step(batch)
-                step = training.state.step
-                if step % LOOK_EVERY_STEPS == 0 and step < training.num_steps:
-                    asked = {"stop": float(self.ranks.is_asked_to_stop())}
-                    self.must_stop = mean_over_ranks(asked, self.share)["stop"] > 0
-                if (
-                    self.is_preempted(step)
-                    or self.must_stop
-                    or step % self.config.checkpoint_every_steps == 0
-                ):
-                    training.write_checkpoint()
+                    is_whole = False  # during a step, the weights and the optimiser must not be saved
+                    values = trained.step(batch) | {"stop": float(self.ranks.is_asked_to_stop())}
+                    state.step += 1
+                    state.bad_batches += not math.isfinite(values["gradient_norm"])
+                    state.recent.append(mean_over_ranks(values, self.share))
+                    self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
+                    is_whole = True
                 if self.must_stop:
+                    trained.write_checkpoint()
                     self.tell({"saved": self.state.step})
                     return False
+                after_step()
+                is_due = state.step % config.checkpoint_every_steps == 0 or state.step == trained.num_steps
+                if self.is_preempted(state.step) or is_due:
+                    trained.write_checkpoint()
+                self.idle_since_s = time.monotonic()
         except KeyboardInterrupt:
-            training.write_checkpoint()
+            if is_whole:
+                trained.write_checkpoint()
+                self.tell({"saved": self.state.step})
             raise
-        if training.state.step:
-            self.segmenter.instance_head = training.head.eval()
+        if state.bad_batches > most_bad:
+            self.state.stopped = (
+                self.why_stopped() if trained is self else BAD_HEAD.format(config.max_bad_batches)
+            )
+        return state.bad_batches <= most_bad
+
+    def train_instance_head(self) -> bool:
+        """Gives the trained segmenter its instance head, if there are usable objects; False as for `take_steps`."""
+        job, config = self.job, self.config
+        self.segmenter.instance_head = self.initial_head
+        if not job.trains_instances:
+            return True
+        has_videos = job.split is not None and job.split.holds_out
+        training = InstanceTraining(
+            self.loader, self.ranks, job.sam, self.tell, holds_out=job.calibrates and not has_videos
+        )
+        state = training.state
+
+        def log() -> None:
+            if state.step % config.log_every_steps == 0 or state.step == training.num_steps:
+                values = mean_of_good(state.recent) | {"bad_batches": state.bad_batches}
+                self.tell(
+                    {"of_head": {f"instance_{name}": values[name] for name in values}, "step": state.step}
+                )
+                state.recent.clear()
+
+        if not self.take_steps(training, training.batches(), log):
+            return False
+        self.state.bad_batches += state.bad_batches
+        for last in self.state.history[-1:]:
+            last["bad_batches"] = float(self.state.bad_batches)
+        if state.step and self.share.rank == 0:
+            training.calibrate(self.held_out.loader if self.held_out and has_videos else None)
         return True
 
     def finish(self) -> None:
-        """Writes the validation results, and then the model."""
+        """On rank 0, writes the validation results, and then the model."""
+        if self.share.rank:
+            return
         config = self.config
         write_validation(config.output, self.validation.run())
         if self.held_out and (comparison := self.held_out.compare()):
@@ -294,8 +334,8 @@ class Rank:
         appearance.learn([each[self.segmenter.compared_map] for each in maps])
         return chain(first, batches)
 
-    def step(self, batch: TrainBatch) -> None:
-        """Trains on one batch and records its metrics, averaged over all ranks."""
+    def step(self, batch: TrainBatch) -> dict[str, float]:
+        """Trains the segmenter on one batch; returns its metrics."""
         began, config, state = time.monotonic(), self.config, self.state
         learning_rate = learning_rate_at(state.step, config.num_steps, config.optimizer)
         torch.manual_seed(step_seed(config.seed, state.step, self.share.rank))
@@ -308,15 +348,11 @@ class Rank:
             precision=config.precision,
             backward=self.backward,
         )
-        values |= {"learning_rate": learning_rate, "step_s": time.monotonic() - began}
-        state.step += 1
-        state.bad_batches += not math.isfinite(values["gradient_norm"])
-        values |= {"data_wait_s": began - self.idle_since_s, "stop": float(self.ranks.is_asked_to_stop())}
-        state.recent.append(mean_over_ranks(values, self.share))
-        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < config.num_steps
+        seconds = {"step_s": time.monotonic() - began, "data_wait_s": began - self.idle_since_s}
+        return values | {"learning_rate": learning_rate} | seconds
 
     def after_step(self) -> None:
-        """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
+        """Logs metrics and renders a preview when each is due."""
         config, state = self.config, self.state
         last = state.step == config.num_steps
         if self.share.rank == 0 and time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
@@ -333,13 +369,10 @@ class Rank:
         if self.share.rank == 0 and (state.step % config.picture_every_steps == 0 or last):
             picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": state.step})
-        if self.is_preempted() or state.step % config.checkpoint_every_steps == 0 or last:
-            self.write_checkpoint()
-        self.idle_since_s = time.monotonic()
 
-    def is_preempted(self, step: int | None = None) -> bool:
+    def is_preempted(self, step: int) -> bool:
         """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
-        if (step or self.state.step) % LOOK_EVERY_STEPS:
+        if step % LOOK_EVERY_STEPS:
             return False
         before, self.notice = self.notice, self.ranks.preemption()
         return self.notice is not None and self.notice != before

@@ -1,6 +1,7 @@
 """Communication between the processes (ranks) of data-parallel training; `on_ray.py` implements it for Ray."""
 
 from io import FileIO
+from typing import TypeVar
 
 import torch
 import torch.distributed
@@ -8,6 +9,8 @@ import torch.distributed
 from gwm.common.errors import GwmError
 from gwm.formats.checkpoints import Checkpoint, Checkpoints
 from gwm.training.batches import Share
+
+T = TypeVar("T")
 
 
 class Ranks:
@@ -46,6 +49,21 @@ class Ranks:
     def is_asked_to_stop(self) -> bool:
         """Whether the driver was interrupted; a rank in the driver's own process gets the signal itself."""
         return False
+
+
+def gathered(own: dict[int, T], share: Share) -> dict[int, T]:
+    """Returns the union of all ranks' dictionaries."""
+    of_ranks = [own] * share.world_size
+    if share.world_size > 1:
+        torch.distributed.all_gather_object(of_ranks, own)
+    return {key: value for each in of_ranks for key, value in each.items()}
+
+
+def summed(own: torch.Tensor, share: Share) -> torch.Tensor:
+    """Replaces a tensor by its sum over all ranks, and returns it."""
+    if share.world_size > 1:
+        torch.distributed.all_reduce(own)
+    return own
 
 
 def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:

@@ -11,9 +11,9 @@ import torch
 from gwm.formats.masks import encode_box, encode_mask
 from gwm_model.config import RefineConfig
 from gwm_model.inference.tiles import tile_windows, with_tiles
-from gwm_model.learning.instance_composites import composite
-from gwm_model.learning.instance_labels import objects_of
-from gwm_model.learning.instance_loss import cell_targets
+from gwm_model.learning.instances.composites import composite
+from gwm_model.learning.instances.labels import objects_of
+from gwm_model.learning.instances.loss import cell_targets
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.instances import find_instances
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
