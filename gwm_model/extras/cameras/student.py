@@ -1,8 +1,7 @@
 """The student: a small network that makes the masks of one fixed camera.
 
 It sees a frame and its difference from the background of the same view, so it needs few frames to learn from, and also
-finds things that it was not shown. Its teacher is the labeller (`cameras/teaching.py`), or a given model
-(`learning/distillation.py`).
+finds things that it was not shown. Its teacher is the labeller (`teaching.py`), or a given model (`distillation.py`).
 """
 
 import math

@@ -1,34 +1,32 @@
-"""The direct way: before a fixed camera, the labeller teaches a student, without RAFT and without a head.
+"""The direct way: the labeller is the teacher of a camera's student (`training.py`), without RAFT and without a head.
 
-1. Frames are grouped into views, each with its background. A moving camera has none.
-2. The size of what moves decides the resolution.
-3. The teacher labels frames that are as different as possible, and the student learns from crops of them; then also
-   from the frames of which it is least sure.
-4. In each section, the frame that is least like any taught one is checked. Where the student is behind, it is taught
-   that frame too, and checked on others. A section that fails again is left to the full method.
-
-Later clips of a camera begin at step 4, with the student of its earlier ones.
+The size of what moves decides the resolution. Later clips of a camera begin with the check of its earlier student.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
 import cv2
 import numpy as np
 import torch
-from torch import Tensor
 
 from gwm_model.cores import Mapper, one_thread_each
-from gwm_model.extras.cameras.distillation import SPECK, agreement
-from gwm_model.extras.cameras.fitting import fit_student
 from gwm_model.extras.cameras.student import Student
-from gwm_model.extras.cameras.teacher import Footage, Seen, Teacher
+from gwm_model.extras.cameras.teacher import Footage, Teacher
+from gwm_model.extras.cameras.training import (
+    FEWEST_IN_VIEW,
+    SPECK,
+    Taught,
+    Training,
+    agreement,
+    fixed_sections,
+)
 from gwm_model.extras.cameras.views import (
     FEWEST_FRAMES,
     LEAST_FREE,
     LEAST_IN_VIEW,
     SAME_VIEW,
+    Frame,
     distance,
     find_views,
     most_novel,
@@ -38,7 +36,6 @@ from gwm_model.images import Image, anchor_positions
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.scene.background import Map
 
-FEWEST_IN_VIEW = 8
 TAUGHT, CHECKED, COMPOSITES = 18, 4, 2
 """Frames; a scene in which nothing moves gets three times the composites."""
 SEARCHED, DOUBTFUL = 64, 4
@@ -55,18 +52,6 @@ MOST_COVERED = 0.6
 """Masks that usually cover more come from a wrong background."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Taught:
-    """A camera's student, and where it has passed its check."""
-
-    student: Student | None = None
-    agreements: Mapping[int, Sequence[float]] = field(default_factory=dict)
-    """By usable section: with the teacher, in the checked frames in which either has found something."""
-    num_taught: int = 0
-    examples: Sequence[tuple[Seen, Map]] = ()
-    """The frames whose features are at hand, with the student's masks: what a quick model learns from."""
-
-
 def teach(
     footage: Footage,
     segmenter: Segmenter,
@@ -81,16 +66,14 @@ def teach(
         earlier: the student of earlier clips of this camera.
         progress: hears now and then about what fraction of the work is done.
     """
-    thumbnails, sections = footage.thumbnails, np.asarray(footage.sections)
+    thumbnails, sections = footage.thumbnails, footage.sections
     fewest = max(FEWEST_IN_VIEW, round(FEWEST_FRAMES / footage.num_frames * len(sections)))
     views = find_views(thumbnails, max(1, min(fewest, len(sections) // 2)))
     if not views:
         return Taught()
     medians = np.stack([np.median(thumbnails[view], 0) for view in views])
     has_view = np.min([distance(thumbnails, each, LEAST_FREE) for each in medians], 0) < SAME_VIEW
-    every = {number: np.flatnonzero(sections == number) for number in dict.fromkeys(footage.sections)}
-    fixed = {number: own for number, own in every.items() if has_view[own].mean() >= LEAST_IN_VIEW}
-    if not fixed:
+    if not (fixed := fixed_sections(sections, has_view, LEAST_IN_VIEW)):
         return Taught()
     with one_thread_each(next(segmenter.parameters()).device) as mapper:
         training = _Training(footage, segmenter, medians, mapper, progress)
@@ -115,8 +98,8 @@ def zoom_for(masks: Sequence[np.ndarray], native_zoom: float) -> float:
     return max(1.0, round(2 * min(float(np.sqrt(SMALL_AREA / usual)), native_zoom - 0.2, MOST_ZOOM)) / 2)
 
 
-class _Training:
-    """A student while it is taught and checked."""
+class _Training(Training):
+    """A training by the labeller. Only checked frames that show something get a score."""
 
     def __init__(
         self,
@@ -128,16 +111,14 @@ class _Training:
     ) -> None:
         self._footage, self._medians, self._map = footage, medians, mapper
         # Not a method: in a reference cycle, each cohort's features would stay until a rare full garbage collection.
-        self._tick = _step_counter(len({*footage.sections}), progress)
-        self._teacher = Teacher(footage, segmenter, mapper, partial(self._tick, STEPS_A_FRAME))
+        tick = _step_counter(len({*footage.sections}), progress)
+        self._teacher = teacher = Teacher(footage, segmenter, mapper, partial(tick, STEPS_A_FRAME))
+        super().__init__(lambda frame: np.ascontiguousarray(teacher.picture(frame).transpose(2, 0, 1)), tick)
         views, gains = nearest_views(footage.thumbnails, medians)
         changes = gains[:, None] * footage.thumbnails - medians[views]
         side = round(changes.shape[1] ** 0.5)
         self._changes = changes * self._watched((side, side)).ravel()
-        self._samples, self._taught = list[Tensor](), list[int]()
-        self._areas, self._checked = list[float](), list[int]()
-        self.scores: dict[int, float] = {}
-        """The agreement in the checked frames that show something."""
+        self._areas = list[float]()
 
     def take_over(self, earlier: Student, views: Sequence[np.ndarray]) -> None:
         """Goes on with an earlier student, whose backgrounds are renewed where the scene has changed."""
@@ -151,15 +132,8 @@ class _Training:
     def begin(self, pool: np.ndarray, views: Sequence[np.ndarray], *, is_new: bool) -> None:
         """Teaches the first frames: half of them novel, and half spread evenly."""
         teacher, count = self._teacher, max(1, min(TAUGHT + 2 * len(views) - 2, len(pool) // 2) // 2)
-        frames = [
-            *dict.fromkeys(
-                [
-                    *self._checked,
-                    *self._novel(pool, count),
-                    *pool[anchor_positions(len(pool), count)].tolist(),
-                ]
-            )
-        ]
+        even = pool[anchor_positions(len(pool), count)].tolist()
+        frames = [*dict.fromkeys([*self.checked, *self._novel(pool, count), *even])]
         if is_new:
             zoom = self._choose_zoom(frames[:: max(1, len(frames) // MEASURED)], views)
         teacher.fit_probe(frames)
@@ -169,55 +143,44 @@ class _Training:
         for seed, frame in enumerate(frames[-COMPOSITES * (3 if is_empty else 1) :]):
             self._add(*_with_shapes(teacher.picture(frame), teacher.masks([frame])[0], seed))
         self.learn(frames, STEPS)
-        others = pool[~np.isin(pool, frames)]
-        others = others[anchor_positions(len(others), SEARCHED)]
-        doubts = [
-            np.minimum(each, 1 - each)[each > 0.2].sum() / (each.sum() + 100)
-            for each in self._masks(others.tolist())
-        ]
-        self.learn(
-            others[np.argsort(doubts)[::-1][: min(DOUBTFUL, len(others) // 2)]].tolist(), FURTHER_STEPS
-        )
+        others = self.spread(pool, SEARCHED)
+        masks = self.masks(others, self._map)
+        doubts = [np.minimum(each, 1 - each)[each > 0.2].sum() / (each.sum() + 100) for each in masks]
+        doubtful = np.argsort(doubts)[::-1][: min(DOUBTFUL, len(others) // 2)]
+        self.learn([others[place] for place in doubtful], FURTHER_STEPS)
         if not any(self._areas):  # pasted shapes alone do not tell it how bold to be
-            self.student.calibrate([sample[:-1] for sample in self._samples[-len(self._taught) :]])
+            self.student.calibrate([sample[:-1] for sample in self._samples[-len(self.taught) :]])
 
     def learn(self, frames: Sequence[int], num_steps: int) -> None:
-        """Fits the student to these frames and those that it was taught before."""
-        for frame, mask in zip(frames, self._teacher.masks(frames), strict=True):
-            self._add(self._teacher.picture(frame), mask)
-            self._areas.append(float(np.mean(mask * self._watched(mask.shape) > 0.5)))
-        fit_student(
-            self.student, self._samples, num_steps, self._map, is_first=not self._taught, tick=self._tick
-        )
-        self._taught += frames
-        self._checked = [frame for frame in self._checked if frame not in frames]
+        """Has the teacher label these frames, and fits the student."""
+        masks = self._teacher.masks(frames)
+        self._areas += [float(np.mean(mask * self._watched(mask.shape) > 0.5)) for mask in masks]
+        self.fit(frames, masks, num_steps, self._map)
 
     def check(self, sections: Mapping[int, np.ndarray], at_least: int = 1) -> dict[int, list[float]]:
         """Checks so many more frames of these sections; returns the scores of each, with 1 where nothing moves."""
         count = max(at_least, -(-CHECKED // len(sections)))
-        self._checked += [frame for own in sections.values() for frame in self._novel(own, count)]
-        if not self._taught:
-            self._teacher.fit_probe(self._checked)
+        self.checked += [frame for own in sections.values() for frame in self._novel(own, count)]
+        if not self.taught:
+            self._teacher.fit_probe(self.checked)
         speck = max(SPECK, float(np.quantile(self._areas or [0.0], 0.75)) / 4)
         watched, self.scores = self._watched(self._teacher.size_px), {}
-        found, wanted = self._masks(self._checked), self._teacher.masks(self._checked)
-        for frame, *both in zip(self._checked, found, wanted, strict=True):
+        found, wanted = self.masks(self.checked, self._map), self._teacher.masks(self.checked)
+        for frame, *both in zip(self.checked, found, wanted, strict=True):
             own, teachers = (each * watched > 0.5 for each in both)
             if np.mean(own | teachers) > SPECK:
                 self.scores[frame] = agreement(own, teachers, speck)
-        return {number: self._scores_in(own) or [1.0] for number, own in sections.items()}
+        return {number: self.scores_in(own) or [1.0] for number, own in sections.items()}
 
     def result(self, sections: Mapping[int, np.ndarray]) -> Taught:
         """The student, if it has passed anywhere."""
-        scores = {number: self._scores_in(own) for number, own in sections.items()}
+        scores = {number: self.scores_in(own) for number, own in sections.items()}
         passed = {number: own for number, own in scores.items() if np.mean(own or [1.0]) >= USABLE}
         if not passed or np.median(self._areas or [0.0]) > MOST_COVERED:
             return Taught()
-        frames = [*self._taught, *self._checked][: 2 * TAUGHT]
-        examples = [*zip((self._teacher.seen[frame] for frame in frames), self._masks(frames), strict=True)]
-        return Taught(
-            student=self.student, agreements=passed, num_taught=len(self._taught), examples=examples
-        )
+        frames = [*self.taught, *self.checked][: 2 * TAUGHT]
+        examples = [*zip((self._teacher.seen[n] for n in frames), self.masks(frames, self._map), strict=True)]
+        return Taught(student=self.student, agreements=passed, num_taught=len(self.taught), examples=examples)
 
     def _choose_zoom(self, frames: Sequence[int], views: Sequence[np.ndarray]) -> float:
         def masks_at(zoom: float) -> list[np.ndarray]:
@@ -233,24 +196,9 @@ class _Training:
         backgrounds = torch.from_numpy(self._teacher.backgrounds).contiguous()
         return Student(backgrounds, torch.tensor([zoom, float(shakes)])).to(self._teacher.device).eval()
 
-    def _add(self, picture: Image, mask: Map) -> None:
-        (inputs,) = self.student.inputs([np.ascontiguousarray(picture.transpose(2, 0, 1))])
-        self._samples.append(torch.cat([inputs, torch.from_numpy(mask)[None].to(inputs.device)]).half())
-
-    def _masks(self, frames: Sequence[int]) -> list[Map]:
-        pictures = (
-            [np.ascontiguousarray(self._teacher.picture(frame).transpose(2, 0, 1))] for frame in frames
-        )
-        return [mask for (mask,) in self._map(self.student.probability, pictures)]
-
     def _novel(self, frames: np.ndarray, count: int) -> list[int]:
-        known = np.concatenate([np.zeros_like(self._changes[:1]), self._changes[self._taught]])
-        return most_novel(
-            self._changes, frames[~np.isin(frames, [*self._taught, *self._checked])], known, count
-        )
-
-    def _scores_in(self, frames: np.ndarray) -> list[float]:
-        return [self.scores[frame] for frame in frames.tolist() if frame in self.scores]
+        known = np.concatenate([np.zeros_like(self._changes[:1]), self._changes[self.taught]])
+        return most_novel(self._changes, self.unseen(frames), known, count)
 
     def _watched(self, size_px: Sequence[int]) -> Map:
         if self._footage.watched is None:
@@ -270,7 +218,7 @@ def _step_counter(num_sections: int, progress: Callable[[float], None]) -> Calla
     return tick
 
 
-def _with_shapes(picture: Image, mask: Map, seed: int) -> tuple[Image, Map]:
+def _with_shapes(picture: Image, mask: Map, seed: int) -> tuple[Frame, Map]:
     """A frame with textured ellipses pasted in: so a student also marks what is unlike all that it was shown."""
     random, (height, width) = np.random.default_rng(seed), mask.shape
     for _ in range(5):
@@ -283,4 +231,4 @@ def _with_shapes(picture: Image, mask: Map, seed: int) -> tuple[Image, Map]:
         texture = np.roll(picture, random.integers(0, mask.shape), (0, 1)) / 2
         filling = (texture - cv2.mean(texture, shape)[:3] + colour).clip(0, 255).astype(np.uint8)
         picture, mask = np.where(shape[..., None], filling, picture), np.maximum(mask, shape)
-    return picture, mask
+    return np.ascontiguousarray(picture.transpose(2, 0, 1)), mask

@@ -43,7 +43,7 @@ def distilled(frames, masks, device="cpu"):
 def test_one_student_serves_two_views_while_it_gets_dark():
     frames, masks = video([1] * 24 + [2] * 24, np.linspace(1, 0.3, 48))
     made = distilled(frames, masks)
-    assert made.is_usable == [True] * 3
+    assert [*made.agreements] == [0, 1, 2]
     student = Student.of(made.student.state_dict())
     assert len(student.backgrounds) == 2
     assert np.mean([*map(iou, np.stack(student.probability(frames)) > 0.5, np.stack(masks) > 0)]) > 0.85
@@ -74,12 +74,12 @@ def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
         masks[number] = np.maximum(
             masks[number], np.roll(np.eye(4).repeat(8, 0).repeat(8, 1), 5 * number, 0), dtype="f"
         )
-    assert distilled(frames, masks).is_usable == [True, False, True]
+    assert [*distilled(frames, masks).agreements] == [0, 2]
 
 
 def test_a_moving_camera_asks_nothing_of_the_teacher():
     made = distilled(video(range(32), [1.0] * 32)[0], [])
-    assert (made.student, made.is_usable) == (None, [False, False])
+    assert (made.student, made.agreements) == (None, {})
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ from gwm_model.extras.cameras.views import FEWEST_FRAMES, THUMBNAIL_PX, main_vie
 from gwm_model.images import anchor_positions, decode_image, encode_image
 
 if TYPE_CHECKING:  # it imports torch, which the stages around the network do without
-    from gwm_model.extras.cameras.teaching import Taught
+    from gwm_model.extras.cameras.training import Taught
 
 SECTION_FRAMES = 512
 SURVEYED = 7
@@ -159,7 +159,8 @@ class CameraTeacher:
         self, cohort: Cohort, frames: Sequence[TrainingFrame], sections: list[tuple[int, int]]
     ) -> "Taught":
         from gwm_model.extras.cameras.teacher import Footage
-        from gwm_model.extras.cameras.teaching import Taught, teach
+        from gwm_model.extras.cameras.teaching import teach
+        from gwm_model.extras.cameras.training import Taught
 
         if not sections or self._segmenter.general_probe() is None:  # the labeller is lost without its prior
             return Taught()
@@ -194,12 +195,7 @@ class CameraTeacher:
             own = {
                 sections[at][1]: each for at, each in taught.agreements.items() if sections[at][0] == number
             }
-            found = {
-                "student": name,
-                "usable": [segment.edges[section : section + 2] for section in own],
-                "num_taught": taught.num_taught,
-                "agreements": [round(score, 3) for scores in own.values() for score in scores],
-            }
+            found = {"student": name, **segment.passed(own, taught.num_taught)}
             reason = "the camera moves, or the check has failed" * (len(own) < len(segment.edges) - 1)
             segment.write_record(reason=reason, **found if own else {})
 

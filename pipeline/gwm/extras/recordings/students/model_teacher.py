@@ -5,7 +5,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import compress, pairwise
 from typing import Any
 
 import cv2
@@ -126,8 +125,4 @@ class ModelTeacher:
         if made.student is None:
             return {}
         storage.write_bytes(f"{segment.url}.safetensors", student_file(made.student))
-        return {
-            "usable": [*compress(pairwise(segment.edges), made.is_usable)],
-            "num_taught": made.num_taught,
-            "agreements": [round(each, 3) for each in made.agreements],
-        }
+        return segment.passed(made.agreements, made.num_taught)

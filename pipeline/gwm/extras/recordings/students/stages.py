@@ -3,7 +3,7 @@
 video  ->  PlanSegments  ->  segments, grouped into cohorts  ->  LoadSegment  ->  DistilStudent  ->  a student for each
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -44,6 +44,12 @@ class Segment:
     def num_frames(self) -> int:
         """The number of frames that get a mask."""
         return self.edges[-1] - self.edges[0]
+
+    def passed(self, agreements: Mapping[int, Sequence[float]], num_taught: int) -> dict[str, Any]:
+        """What its record says of a student that has passed its check in these sections."""
+        usable = [self.edges[section : section + 2] for section in agreements]
+        scores = [round(score, 3) for own in agreements.values() for score in own]
+        return {"usable": usable, "num_taught": num_taught, "agreements": scores}
 
     def write_record(self, **found: Any) -> None:
         """Writes its record, unless it has one. Without `usable` frames, the model segments all of it."""
