@@ -225,6 +225,8 @@ class RayCluster:
     """Of a process that may use it."""
     metrics: tuple[str, ...]
     """Where each node's agent exports metrics."""
+    replace_node: Callable[[], None]
+    """Kills all processes of the node with the CPUs, as the loss of its machine would, and starts another."""
 
 
 @pytest.fixture(scope="module")
@@ -255,16 +257,28 @@ def ray_cluster(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -
     ]
     node = [f"--address=127.0.0.1:{gcs}", "--num-cpus=2"]
     with ExitStack() as nodes:
-        for name, words, port in zip(("head", "node"), (head, node), metrics, strict=True):
-            log = folder / f"{name}.log"
+
+        def start(words: list[str], port: int) -> psutil.Process:
+            log = folder / f"node-{port}.log"
             command = [*common, *words, f"--metrics-export-port={port}"]
-            nodes.enter_context(_server(command, log, partial(_says_started, log), started_with))
+            return psutil.Process(
+                nodes.enter_context(_server(command, log, partial(_says_started, log), started_with))
+            )
+
+        def replace_node() -> None:
+            for process in (started[-1], *started[-1].children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+            started.append(start(node, _free_port()))
+
+        started = [*map(start, (head, node), metrics)]
         exported = tuple(f"http://127.0.0.1:{port}/metrics" for port in metrics)
         yield RayCluster(
             address=f"http://127.0.0.1:{dashboard}",
             gcs=f"127.0.0.1:{gcs}",
             environment=environment,
             metrics=exported,
+            replace_node=replace_node,
         )
 
 
@@ -366,8 +380,8 @@ def _server(
     environment: dict[str, str] | None = None,
     *,
     seconds_to_end: float = 5.0,
-) -> Iterator[None]:
-    """Starts a server in its own process group, waits for it, and ends the whole group afterwards."""
+) -> Iterator[int]:
+    """Starts a server in its own process group, yields its process ID once it is ready, and then ends the group."""
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, stdout=output, stderr=output, cwd=log.parent, start_new_session=True, env=environment
@@ -379,7 +393,7 @@ def _server(
                 pytest.fail(f"{command[0]} did not start:\n{log.read_text(errors='replace')[-3000:]}")
             time.sleep(0.1)
         _check_loopback(process.pid)
-        yield
+        yield process.pid
         _check_loopback(process.pid)  # some ports open later
     finally:
         if process.poll() is None:
