@@ -27,8 +27,8 @@ from gwm.resume.units import Input, Outcome
 
 SHORT_CLIP_FRAMES = 8
 """Frames per clip under a frame budget, if the budget has to be spent on consecutive frames."""
-CHEAP_DECODING_PX = 10**11
-"""A job may decode so many pixels, half an hour of Full HD, to sample evenly. Each video has an equal share of them."""
+CHEAP_DECODING_PX = 3 * 10**10
+"""A job may decode so many pixels, ten minutes of Full HD, to sample evenly. Each video has an equal share of them."""
 
 
 def with_sampling(config: PrepareConfig, videos: JobInputs) -> PrepareConfig:

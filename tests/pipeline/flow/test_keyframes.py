@@ -13,8 +13,10 @@ import pytest
 from gwm.config import DecodeConfig
 from gwm.engine import planning
 from gwm.flow.keyframes import Gops
+from gwm.inputs.kinds import Source
 from gwm.media import frames
 from gwm.media.ffmpeg import streams
+from gwm.media.video import probe
 from gwm.resume.budget import passes
 from gwm_model.images import anchor_positions
 from tests.pipeline.resume.test_frame_budget import prepare
@@ -128,3 +130,17 @@ def test_videos_within_their_share_of_cheap_decoding_are_sampled_evenly_in_every
     make_video("later.mp4", width_px=30, **video)
     _, kept = prepare(tmp_path, "max_frames=6")
     assert [frame for _, frame in sorted(kept)] == [80, 200, 76, 196, 80, 200]
+
+
+def test_seeks_in_a_transport_stream_that_slows_down_do_not_return_to_its_start(
+    make_video: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times_ms = np.cumsum([20] * 150 + [1000] * 90).tolist()
+    path = make_video("a.ts", num_frames=240, times_ms=times_ms, options={"x264-params": "scenecut=0"})
+    index = probe(Source(url=str(path), name="a.ts", kind="video"))
+    with path.open("rb") as file:
+        reader = streams.Reader(str(path), file, timed=True, num_threads=1, far_frames=16)
+        monkeypatch.setattr(reader, "_rewind", lambda: pytest.fail("it has returned to the start"))
+        for pts in index.keyframe_pts[14::2].tolist():
+            assert reader.find(streams.Place(pts, pts)).pts == pts
+        reader.close()

@@ -387,7 +387,11 @@ class Reader:
         seek, stream = self._container.seek, self._stream
         seeks: list[Callable[[], None]]
         if self._timed:  # some containers search by decoding times, which are earlier
-            seeks = [partial(seek, place.seek_pts - round(back), stream=stream) for back in (0, self._far)]
+            steps = (
+                0,
+                *(self._far * 2**power for power in range(8)),
+            )  # a variable rate may be far below its mean
+            seeks = [partial(seek, place.seek_pts - round(back), stream=stream) for back in steps]
         elif place.seek_bytes is None or place.seek_dts is None:
             return
         elif self._container.format.name in STREAMS:
