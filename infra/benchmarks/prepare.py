@@ -155,6 +155,7 @@ def budget(folder: Path) -> None:
 
     with (
         mock.patch.dict(sys.modules, ray=None),
+        mock.patch("gwm.flow.job.CHEAP_DECODING_PX", 0),  # as in a large job
         mock.patch("gwm.media.frames.sandboxed", here),
         mock.patch("gwm.engine.planning.sandboxed", here),
         mock.patch(
