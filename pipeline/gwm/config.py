@@ -631,8 +631,9 @@ class EvaluateConfig:
     refine: RefineConfig = RefineConfig()
     input_scales: tuple[float, ...] = (1.0,)
     """The network sees an image at its own input size times each of these; the logits are averaged."""
-    tiles: int = 1
-    """With model: also look at N x N overlapping tiles of each still image, as in gwm segment."""
+    tiles: int | None = None
+    """With model: also look at N x N overlapping tiles of each still image, as in gwm segment. By default, objects are
+    scored with as many as the model was trained with."""
     batch_size: int | None = None
     """Images in one forward pass; by default 2 on CPUs and 64 on a GPU."""
     precision: InferencePrecision = "auto"
@@ -655,7 +656,7 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    yolo_boxes, label_studio, cvat, counts, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
+    yolo_boxes, label_studio, cvat, images, counts, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
     for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""

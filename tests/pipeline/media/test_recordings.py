@@ -212,10 +212,12 @@ def test_exports_name_frames_as_their_folder_does(videos, segment_stages, stages
     masks, flow = segment_stages.config(frames=True), stages.config(frames=True, skip_motionless=False)
     segment_stages.run(masks)
     stages.run(flow)
-    for name, folder in {"png": "walk", "yolo": "labels/walk", "flo": "JPEGImages/walk"}.items():
+    for name, folder in {"png": "walk", "yolo": "labels", "flo": "JPEGImages/walk"}.items():
         made_of = {"flow": flow.output} if name == "flo" else {"masks": masks.output}
         export(ExportConfig(output=str(tmp_path / name), format=name, **made_of))
-        assert sorted(path.stem for path in (tmp_path / name / folder).iterdir()) == stems
+        assert (
+            sorted(path.stem.removeprefix("walk__") for path in (tmp_path / name / folder).iterdir()) == stems
+        )
     export(ExportConfig(masks=masks.output, output=str(tmp_path / "coco.json"), format="coco"))
     images = json.loads((tmp_path / "coco.json").read_text())["images"]
     assert [image["file_name"] for image in images] == [f"walk/{stem}.png" for stem in stems]
