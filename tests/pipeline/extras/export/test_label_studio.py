@@ -12,10 +12,10 @@ from typing import Any
 import cv2
 import pytest
 import requests
-from gwm.formats.truth.datasets import read_object_truth
 
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import encode_mask, with_objects
+from gwm.formats.truth.datasets import read_object_truth
 from tests.conftest import _answers, _free_port, _server
 from tests.other_tools import environment, variables
 from tests.pipeline import tour
@@ -38,7 +38,7 @@ SILENT = {
 
 
 @pytest.fixture
-def api(tmp_path: Path) -> Iterator[Api]:
+def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
     """Sends requests to a Label Studio on loopback, which serves the test's folder and reports to nobody."""
     program = environment(["label-studio"], is_isolated=True).with_name("label-studio")
     port, token, home = _free_port(), secrets.token_hex(16), tmp_path / "studio"
@@ -68,6 +68,7 @@ def api(tmp_path: Path) -> Iterator[Api]:
         assert response.ok, response.text
         return response
 
+    monkeypatch.setattr("tests.conftest.START_TIMEOUT_S", 900.0)  # it first migrates a new database
     with _server(command, tmp_path / "studio.log", lambda: _answers(f"{address}/health"), own):
         yield send
 
