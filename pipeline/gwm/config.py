@@ -656,8 +656,8 @@ class ExportConfig:
 
     format: str
     """For masks: cutouts, web_cutouts, coco, png, webdataset, davis, youtube_vos, prompts, youtube_vis, yolo,
-    yolo_boxes, label_studio, cvat, images, counts, videos, events, tracks, objects, mot, cvat_mot; for flow: flo, kitti;
-    for models: torch_export, onnx."""
+    yolo_boxes, label_studio, cvat, images, counts, videos, events, tracks, objects, mot, cvat_mot; for flow:
+    flo, kitti; for models: torch_export, onnx."""
     masks: str | None = None
     """A mask dataset written by gwm segment."""
     flow: str | None = None
@@ -722,8 +722,9 @@ class ServeConfig:
     """Input scales whose logits are averaged, as in gwm segment."""
     min_confidence: float = MIN_CONFIDENCE
     """Objects with a lower confidence, 0 to 1, are left out."""
-    tiles: int = 1
-    """Also look at N x N overlapping tiles of each image, as in gwm segment."""
+    tiles: int | None = None
+    """Also look at N x N overlapping tiles of each image, as in gwm segment. By default, it takes as many as the
+    model was trained with."""
     precision: InferencePrecision = "auto"
     """The network's precision. auto: bfloat16 on GPUs and on CPUs with AMX, int8 where that is faster, else float32."""
     decode: DecodeLimits = DecodeLimits()
