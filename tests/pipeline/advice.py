@@ -85,6 +85,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "tracking/registered_model.py": (*LEARNERS, "evaluate", "export", "serve"),
     "training/": LEARNERS,
     "training/initial.py": ("train",),
+    "training/instance": ("train",),
     "training/job.py initial_model": ("train",),
     "gwm_model/": ("segment", "adapt", "evaluate", "serve"),
     "gwm_model/flow/": ("prepare",),

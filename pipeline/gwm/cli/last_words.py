@@ -15,6 +15,7 @@ from gwm.cli.places import beside
 from gwm.common.console import counted, duration, print_result, printable, say, without_secrets
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
+from gwm.formats.validation import what_to_expect
 from gwm.io import storage
 from gwm.report.page import NAME
 from gwm_model.config import CONFIG_FILE
@@ -194,9 +195,7 @@ def _failures(summary: Summary, output: str) -> str:
 def _how_it_went(summary: Summary, output: str) -> str:
     """Returns the summary's second line when nothing failed: scores if there are any, or where the results are."""
     if "examples" in summary:
-        from gwm.formats.model import expectation  # it loads the codecs
-
-        return expectation(summary["examples"])
+        return what_to_expect(summary["examples"])
     if objects := summary.get("validation", {}).get("objects"):
         return (
             f"The validation images have box {_object_figures(objects['trained'])}, and AP50 "

@@ -12,7 +12,7 @@ from gwm.engine.job import Job
 from gwm.engine.resources import with_devices
 from gwm.engine.run import SharedOptions
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.example_files import examples_digest, read_example_masks
+from gwm.extras.adapt.example_files import OF_OBJECTS, read_examples
 from gwm.extras.adapt.own_model import check_examples, check_learned, decided_by_learning, learning_plan
 from gwm.extras.recordings.students.job import trains_per_camera
 from gwm.extras.recordings.tracks.job import with_tracking
@@ -95,7 +95,7 @@ def job_with_model(
     """Returns the masks job with the options that depend on its model. A command that trains one calls it again."""
     existing = read_record(config.output)
     if existing is None:
-        will_have_head = str(contents.get("examples_sha256")).startswith("objects-")
+        will_have_head = str(contents.get("examples_sha256")).startswith(OF_OBJECTS)
         _check_model_has_scores(config, model, has_head=model.finds_instances if model else will_have_head)
     config = with_chosen_tiles(config, model, existing, inputs)
     config = inputs.config = with_chunk_size(config, inputs)
@@ -135,8 +135,8 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
 
 
 def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -> dict[str, Scalar]:
-    """Returns extra values that identify the result: the example masks' hash, and whether it trains per camera."""
-    examples_sha256 = config.examples and examples_digest(read_example_masks(config.examples, config.decode))
+    """Returns extra values that identify the result: the examples' hash, and whether it trains per camera."""
+    examples_sha256 = read_examples(config).digest
     if config.makes_model:
         check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
     contents: dict[str, Scalar] = {} if config.examples is None else {"examples_sha256": examples_sha256}

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from statistics import mean
 from typing import Any
 
+from gwm.common.console import counted
 from gwm.common.errors import GwmError
 from gwm.io import storage
 
@@ -17,6 +18,8 @@ LEAST_AGREEMENT = 0.4
 MOST_FAILED = 0.25
 """The share of disagreeing videos that triggers a warning. A few may disagree merely because of parallax or water."""
 VIDEOS_NAMED = 3
+GUIDE = "infra/guides/examples.md"
+CORRECT_THEM = f"inspect them, and correct a few with gwm review or with boxes ({GUIDE})"
 
 
 def write_validation(url: str, result: Mapping[str, Any]) -> None:
@@ -30,6 +33,36 @@ def read_validation(url: str) -> dict[str, Any]:
     keys = ("motion_agreement", "video_agreements", "disagreeing_videos", "warning", "examples")
     found = _content(url)
     return {key: found[key] for key in keys if key in found}
+
+
+def what_to_expect(examples: Mapping[str, Any]) -> str:
+    """Returns a sentence on the quality to expect on new images, from a model's scores on labelled examples."""
+    if "ap50_after" in examples:
+        return _expected_objects(examples)
+    count, before = examples["num_examples"], round(100 * examples["j_before"])
+    if examples["j_expected"] is None:
+        return (
+            f"The model has J {before} on the one example and is unchanged: gwm needs at least two examples to "
+            "validate a change."
+        )
+    mean, spread = 100 * examples["j_expected"], 100 * examples["j_spread"]
+    expected = f"expect J {mean:.0f} ± {spread / count**0.5:.0f} on other images (single ones differ by {spread:.0f})"
+    if examples["is_fitted"]:
+        return f"With {count} examples, {expected}; without them it was {before}."
+    return f"The {count} examples show no clear gain, so the model is unchanged: {expected}."
+
+
+def _expected_objects(examples: Mapping[str, Any]) -> str:
+    def scores(when: str) -> str:
+        error = examples[f"count_error_{when}"]
+        counts = "" if error is None else f" and a count that is off by {100 * error:.0f} %"
+        return f"box AP50 {100 * examples[f'ap50_{when}']:.0f}{counts}"
+
+    given = counted(examples["num_examples"], "example")
+    if examples["ap50_after"] is None:
+        return f"The model is fitted to {given}, but gwm needs more to tell what to expect on other images."
+    before = "no instance head" if examples["ap50_before"] is None else scores("before")
+    return f"With {given}, expect {scores('after')} on other images; before, the model had {before}."
 
 
 def read_validation_images(url: str) -> str | None:
@@ -118,4 +151,4 @@ def keep_videos(url: str, stays: Callable[[str], bool]) -> None:
         {name: each for name, each in checks.doubts.items() if stays(name)},
     )
     if kept != checks:
-        kept.write(url, "inspect them, and correct a few with gwm review")
+        kept.write(url, CORRECT_THEM)

@@ -13,8 +13,9 @@ from gwm.engine.job import Job
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import Inputs, MaskRow
-from gwm.formats.model import expectation, read_labelled
+from gwm.formats.model import read_labelled
 from gwm.formats.names import file_url
+from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
@@ -26,10 +27,13 @@ from gwm.report.samples import (
     mask_to_draw,
     quarantined_units,
     rows_to_label,
+    varied_rows,
 )
 
 MAX_LINKS = 200
-NUM_TO_LABEL = 15
+NUM_TO_LABEL, NUM_TO_CORRECT = 15, 5
+TO_CORRECT = "to_correct.txt"
+"""The file that lists the images whose objects are worth correcting, for `gwm export`."""
 RANKED_BY = "sharpness"
 """The report's name for the column `quality`."""
 
@@ -96,10 +100,8 @@ def _segment_report(
 ) -> Report:
     config, dataset = job.config, job.output
     rows = chosen_masks(dataset, config.report.num_samples, entries)
-    labelled = {*read_labelled(str(config.model))}
-    suggested = rows_to_label(dataset, str(config.model), NUM_TO_LABEL + len(labelled), rows)
-    to_label = [row for row in suggested if (row.source, row.frame_index) not in labelled][:NUM_TO_LABEL]
     inputs = inputs_of(config, dataset, rows, sources)
+    to_label = _to_label(job, rows, inputs)
     for section in sections:
         rows = [*section.rows_to_show(rows, inputs)]
     samples = [mask_to_draw(row, inputs) for row in rows]
@@ -113,7 +115,7 @@ def _segment_report(
             "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
             "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
         )
-        + (expectation(summary["examples"]) if "examples" in summary else "No ground truth was used."),
+        + (what_to_expect(summary["examples"]) if "examples" in summary else "No ground truth was used."),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -132,7 +134,29 @@ def _segment_report(
         links=links,
         to_label=[Sample(name=row.source, frame_index=row.frame_index).title for row in to_label],
         review=shlex.join(["gwm", "review", dataset.url]),
+        export=_export_command(dataset.url, to_label) if config.write_objects else "",
     )
+
+
+def _to_label(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> list[MaskRow]:
+    """Returns the unlabelled rows that would make good examples. For objects, it also lists them in TO_CORRECT."""
+    labelled = {*read_labelled(model := str(job.config.model))}
+    if not job.config.write_objects:
+        rows = rows_to_label(job.output, model, NUM_TO_LABEL + len(labelled), rows)
+    rows = [row for row in rows if not row.error and (row.source, row.frame_index) not in labelled]
+    if not job.config.write_objects:
+        return rows[:NUM_TO_LABEL]
+    rows = varied_rows(rows, NUM_TO_CORRECT)
+    lines = "".join(f"{inputs.file_names([row])[0]}\n" for row in rows)
+    storage.write_bytes(storage.join(job.output.url, TO_CORRECT), lines.encode(errors="replace"))
+    return rows
+
+
+def _export_command(url: str, rows: Sequence[MaskRow]) -> str:
+    """Returns the command that exports these rows for a labelling tool, with their pictures if they are no files."""
+    are_files = all(row.frame_index is None and row.archive is None for row in rows)
+    target = ("tasks.json", "format=label_studio") if are_files else ("to-correct", "format=yolo_boxes")
+    return shlex.join(["gwm", "export", url, *target, f"images={storage.join(url, TO_CORRECT)}"])
 
 
 def inputs_of(

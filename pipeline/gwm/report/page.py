@@ -137,6 +137,8 @@ class Report:
     """The names of the images that are most worth labelling, best first."""
     review: str = ""
     """The `gwm review` command that opens the images to label."""
+    export: str = ""
+    """If they have separate objects, the `gwm export` command that prepares them for a labelling tool."""
 
 
 def update_report(url: str, state: str, content: Callable[[], Report]) -> None:

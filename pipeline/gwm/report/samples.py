@@ -62,6 +62,24 @@ def rows_to_label(
     return [*by_name.values()][:count]
 
 
+def varied_rows(rows: Sequence[MaskRow], count: int) -> list[MaskRow]:
+    """Returns a typical row, and then those that differ most from it and each other in their objects and position."""
+    if len(rows) < 2:
+        return [*rows]
+    traits = np.array(
+        [
+            (place, len(row.objects_rle or ()), row.area_fraction or 0, np.mean(row.object_confidences or 0))
+            for place, row in enumerate(map(with_own_confidences, rows))
+        ]
+    )
+    traits /= traits.std(0) + 1e-6
+    distances = np.linalg.norm(traits[:, None] - traits, axis=-1)
+    chosen = [int(distances.sum(0).argmin())]
+    while len(chosen) < min(count, len(rows)):
+        chosen.append(int(distances[chosen].min(0).argmax()))
+    return [rows[place] for place in chosen]
+
+
 def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, slice]]) -> list[MaskRow]:
     """Returns, for each (row index, slice) of a shard, that row and the lowest-quality other row in the slice."""
     rows = mask_rows(dataset.read_shard(entry.unit))

@@ -7,6 +7,7 @@
 
 from typing import Any
 
+from gwm.common.console import say
 from gwm.config import AdaptConfig
 from gwm.engine.run import SharedOptions, open_run
 from gwm.extras.adapt import steps
@@ -17,6 +18,8 @@ from gwm.tracking.mlflow_logger import store_again
 
 def adapt(config: AdaptConfig) -> dict[str, Any]:
     """Learns a segmenter from `images`; returns the summary. A rerun leaves a model that is there as it is."""
+    if config.classes and not config.examples:
+        say("gwm: classes has no effect without examples=.")
     plan = plan_learning(config)
     job = plan.job
     if plan.is_finished:

@@ -1,20 +1,28 @@
-"""The masks of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
+"""The labels of `examples=`: a folder of mask files, or what a labelling tool has saved or exported."""
 
 import hashlib
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import printable, say_once
-from gwm.common.errors import GwmError, UnitError
-from gwm.config import DecodeLimits
-from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask, read_annotations
+from gwm.common.errors import GwmError, UnitError, as_gwm_error
+from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
+from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, errors_of, read_annotations
 from gwm.formats.mask_files import read_mask_file
 from gwm.formats.masks import encode_mask
-from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
+from gwm.formats.record import read_record
+from gwm.formats.truth.datasets import TO_TRAIN, files_below, read_object_truth
+from gwm.formats.truth.files import LABELME, VOC
+from gwm.formats.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
+from gwm.formats.truth.pictures import bare_name
+from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 
@@ -24,6 +32,97 @@ IMAGES_TRIED = 8
 """Images of a folder that tell whether it has photographs."""
 NEAR_THE_END = 0.15
 """Tones that lie within this share of all from the darkest or the brightest are background or object."""
+OF_OBJECTS = "objects-"
+"""The start of the digest of examples that teach the instance head."""
+
+
+class ExampleLabels(NamedTuple):
+    """The labels of `examples=`: masks of the foreground, or else separate objects."""
+
+    masks: Sequence[ExampleMask] = ()
+    objects: ObjectTruth | None = None
+
+    @property
+    def digest(self) -> str | None:
+        """Equal for the same labels of the same images, wherever they lie; None without any."""
+        if self.objects is None:
+            return examples_digest(self.masks) if self.masks else None
+        named = zip(map(bare_name, self.objects.short_names()), self.objects.images, strict=True)
+        labels = sorted(
+            repr([name, [*map(tuple, each.objects)], [*map(tuple, each.others)]]) for name, each in named
+        )
+        return OF_OBJECTS + hashlib.sha256(repr(labels).encode()).hexdigest()
+
+
+def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
+    """Reads a command's examples. Outlines are objects if it writes objects, unless its output took them as masks."""
+    if (spec := config.examples) is None:
+        return ExampleLabels()
+    begun = read_record(config.output) or read_record(storage.join(config.output, "model"))
+    takes_boxes = isinstance(config, AdaptConfig) or config.write_objects
+    if begun and (digest := begun.text("examples_sha256")):
+        prefers_objects = digest.startswith(OF_OBJECTS)
+    else:
+        prefers_objects = _has_only_rectangles(spec) if isinstance(config, AdaptConfig) else takes_boxes
+    truth = (
+        read_object_truth(spec, config.classes, splits=TO_TRAIN)
+        if prefers_objects or config.classes
+        else None
+    )
+    if truth is None:
+        try:
+            masks = read_example_masks(spec, config.decode)
+        except GwmError:
+            if (truth := read_object_truth(spec, splits=TO_TRAIN)) is None or truth.has_masks:
+                raise
+        else:
+            if config.classes:
+                raise GwmError(f"The mask files of examples={spec} have no class names: leave classes= out.")
+            return ExampleLabels(masks)
+    truth = _labelled(truth, spec)
+    if truth.has_masks and not prefers_objects:
+        with as_gwm_error(UnitError, "examples"):
+            named = zip(truth.images, truth.short_names(), strict=True)
+            return ExampleLabels(sorted(sandboxed(config.decode, _as_mask, *each) for each in named))
+    if not takes_boxes:
+        raise GwmError(
+            f"examples={spec} has boxes, which teach separate objects: give gwm segment write_objects=true."
+        )
+    return ExampleLabels(objects=truth)
+
+
+def _has_only_rectangles(spec: str) -> bool:
+    with suppress(GwmError):  # it is raised again if the examples are no masks either
+        if truth := read_object_truth(spec, formats=(VOC, LABELME), splits=TO_TRAIN):
+            return not any(each.shape for image in truth.images for each in image.objects)
+    return False
+
+
+def _labelled(truth: ObjectTruth, spec: str) -> ObjectTruth:
+    """The images that somebody has labelled; GwmError if they are too many, or show no object."""
+    drawn = [each for each in truth.images if each.objects or each.others]
+    if not truth.counts:
+        raise GwmError(
+            f"At least one of examples={spec} must show an object, but they are {truth.in_words()}"
+        )
+    if len(drawn) > MOST_EXAMPLES:
+        raise GwmError(
+            f"examples={spec} has {len(drawn):,} labelled images, and gwm takes up to {MOST_EXAMPLES}: choose some."
+        )
+    are_unlabelled = _are_unlabelled(len(truth.images) - len(drawn), len(truth.images), are_exported=True)
+    return replace(truth, images=drawn) if are_unlabelled else truth
+
+
+def _as_mask(image: ImageObjects, name: str) -> ExampleMask:
+    """The union of an image's objects."""
+    with errors_of(f"the file with the labels of {name}"):
+        size, fit = YOLO_SIZE_PX if image.size_px == (1, 1) else image.size_px, image.fit
+        if size is None:
+            side_px = 1 + int(max((sum(each.box) for each in image.objects), default=0))
+            size, fit = (side_px, side_px), "corner"
+        runs = [object_runs(each, size) for each in in_pixels(image, size)]
+        rle = coco.merge(runs)["counts"] if runs else encode_mask(np.zeros(size, np.bool_))
+    return ExampleMask(name, size, rle, is_annotation=True, fit=fit, drawn_on=image.url * (".rf." in name))
 
 
 def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
@@ -40,7 +139,7 @@ def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
     if not masks:
         raise GwmError(
             f"examples={spec} has no mask{', only photographs' * (is_folder and bool(mask_paths(url)))}: it takes "
-            "masks that are named like their images, or outlines of COCO, LabelMe or YOLO."
+            "masks that are named like their images, or labels of COCO, YOLO, Pascal VOC or LabelMe."
         )
     if all(map(is_empty, masks)):
         raise GwmError(f"All masks of examples={spec} are empty: at least one must show the object.")
@@ -97,8 +196,7 @@ def examples_digest(masks: Sequence[ExampleMask]) -> str:
 
 
 def _paths(folder: str) -> list[str]:
-    paths = (storage.relative(url, folder) for url in storage.list_files(storage.absolute(folder)))
-    return [path for path in paths if not SIDE_FILES.search(path)]
+    return [storage.relative(url, folder) for url in files_below(storage.absolute(folder))]
 
 
 def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
@@ -155,24 +253,26 @@ def _with_copies(masks: Sequence[ExampleMask], folder: str) -> list[ExampleMask]
 
 
 def _without_unlabelled(masks: Sequence[ExampleMask]) -> Iterator[ExampleMask]:
-    """Tools export all images of a task: where most have no annotation, nobody has looked at them.
-
-    These stay in the list, unused, because they are part of the digest in existing outputs.
-    """
+    """Marks the masks of unlabelled images as unused. They stay, as they are part of the digest in existing outputs."""
     used = [mask for mask in masks if mask.is_used]
-    count = sum(map(is_empty, used))
-    are_unlabelled = len(used) > MOST_EXAMPLES or (used[0].is_annotation and 2 * count > len(used))
+    drops = _are_unlabelled(sum(map(is_empty, used)), len(used), are_exported=used[0].is_annotation)
+    return (mask._replace(is_used=False) if drops and is_empty(mask) else mask for mask in masks)
+
+
+def _are_unlabelled(count: int, total: int, *, are_exported: bool) -> bool:
+    """Decides and says whether nobody has looked at so many empty images: tools export all images of a task."""
+    are_unlabelled = total > MOST_EXAMPLES or (are_exported and 2 * count > total)
     if are_unlabelled:
         say_once(
-            f"gwm: {count:,} of the {len(used):,} images of the examples have no annotation. Because they are so "
+            f"gwm: {count:,} of the {total:,} images of the examples have no annotation. Because they are so "
             "many, they count as not labelled, and are left out."
         )
     elif count:
         say_once(
-            f"gwm: {count} of the {len(used)} examples are empty, so they train the model to find nothing in such "
+            f"gwm: {count} of the {total} examples are empty, so they train the model to find nothing in such "
             "images."
         )
-    return (mask._replace(is_used=False) if are_unlabelled and is_empty(mask) else mask for mask in masks)
+    return are_unlabelled
 
 
 def _stem(path: str) -> str:

@@ -7,6 +7,7 @@ from gwm.common.errors import GwmError
 from gwm.config import AdaptConfig, ReportConfig, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.run import SharedOptions
+from gwm.extras.adapt.example_files import read_examples
 from gwm.formats.dataset import Dataset
 from gwm.io import storage
 from gwm.masks.job import own_model
@@ -46,10 +47,12 @@ def learning_plan(config: SegmentConfig, images: JobInputs, *, needs_flow: bool 
         output=own_model(config),
         model=config.model,
         examples=config.examples,
+        classes=config.classes,
         precision=config.precision,
         report=ReportConfig(num_samples=0),  # that of the masks shows the same
     )
-    return plan_learning(SharedOptions.of(config).applied_to(learning), images, needs_flow=needs_flow)
+    learning = SharedOptions.of(config).applied_to(learning)
+    return plan_learning(learning, images, needs_flow=needs_flow, labels=read_examples(config))
 
 
 def decided_by_learning(job: Job[SegmentConfig], begun: Dataset | None) -> list[str]:

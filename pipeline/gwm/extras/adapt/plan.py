@@ -13,12 +13,18 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import check_job_precision, resolve
 from gwm.engine.resources import flow_network, num_cpus_at, torch_device
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.example_files import examples_digest, read_example_masks
-from gwm.extras.adapt.example_images import ExampleSearch, read_example
+from gwm.extras.adapt.example_files import ExampleLabels, read_examples
+from gwm.extras.adapt.example_images import ExampleSearch, InputSearch, read_example
+from gwm.extras.adapt.examples import BoxedExamples, read_boxed_examples
 from gwm.flow.estimate_flow import load_estimator
-from gwm.formats.annotations import ExampleMask
 from gwm.formats.dataset import Dataset
-from gwm.formats.model import Model, check_precision, fresh_segmenter, with_original_architecture
+from gwm.formats.model import (
+    Model,
+    builtin_segmenter,
+    check_precision,
+    fresh_segmenter,
+    with_original_architecture,
+)
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.formats.truth.pictures import Picture
 from gwm.inputs.files import READ_AT_ONCE
@@ -52,6 +58,7 @@ class LearningPlan:
     photographs: Sequence[Source] = ()
     videos: Sequence[Source] = ()
     examples: Mapping[Picture, Example] = field(default_factory=dict)
+    boxes: BoxedExamples | None = None
     is_finished: bool = False
     """By an earlier run; then no inputs were chosen."""
     listing: str = ""
@@ -60,8 +67,8 @@ class LearningPlan:
 
     @property
     def only_fits_examples(self) -> bool:
-        """Whether a given model is fitted to examples, and learns nothing without labels first."""
-        return bool(self.examples) and self.job.model is not None
+        """Whether a given or the built-in model is fitted to examples, and learns nothing without labels first."""
+        return self.boxes is not None or (bool(self.examples) and self.job.model is not None)
 
     @property
     def workload(self) -> Workload:
@@ -70,13 +77,17 @@ class LearningPlan:
 
 
 def plan_learning(
-    config: AdaptConfig, sources: Iterable[Source] | None = None, *, needs_flow: bool = True
+    config: AdaptConfig,
+    sources: Iterable[Source] | None = None,
+    *,
+    needs_flow: bool = True,
+    labels: ExampleLabels | None = None,
 ) -> LearningPlan:
     """The plan; GwmError for whatever cannot work. `sources` are those of `images`, if they were listed already."""
     given = iter(inputs_of(config) if sources is None else sources)
     first = [*islice(given, READ_AT_ONCE)]
-    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
-    job, objective = open_job(config, masks, first)
+    masks, objects = labels = labels or read_examples(config)
+    job, objective = open_job(config, labels.digest, first)
     follow_inputs(job.output.url, config.images, first)
     job.check_output()
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
@@ -84,7 +95,9 @@ def plan_learning(
             say_if_outdated(job.config, first)
         return LearningPlan(job=job, objective=objective, is_finished=True)
     search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
-    photographs, videos = chosen_inputs(job.config, search.watch(every) if masks else every)
+    of_boxes = InputSearch([each.path for each in objects.images] if objects else [], job.config.decode)
+    watched = of_boxes.watch(every) if objects else search.watch(every) if masks else every
+    photographs, videos = chosen_inputs(job.config, watched)
     found = search.pictures(config.images).items()
     examples = {picture: Example(*read_example(picture, mask, job.config.decode)) for picture, mask in found}
     plan = LearningPlan(
@@ -93,10 +106,13 @@ def plan_learning(
         photographs=photographs,
         videos=videos,
         examples=examples,
+        boxes=read_boxed_examples(objects, of_boxes.pairing(), job.config) if objects else None,
         listing=listing_digest(first),
         stamps=stamps_digest(first),
     )
-    if not plan.only_fits_examples:
+    if objects:
+        check_takes_boxes(job)
+    elif not plan.only_fits_examples:
         check(job, photographs, videos if needs_flow or photographs else ())
     return plan
 
@@ -104,8 +120,7 @@ def plan_learning(
 def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
     """GwmError if the output was begun with other options or inputs; says if it is outdated. Writes nothing."""
     first = [*islice(sources, READ_AT_ONCE)]
-    masks = [] if config.examples is None else read_example_masks(config.examples, config.decode)
-    job, _ = open_job(config, masks, first)
+    job, _ = open_job(config, read_examples(config).digest, first)
     job.check_output(unknown=["images"] * follow_inputs(job.output.url, config.images, first, writes=False))
     if storage.exists(storage.join(job.output.url, CONFIG_FILE)):
         say_if_outdated(job.config, first)
@@ -132,7 +147,7 @@ def say_if_outdated(config: AdaptConfig, sources: Iterable[Source]) -> None:
 
 
 def open_job(
-    config: AdaptConfig, masks: Sequence[ExampleMask], sources: Sequence[Source]
+    config: AdaptConfig, examples_sha256: str | None, sources: Sequence[Source]
 ) -> tuple[Job[AdaptConfig], ObjectiveConfig]:
     """The job with the model that it starts from, and the objective that this was trained with."""
     config = replace(config, output=storage.absolute(config.output), images=storage.absolute(config.images))
@@ -142,13 +157,13 @@ def open_job(
         config = replace(config, model=model_folder(config.model, config.tracking, config.output))
         start = Model.open(str(config.model))
         objective = objective_of(start.url)
-        if start.segmenter().supervision is not None and not masks:
+        if start.segmenter().supervision is not None and not examples_sha256:
             raise GwmError(
                 f"model={start.url} was fitted to examples, which training without them would undo: add examples=."
             )
     contents = {f"objective.{name}": value for name, value in flatten(objective).items()}
     contents["model_sha256"] = None if start is None else start.sha256
-    contents |= {"examples_sha256": examples_digest(masks)} if masks else {}
+    contents |= {"examples_sha256": examples_sha256} if examples_sha256 else {}
     existing = read_record(config.output)
     config = replace(config, segmenter=with_original_architecture(config.segmenter, existing))
     job = resolve("adapt", config, existing, contents, model=start, sources=sources)
@@ -195,6 +210,16 @@ def check(job: Job[AdaptConfig], photographs: Sequence[Source], videos: Sequence
     if videos:
         RegionsOfInterest.given(job.config.decode).check_frames(videos, job.config.decode, job.output.url)
         load_estimator(flow_estimator(job.config), "cpu", section="")
+
+
+def check_takes_boxes(job: Job[AdaptConfig]) -> None:
+    """GwmError if the model cannot have an instance head, or if the built-in one cannot be had."""
+    backbone = (job.model.segmenter() if job.model else builtin_segmenter()).backbone
+    if backbone is None or not backbone.is_transformer:
+        raise GwmError(
+            f"model={job.config.model} has no transformer as its backbone, so examples cannot teach it separate "
+            "objects: leave model= out, or give mask files."
+        )
 
 
 @cache  # it may read weights to see whose they are

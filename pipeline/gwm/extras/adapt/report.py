@@ -1,7 +1,6 @@
 """The report of gwm adapt: some of the photographs and frames that were learned from, with their masks."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
 
 import numpy as np
 import torch
@@ -9,8 +8,7 @@ import torch
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig, DecodeLimits, FrameSelection
 from gwm.engine.job import Job
-from gwm.formats.model import expectation
-from gwm.formats.validation import read_validation
+from gwm.formats.validation import read_validation, what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -46,11 +44,11 @@ def write_adaptation_report(
         finders = {"before": ObjectFinder(segmenter=job.model.segmenter()), "after": finders["mask"]}
     chosen = [sources[place] for place in anchor_positions(len(sources), config.report.num_samples)]
     num_frames = max(FRAMES_OF_A_VIDEO, config.report.num_samples // len(chosen))
-    training = storage.join(config.output, "work", "model")
+    training, validation = storage.join(config.output, "work", "model"), read_validation(config.output)
     report = Report(
         title="Masks of the trained model",
-        lead=expectation(asdict(learned.supervision))
-        if learned.supervision
+        lead=what_to_expect(validation["examples"])
+        if "examples" in validation
         else (
             "The model was trained on these images and videos alone, without labels. Each mask is predicted from a "
             "single image. For still images, training uses what their objects have in common; for videos, it uses "
@@ -64,7 +62,7 @@ def write_adaptation_report(
         samples=[
             sample for source in chosen for sample in _samples(source, finders, num_frames, config.decode)
         ],
-        warning=read_validation(config.output).get("warning", ""),
+        warning=validation.get("warning", ""),
         losses=read_losses(training) if storage.exists(training) else None,
     )
     write_report(storage.join(config.output, NAME), report)

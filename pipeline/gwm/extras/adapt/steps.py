@@ -3,6 +3,7 @@
 Videos teach by their motion, as in gwm train. Photographs teach by what they have in common: they train a linear
 probe, which finds the object in still images and leaves videos to the head. Where both are given, videos come first,
 and their segmenter makes the photographs' pseudo-labels. Last, the model is fitted to `examples`, if there are any.
+Examples with boxes teach the instance head of the given or the built-in model, and nothing else is learned.
 
 A part of the model that did not become better, by a measure without labels, is taken from the model that was given.
 """
@@ -12,20 +13,25 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-from gwm.common.console import inform
+from gwm.common.console import inform, say
 from gwm.engine.progress import JobProgress, write_summary
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
-from gwm.extras.adapt.examples import fit_to_examples, without_examples
+from gwm.extras.adapt.examples import fit_instance_head, fit_to_examples, without_examples
 from gwm.extras.adapt.motion import input_scale, learn_from_motion
 from gwm.extras.adapt.photographs import CachedLogits, Measured, learn_from_photographs
 from gwm.extras.adapt.plan import LearningPlan, forecast
 from gwm.extras.adapt.report import write_adaptation_report
-from gwm.formats.model import QUICK_MARK, Model, describe_backbone, write_segmenter
+from gwm.formats.model import QUICK_MARK, Model, builtin_segmenter, describe_backbone, write_segmenter
 from gwm.formats.record import update_record
-from gwm.formats.validation import read_validation
+from gwm.formats.validation import read_validation, write_validation
 from gwm.io import storage
 from gwm_model.networks.segmenter import Segmenter
+
+HEAD_LOST = (
+    "The adapted model could not keep the instance head, so its objects are the connected components of its masks: "
+    "for separate objects, give examples= with boxes, or use gwm train."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +77,10 @@ def learn(
         learned = step(run, plan, learned)
 
     url, segmenter, num_photographs = job.output.url, learned.segmenter, len(plan.photographs)
+    if job.model is not None and job.model.finds_instances and not segmenter.finds_instances:
+        say(f"gwm: {HEAD_LOST}")
+        found = read_validation(url)
+        write_validation(url, found | {"warning": f"{HEAD_LOST} {found.get('warning', '')}".strip()})
     write_adaptation_report(job, segmenter, [*plan.photographs, *plan.videos], learned.measured)
     model, validation = Model.of(segmenter, url, write_segmenter(segmenter, url)), read_validation(url)
     last_step = num_photographs + (job.config.num_steps if plan.videos else 0)  # after the training's metrics
@@ -112,11 +122,15 @@ def from_photographs(run: Run, plan: LearningPlan, before: Learned) -> Learned:
 
 
 def forget_examples(_run: Run, _plan: LearningPlan, before: Learned) -> Learned:
-    """Goes back to the model as it was before it saw any label."""
-    return Learned(model=Model.of(without_examples(cast("Model", before.model)), "", ""))
+    """Goes back to the model as it was before it saw any label; without one, takes the built-in model."""
+    return Learned(
+        model=Model.of(without_examples(before.model) if before.model else builtin_segmenter(), "", "")
+    )
 
 
 def from_examples(_run: Run, plan: LearningPlan, before: Learned) -> Learned:
-    """Fits the model to the example masks."""
+    """Fits the model to the example masks, or its instance head to the example boxes."""
+    if plan.boxes:
+        return Learned(model=Model.of(fit_instance_head(plan.job, before.segmenter, plan.boxes), "", ""))
     segmenter = fit_to_examples(plan.job, before.segmenter, plan.examples, plan.photographs, plan.videos)
     return Learned(model=Model.of(segmenter, "", ""), measured=before.measured)

@@ -39,6 +39,10 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
     """Writes scores.parquet, a row a frame, and shows J of every sequence; returns the summary."""
     check_inputs(config)
     if has_tracks(config.dataset, config.data):
+        if config.classes:
+            raise GwmError(
+                f"classes= chooses among boxes or instances, and {config.data} has tracks: leave it out."
+            )
         return evaluate_tracks(config)
     if objects := find_object_truth(config.dataset, config.data, config.classes):
         return evaluate_objects(config, objects)
@@ -94,10 +98,6 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         raise GwmError(
             f"{config.data} contains tracks, which a model cannot be scored against: score an output of gwm "
             "segment with write_objects=true."
-        )
-    if config.classes:
-        raise GwmError(
-            f"classes= chooses among boxes or instances, and {config.data} has tracks: leave it out."
         )
     truth, files, lines = find_mot_files(config.data), {}, {}
     if kind_of(config.masks) is None:

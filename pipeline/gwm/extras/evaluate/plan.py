@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
@@ -27,9 +27,6 @@ from gwm.inputs.tables import read_columns
 from gwm.media.frames import FrameList, probed_frames
 from gwm.report.page import Sample
 from gwm.tracking.registered_model import model_folder
-
-if TYPE_CHECKING:  # it imports torch
-    from gwm_model import Segmenter
 
 MODEL_PROTOCOLS = ("label_free", "paper", "oracle")
 PROTOCOLS = ("official", *MODEL_PROTOCOLS)
@@ -62,11 +59,6 @@ def check_inputs(config: EvaluateConfig) -> None:
         raise GwmError("Give either images= or flow= as the frames to segment, not both.")
 
 
-def trained_tiles(segmenter: "Segmenter") -> int:
-    """The tiles with which a model sees objects at the size that its instance head has learned."""
-    return segmenter.instance_head.tiles if segmenter.finds_instances and segmenter.instance_head else 1
-
-
 def evaluation_job(
     config: EvaluateConfig,
     images: Iterable[Source],
@@ -85,7 +77,7 @@ def evaluation_job(
         model = Model.open(folder, config.input_scales)
         check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
-        tiles = config.tiles or (trained_tiles(model.segmenter()) if of_objects else 1)
+        tiles = config.tiles or (model.segmenter().calibration.learned_tiles if of_objects else 1)
         if tiles > (config.tiles or 1):
             say(f"gwm: this model has learned small objects, so it is scored with tiles={tiles}.")
         config = replace(config, model=folder, refine=refine, tiles=tiles)

@@ -22,7 +22,7 @@ from gwm.extras.evaluate.layouts import (
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
 from gwm.extras.evaluate.objects.stages import AT_ONCE, segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
-from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores, trained_tiles
+from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.export.changes import without_notes
 from gwm.formats.comparison import suggested_threshold
@@ -167,7 +167,7 @@ def _score_objects(
     urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
     for part in _batches(len(urls), progress):
         for name, finder in finders.items():
-            tiled = replace(finder, min_confidence=0.0, tiles=trained_tiles(finder.segmenter))
+            tiled = replace(finder, min_confidence=0.0, tiles=finder.segmenter.calibration.learned_tiles)
             rows = segmented(tiled, urls[part], limits)
             for image, row in zip(truth.images[part], rows, strict=True):
                 compared[name].append(compare(image, row, limits, with_masks=with_masks))

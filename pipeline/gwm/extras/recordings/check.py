@@ -30,7 +30,7 @@ from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 from gwm.formats.model import Model
 from gwm.formats.record import read_record
-from gwm.formats.validation import LEAST_AGREEMENT, Checks, read_validation
+from gwm.formats.validation import CORRECT_THEM, LEAST_AGREEMENT, Checks, read_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import listed_name
 from gwm.inputs.sandbox import sandboxed
@@ -58,7 +58,7 @@ SECONDS_BETWEEN_WRITES = 10.0
 
 _kept: list[Model] = []
 ADVICE_FOR_OTHER_VIDEOS = (
-    "inspect them, and correct a few with gwm review; or leave model= out, so that gwm trains on these videos; or "
+    f"{CORRECT_THEM}; or leave model= out, so that gwm trains on these videos; or "
     "fine-tune the model on them with gwm adapt"
 )
 

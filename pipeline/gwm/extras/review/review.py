@@ -23,7 +23,7 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits, Device, FrameSelection
 from gwm.engine.resolve import with_original_decoding
-from gwm.extras.adapt.example_files import has_only_masks, read_example_masks
+from gwm.extras.adapt.example_files import OF_OBJECTS, has_only_masks, read_example_masks
 from gwm.extras.adapt.example_images import ExampleSearch
 from gwm.extras.adapt.plan import chosen_inputs
 from gwm.extras.render.cutouts import encode_cutout, opaque_part
@@ -31,6 +31,7 @@ from gwm.extras.review.session import ReviewSession
 from gwm.extras.serve.listening import listen
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import sam_obstacle
+from gwm.formats.validation import GUIDE
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import find_images
 from gwm.io import storage
@@ -80,11 +81,10 @@ def open_session(config: ReviewConfig) -> ReviewSession:
     """The session of a mask dataset; GwmError if its model, its images or its examples cannot be had."""
     masks = with_inputs_nearby(Dataset.read(config.masks, kind="masks"))
     images = storage.absolute(config.images or masks.record.inputs)
-    used = (
-        nearby(storage.absolute(given), masks.url)
-        if (given := config.examples or masks.record.text("examples"))
-        else None
-    )
+    given = config.examples or masks.record.text("examples")
+    if not config.examples and str(masks.record.text("examples_sha256")).startswith(OF_OBJECTS):
+        raise GwmError(f"{config.masks} was fitted to objects, and gwm review draws only masks: see {GUIDE}.")
+    used = nearby(storage.absolute(given), masks.url) if given else None
     learning = with_original_decoding(
         AdaptConfig(images=images, output=masks.url, decode=FrameSelection.of(config.decode)),
         (),
@@ -111,7 +111,8 @@ def open_session(config: ReviewConfig) -> ReviewSession:
         )
         return chosen_inputs(learning, search.watch(sources))
 
-    if used is not None and is_foreign and not storage.exists(folder):
+    has_classes = masks.record.text("classes") not in (None, "[]")  # the file then has other objects too
+    if used is not None and is_foreign and not storage.exists(folder) and not has_classes:
         inputs(elsewhere := ExampleSearch(read_example_masks(used, learning.decode), learning.decode))
         session.take_over(elsewhere)
     search = session.search()

@@ -23,8 +23,9 @@ from gwm.extras.adapt.examples import example_learner, without_examples
 from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs, MaskRow
-from gwm.formats.model import Model, expectation
+from gwm.formats.model import Model
 from gwm.formats.truth.pictures import Picture, resized_mask
+from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -171,7 +172,7 @@ class ReviewSession:
         ]
         words += ["frames=false"] * (not self._videos)  # numbered photographs stay so
         return {
-            "expectation": expectation(asdict(segmenter.supervision) if segmenter.supervision else {}),
+            "expectation": what_to_expect(asdict(segmenter.supervision) if segmenter.supervision else {}),
             "compared": [{"id": name, "title": self.pictures[name].title} for name in compared],
             "command": shlex.join(words),
         }

@@ -168,7 +168,7 @@ class _Reader:
         """Reads a file of Pascal VOC or LabelMe for each image. Only images that a split lists may lack one."""
         (split, chosen), empty = self._of_split(labels), list[ImageObjects]()
         lists = {PurePosixPath(url).stem: url for url in files if "/ImageSets/Main/" in url}
-        if listed := self._choose(lists):
+        if listed := self._choose(lists) or "default" * ("default" in lists):  # as CVAT calls its only one
             root, known = lists[listed].rpartition("/ImageSets/")[0], {url[:-4]: url for url in labels}
             own = {line: known.get(f"{root}/Annotations/{line}") for line in _lines(lists[listed])}
             split, chosen = listed, [*filter(None, own.values())]

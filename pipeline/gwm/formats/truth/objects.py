@@ -1,5 +1,6 @@
 """Labelled objects of any format: their categories, and their boxes and masks in the pixels of an upright image."""
 
+import math
 import posixpath
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,9 +15,13 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.formats.annotations import Fit, Size, label_name, mask_of_png, mask_of_runs
 from gwm.formats.masks import encode_mask
 from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
+from gwm.media.images import Mask
+from gwm_model.images import downscaled_size
 from gwm_model.originals import TURNED
 
 CLASSES_NAMED = 20
+CROPPED_PIXELS = 2**19
+"""The cropped masks of one image have at most this many pixels together."""
 
 
 class TrueObject(NamedTuple):
@@ -167,17 +172,49 @@ def _moved(found: TrueObject, stated: Size, size: Size, orientation: int) -> Tru
     if isinstance(found.shape, list):
         shape = [*map(moved, found.shape)]
     elif found.shape:
-        mask = mask_of_runs(object_runs(found, stated), stated, "an object")
+        mask = object_mask(found, stated)
         shape = {"size": [*size], "counts": encode_mask(resized_mask(upright(mask, orientation), size))}
     return found._replace(box=box_around(moved(corners_of(found.box))), shape=shape)
 
 
 def object_runs(found: TrueObject, size: Size) -> dict[str, Any]:
     """Returns an object's mask, or else its box, as COCO's run lengths. UnitError or ValueError if it is damaged."""
-    if isinstance(found.shape, Mapping):
-        mask = mask_of_runs(found.shape, size, "an object")
-    elif isinstance(found.shape, bytes):
-        mask = mask_of_png(found.shape, found.box[:2], size)
-    else:
-        return dict(coco.merge(coco.frPyObjects(found.shape or [corners_of(found.box)], *size)))
-    return {"size": [*size], "counts": encode_mask(mask)}
+    if isinstance(found.shape, Mapping | bytes):
+        return {"size": [*size], "counts": encode_mask(object_mask(found, size))}
+    return dict(coco.merge(coco.frPyObjects(found.shape or [corners_of(found.box)], *size)))
+
+
+def object_mask(found: TrueObject, size: Size) -> Mask:
+    """Returns an object's mask, or else its filled box."""
+    if isinstance(found.shape, bytes):
+        return mask_of_png(found.shape, found.box[:2], size)
+    return mask_of_runs(
+        found.shape if isinstance(found.shape, Mapping) else object_runs(found, size), size, "an object"
+    )
+
+
+def cropped_objects(image: ImageObjects, size: Size) -> tuple[np.ndarray, list[Mask | None]]:
+    """Returns the objects' corners [N, 4] as fractions of an image of this size, and small masks of their boxes."""
+    boxes, masks = [], list[Mask | None]()
+    side_px = math.isqrt(CROPPED_PIXELS // max(1, len(image.objects)))
+    for each in in_pixels(image, size):
+        first, last = np.clip([each.box[:2], np.add(each.box[:2], each.box[2:])], 0, size[::-1])
+        if (first >= last).any():
+            raise UnitError(f"an object at {each.box[0]:.0f}, {each.box[1]:.0f} lies outside the image")
+        (left, top), (right, bottom) = (
+            np.floor(first).astype(int).tolist(),
+            np.ceil(last).astype(int).tolist(),
+        )
+        small, mask = downscaled_size(bottom - top, right - left, side_px), None
+        if isinstance(each.shape, list):
+            parts = (
+                (np.reshape(part, (-1, 2)) - first) / (right - left, bottom - top) * small[::-1]
+                for part in each.shape
+            )
+            mask = object_mask(each._replace(shape=[part.ravel().tolist() for part in parts]), small)
+        elif each.shape:
+            mask = resized_mask(object_mask(each, size)[top:bottom, left:right], small)
+        boxes.append(np.divide([first, last], size[::-1]))
+        # Some tools export a box as its own outline.
+        masks.append(mask if mask is not None and mask.any() and not mask[:-1, :-1].all() else None)
+    return np.reshape(boxes, (-1, 4)), masks

@@ -124,6 +124,7 @@ class Pairing:
         alike = {each: likeness(url, each, self._limits) or 0 for each in found} if compares else {}
         preferences: Sequence[Callable[[Picture], bool]] = (
             lambda each: each.source.name not in self._outdated,
+            lambda each: each.source.name == path,
             lambda each: alike.get(each) == 1,
             lambda each: (
                 not has_lost_folders and _parts(name)[-len(own := _parts(each.source.name)) :] == own

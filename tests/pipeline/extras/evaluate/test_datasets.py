@@ -163,6 +163,8 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     | {"data.yaml": f"{NAMES}Train: Train.txt\nValidation: Validation.txt"}
     | {"Validation.txt": "\n".join(images_in("data/images/Validation"))},
     "voc": images_in("JPEGImages") | files("Annotations/{}.xml", voc),
+    "cvat voc": {name: text for name, text in files("Annotations/{}.xml", voc).items() if "none" not in name}
+    | {"ImageSets/Main/default.txt": "\n".join(files("{}"))},
     "labelme": images_in(".") | files("{}.json", labelme),
 }
 
@@ -192,6 +194,7 @@ def test_each_layout_gives_the_same_scores(layout: str, masks: str, tmp_path: Pa
         "roboflow": "valid",
         "ultralytics": "validation",
         "cvat yolo": "Validation",
+        "cvat voc": "default",
     }
     assert assert_perfect(masks, data)["split"] == splits.get(layout, "all")
     brings_images = any(isinstance(each, np.ndarray) for each in LAYOUTS[layout].values())
