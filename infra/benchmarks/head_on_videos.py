@@ -2,8 +2,11 @@
 
 python infra/benchmarks/head_on_videos.py hota WORK MODEL_OF_PEOPLE [OPTION ...]
 python infra/benchmarks/head_on_videos.py stills WORK MODEL_OF_PIGS [OPTION ...]
+
+WORK/cache keeps the features, so another model or option takes little time.
 """
 
+import shutil
 import sys
 from itertools import islice
 from pathlib import Path
@@ -12,13 +15,15 @@ import cv2
 import numpy as np
 import pyarrow.parquet as pq
 from common import DATA, frames_of, report
-from quality import gwm
+from quality import cache_calls, features_of, gwm
 
 from gwm.formats.dataset import Dataset
+from gwm_model.networks.backbone import Backbone
 from gwm_model.postprocessing.boxes import ious
 
-OBJECTS = "write_objects=true", "write_files=false", "report.num_samples=0"
-STRIDE = 75
+OBJECTS = "write_objects=true", "write_files=false", "report.num_samples=0", "refine.crop_refinement=false"
+"""Crop refinement changes only the foreground mask."""
+STRIDE = 150
 
 
 def hota(work: Path, *options: str) -> None:
@@ -61,4 +66,6 @@ if __name__ == "__main__":
     PARTS = {"hota": hota, "stills": stills}
     if len(sys.argv) < 4 or sys.argv[1] not in PARTS:
         raise SystemExit(__doc__)
-    PARTS[sys.argv[1]](Path(sys.argv[2]), f"model={sys.argv[3]}", *sys.argv[4:])
+    cache_calls(Backbone, "forward", Path(sys.argv[2], "cache"), features_of)
+    shutil.rmtree(folder := Path(sys.argv[2], sys.argv[1]), ignore_errors=True)
+    PARTS[sys.argv[1]](folder, f"model={sys.argv[3]}", *sys.argv[4:])

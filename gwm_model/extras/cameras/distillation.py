@@ -6,7 +6,7 @@ from copy import deepcopy
 import cv2
 import numpy as np
 import torch
-from jaxtyping import Float, UInt8
+from jaxtyping import Float
 
 from gwm_model.cores import one_thread_each
 from gwm_model.extras.cameras.student import Student
@@ -50,9 +50,7 @@ def distil(
     if not fixed:
         return Taught()
     training, labels = Training(frame_at, tick), dict[int, Map]()
-    some = (view[anchor_positions(len(view), BACKGROUND_FRAMES)].tolist() for view in views)
-    backgrounds = np.stack([_background([*map(frame_at, frames)]) for frames in some])
-    student = training.student = Student(torch.from_numpy(backgrounds)).to(device)
+    student = training.student = Student(torch.stack([_background(frame_at, v) for v in views])).to(device)
 
     def novel(frames: np.ndarray, count: int) -> list[int]:
         known = thumbnails[training.taught] if training.taught else thumbnails[frames[:1]] + 0.1
@@ -70,9 +68,6 @@ def distil(
         training.scores = {frame: agreement(mask > 0.5, labels[frame] > 0.5) for frame, mask in found}
         return training.scores
 
-    def passes(frames: np.ndarray) -> bool:
-        return bool(np.mean(training.scores_in(frames) or [0.0]) >= USABLE)
-
     pool = np.concatenate([*fixed.values()])
     learn(first := novel(pool, min(len(pool) // 2, FEWEST_TAUGHT + len(fixed) // 2)), teacher(first))
     for last in (number == ROUNDS - 1 for number in range(ROUNDS)):
@@ -86,14 +81,19 @@ def distil(
         if sum(drops) > MAX_IOU_DROP * len(drops):  # the teacher may mark what the student cannot see
             student.load_state_dict(before)
     # One frame may be the teacher's own slip, and to leave a section to the teacher costs hundreds.
-    check([frame for own in fixed.values() if not passes(own) for frame in training.spread(own, 3)])
-    usable = {number: training.scores_in(own) for number, own in fixed.items() if passes(own)}
+    check(
+        [frame for own in fixed.values() if not _passes(training, own) for frame in training.spread(own, 3)]
+    )
+    usable = {number: training.scores_in(own) for number, own in fixed.items() if _passes(training, own)}
     return Taught(student=student if usable else None, agreements=usable, num_taught=len(training.taught))
 
 
-def _background(frames: Sequence[Frame]) -> UInt8[np.ndarray, "3 h w"]:
-    pictures = np.stack([cv2.merge([*frame]) for frame in frames])
-    median = Background.of(
-        pictures, np.ones(pictures.shape[:3], np.bool_), np.arange(float(len(frames)))
-    ).median
-    return np.ascontiguousarray(median.transpose(2, 0, 1), np.uint8)
+def _passes(training: Training, frames: np.ndarray) -> bool:
+    return bool(np.mean(training.scores_in(frames) or [0.0]) >= USABLE)
+
+
+def _background(frame_at: Callable[[int], Frame], view: np.ndarray) -> torch.Tensor:
+    frames = view[anchor_positions(len(view), BACKGROUND_FRAMES)].tolist()
+    pictures = np.stack([cv2.merge([*frame_at(frame)]) for frame in frames])
+    found = Background.of(pictures, np.ones(pictures.shape[:3], np.bool_), np.arange(float(len(frames))))
+    return torch.from_numpy(np.ascontiguousarray(found.median.transpose(2, 0, 1), np.uint8))
