@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -279,11 +280,13 @@ def test_kills_at_each_stage_give_the_bytes_of_two_workers_on_ray(ray_local, mon
         == DONE
     )
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    kill_within("teaching", "chunk_images=8")
-    for sign in ("students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"):
-        kill_at(sign, "chunk_images=8")
-    subprocess.run([*COMMAND, "chunk_images=8"], check=True)
-    assert_same_files(result(), result("whole"), Path.cwd())
+    for _ in range(int(os.environ.get("GWM_TEST_REPEATS", "1"))):  # more, to look for a rare mismatch
+        shutil.rmtree("masks", ignore_errors=True)
+        kill_within("teaching", "chunk_images=8")
+        for sign in ("students/*.json", "model/segmenter.json", "shards/*.parquet", "*.mp4"):
+            kill_at(sign, "chunk_images=8")
+        subprocess.run([*COMMAND, "chunk_images=8"], check=True)
+        assert_same_files(result(), result("whole"), Path.cwd())
 
 
 @pytest.mark.slow
