@@ -121,7 +121,7 @@ def likeness(url: str, picture: Picture, limits: DecodeLimits) -> float | None:
         images = [each.read(limits)[0] for each in (own, Picture(image_at(url)))]
     except UnitError:
         return None
-    if np.array_equal(*images):
+    if np.array_equal(images[0], images[1]):
         return 1.0
     small = [
         cv2.resize(image, THUMBNAIL_PX, interpolation=cv2.INTER_AREA).mean(-1).ravel() for image in images
