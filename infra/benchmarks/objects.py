@@ -1,39 +1,47 @@
 """Box AP of separate objects on stills of new scenes, through `prepare`, `train`, `segment` and `export`.
 
-    python infra/benchmarks/objects.py WORK [scores] [tiles] [unlike] [actors] [time] [detr] [--seed 0] [--name NAME]
+    python infra/benchmarks/objects.py WORK [PART ...] [--seed 0] [--name NAME]
 
-WORK/runs/NAME has the commands' outputs, and an interrupted run goes on. WORK/cache keeps the backbone's features, so
-that another NAME pays only for what has changed; `time` must run by itself, since it turns that cache off.
+The parts are fields, scores, tiles, unlike, actors, redrawn, examples and detr.
+
+WORK/runs/NAME has the commands' outputs, and an interrupted run goes on. WORK/cache keeps the backbone's features and
+SAM's masks, so that another NAME pays only for what has changed.
 """
 
 import argparse
 import json
-import time
+import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from io import StringIO
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import cv2
+import joblib
 import numpy as np
 import torch
 from common import DATA
-from new_scenes import PAIRS, UNSEEN, videos_folder
+from new_scenes import PAIRS, UNSEEN, Pair, videos_folder, videos_in
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 from quality import cache_calls, features_of, gwm
 
-from gwm.formats.masks import instance_columns, mask_columns
-from gwm_model import load_object_finder
 from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.images import anchor_positions
 from gwm_model.networks.backbone import Backbone
+from gwm_model.postprocessing.sam import Sam
 
-OBJECTS = DATA / "objects"
+FIELDS = {
+    name: Pair(videos_in(DATA / "fields" / name / "videos"), 96, name)
+    for name in ("pigs", "motorway", "sperm")
+}
 TRAINED_ON = {"highways": "traffic", "coco-people": "people", "reef": "fish", "football": "people"}
 DETR_CLASSES = {"highways": ("car", "bus", "truck"), "coco-people": ("person",), "football": ("person",)}
 """COCO has no fish, so on the reef every class counts."""
+FIGURES = "AP50, AP, F1, count, its error"
 Detections = list[dict[str, Any]]
 
 
@@ -47,7 +55,7 @@ class Runs:
 
     def model(self, videos: str) -> Path:
         """Trains the model of these videos, unless it is there."""
-        flow, model, pair = self.work / "flow" / videos, self.folder / videos, PAIRS[videos]
+        flow, model, pair = self.work / "flow" / videos, self.folder / videos, (PAIRS | FIELDS)[videos]
         if not (model / "segmenter.json").exists():
             options = "estimate_flow.estimator=raft_small"
             if not (flow / "summary.json").exists():
@@ -61,17 +69,13 @@ class Runs:
             gwm("train", flow, model, f"seed={self.seed}")
         return model
 
-    def detections(self, videos: str, images: Path, tiles: int | str = 1) -> dict[str, Detections]:
+    def detections(self, videos: str | None, images: Path, *options: str) -> dict[str, Detections]:
         """Each image's exported objects of all confidences, by its file name."""
-        masks = self.folder / f"{videos}-on-{images.parent.name}-{tiles}"
-        options = (
-            "write_objects=true",
-            "min_confidence=0",
-            "write_files=false",
-            "frames=false",
-            f"tiles={tiles}",
-        )
-        gwm("segment", images, masks, f"model={self.model(videos)}", *options)
+        masks = self.folder / "-".join(
+            [f"{videos}-on-{images.parent.name}", *(Path(each).name for each in options)]
+        ).replace("=", "-")
+        options += "write_objects=true", "min_confidence=0", "write_files=false", "frames=false"
+        gwm("segment", images, masks, *([f"model={self.model(videos)}"] if videos else []), *options)
         gwm("export", masks, masks / "coco.json", "format=coco")
         coco = json.loads((masks / "coco.json").read_text())
         return {
@@ -83,14 +87,14 @@ class Runs:
 def box_scores(
     truth: dict[str, Any], found: dict[str, Detections], confident: float = MIN_CONFIDENCE
 ) -> list[float]:
-    """AP50 and AP by pycocotools, and F1 at IoU 0.5 of the `confident` objects, in per cent."""
+    """AP50 and AP by pycocotools, and the F1, the count and its mean error of the `confident` objects, in per cent."""
     rows = [
         {"image_id": image["id"], "category_id": 1, "bbox": each["bbox"], "score": each["score"]}
         for image in truth["images"]
         for each in found[image["file_name"]]
     ]
     if not rows:
-        return [0.0, 0.0, 0.0]
+        return [0.0, 0.0, 0.0, 0.0, 100.0]
     with redirect_stdout(StringIO()):
         true = COCO()
         true.dataset = truth
@@ -102,40 +106,98 @@ def box_scores(
     images = [each for each in scores.evalImgs if each and each["aRng"] == scores.params.areaRng[0]]
     counted = [(np.array(each["dtScores"]) >= confident) & (each["dtIgnore"][0] == 0) for each in images]
     right = sum((own & (each["dtMatches"][0] > 0)).sum() for own, each in zip(counted, images, strict=True))
-    total = sum(own.sum() + (each["gtIgnore"] == 0).sum() for own, each in zip(counted, images, strict=True))
-    return [100 * scores.stats[1], 100 * scores.stats[0], 200 * right / total]
+    counts, wanted = np.array(
+        [(own.sum(), (each["gtIgnore"] == 0).sum()) for own, each in zip(counted, images, strict=True)]
+    ).T
+    shares = (
+        2 * right / (counts + wanted).sum(),
+        counts.sum() / wanted.sum(),
+        np.mean(abs(counts - wanted) / wanted.clip(1)),
+    )
+    return [100 * each for each in (scores.stats[1], scores.stats[0], *shares)]
 
 
-def truth_of(name: str) -> dict[str, Any]:
-    return dict(json.loads((OBJECTS / name / "boxes.json").read_text()))
+def folder_of(name: str) -> Path:
+    return DATA / ("fields" if name in FIELDS else "objects") / name
+
+
+def truth_of(name: str, file: str = "boxes.json") -> dict[str, Any]:
+    return dict(json.loads((folder_of(name) / file).read_text()))
 
 
 def show(title: str, values: Sequence[float]) -> None:
     print(f"| {title} | {' | '.join(f'{value:.1f}' for value in values)} |", flush=True)
 
 
-def scored(runs: Runs, name: str, tiles: int | str = 1) -> list[float]:
-    values = box_scores(truth_of(name), runs.detections(TRAINED_ON[name], OBJECTS / name / "images", tiles))
-    show(f"{name}, tiles={tiles}: AP50, AP, F1", values)
+def scored(runs: Runs, name: str, *options: str) -> list[float]:
+    found = runs.detections(TRAINED_ON.get(name, name), folder_of(name) / "images", *options)
+    kept = {image: [each for each in own if each["score"] >= MIN_CONFIDENCE] for image, own in found.items()}
+    values = [*box_scores(truth_of(name), found), box_scores(truth_of(name), kept)[0]]
+    show(f"{' '.join([name, *options])}: {FIGURES}, AP50 at the default confidence", values)
     return values
+
+
+def fields(runs: Runs) -> None:
+    """Objects that crowd, rest or are small, with the default options."""
+    for name in FIELDS:
+        scored(runs, name)
+
+
+def redrawn(runs: Runs) -> None:
+    """Objects that SAM 2 redraws from their boxes."""
+    scored(runs, "highways", "tiles=1", "refine.method=sam2")
+
+
+def examples(runs: Runs) -> None:
+    """Each field's three examples, alone and with the model of its videos; then three other images, and ten."""
+    for name in FIELDS:
+        given, rest = (
+            [each["file_name"] for each in truth_of(name, file)["images"]]
+            for file in ("examples.json", "rest.json")
+        )
+        others = [rest[place] for place in anchor_positions(len(rest), 7)]
+        for videos, title, chosen in (
+            (None, "three", given),
+            (name, "three", given),
+            (None, "others", others[::3]),
+            (None, "ten", given + others),
+        ):
+            fitted(runs, name, videos, title, chosen)
+
+
+def fitted(runs: Runs, name: str, videos: str | None, title: str, chosen: Sequence[str]) -> None:
+    def part(*, is_chosen: bool) -> dict[str, Any]:
+        images = {each["id"]: each for each in truth["images"] if (each["file_name"] in chosen) == is_chosen}
+        boxes = [each for each in truth["annotations"] if each["image_id"] in images]
+        return truth | {"images": [*images.values()], "annotations": boxes}
+
+    truth, file = truth_of(name), runs.work / f"{name}-{title}.json"
+    file.write_text(json.dumps(part(is_chosen=True)))
+    found = runs.detections(videos, folder_of(name) / "images", f"examples={file}")
+    show(
+        f"{name}, {title}{' and videos' * bool(videos)}: {FIGURES}", box_scores(part(is_chosen=False), found)
+    )
 
 
 def scores(runs: Runs) -> None:
     """The three sets without tiles, and their mean."""
-    show("mean", np.mean([scored(runs, name) for name in ("highways", "coco-people", "reef")], 0).tolist())
+    show(
+        "mean",
+        np.mean([scored(runs, name, "tiles=1") for name in ("highways", "coco-people", "reef")], 0).tolist(),
+    )
 
 
 def tiles(runs: Runs) -> None:
     """The numbers of tiles that suit each set, and `auto`."""
     for name, counts in (("football", (4, 6)), ("highways", (2,)), ("coco-people", (2,))):
         for count in (*counts, "auto"):
-            scored(runs, name, count)
+            scored(runs, name, f"tiles={count}")
 
 
 def unlike(runs: Runs) -> None:
     """Objects of the default confidence in an image that has none of the trained kind."""
-    for videos, name in (("traffic", "reef"), ("fish", "highways")):
-        found = runs.detections(videos, OBJECTS / name / "images").values()
+    for videos, name in (("traffic", "reef"), ("fish", "highways"), ("pigs", "highways")):
+        found = runs.detections(videos, folder_of(name) / "images").values()
         mean = np.mean([sum(each["score"] >= MIN_CONFIDENCE for each in own) for own in found])
         print(f"| {videos} on {name}: objects an image | {mean:.2f} |", flush=True)
 
@@ -160,22 +222,7 @@ def actors(runs: Runs) -> None:
         for id_, mask in enumerate(masks, 1)
     ]
     truth = {"images": images, "annotations": boxes, "categories": [{"id": 1}]}
-    show("actors: AP50, AP, F1", box_scores(truth, runs.detections("people", stills / "images")))
-
-
-def seconds(runs: Runs) -> None:
-    """The CPU time from a downscaled image to a shard's columns, with objects and without, image by image in turn."""
-    for name in ("highways", "coco-people", "reef"):
-        finder, spent = load_object_finder(runs.model(TRAINED_ON[name])), {True: 0.0, False: 0.0}
-        for number, path in enumerate(sorted((OBJECTS / name / "images").iterdir())[:21]):
-            image = np.asarray(cv2.imread(str(path), cv2.IMREAD_COLOR_RGB), np.uint8)
-            small = finder.downscaler(image)
-            for with_objects in (True, False)[:: 1 if number % 2 else -1]:
-                began = time.process_time()
-                (found,) = replace(finder, with_instances=with_objects).segment([small], [image.shape[:2]])
-                _ = mask_columns(found), with_objects and instance_columns(found)
-                spent[with_objects] += (time.process_time() - began) * bool(number)  # the first one warms up
-        print(f"| {name}: time with objects, as a ratio | {spent[True] / spent[False]:.3f} |", flush=True)
+    show(f"actors: {FIGURES}", box_scores(truth, runs.detections("people", stills / "images", "tiles=1")))
 
 
 @torch.inference_mode()
@@ -187,7 +234,7 @@ def detr(runs: Runs) -> None:
     detector.image_processor.size = {"shortest_edge": 480, "longest_edge": 854}
     for name in TRAINED_ON:
         found: dict[str, Detections] = {}
-        for path in sorted((OBJECTS / name / "images").iterdir()):
+        for path in sorted((folder_of(name) / "images").iterdir()):
             found[path.name] = []
             for each in detector(str(path), threshold=0.02):
                 left, top, right, bottom = each["box"].values()
@@ -195,21 +242,39 @@ def detr(runs: Runs) -> None:
                     found[path.name].append(
                         {"bbox": [left, top, right - left, bottom - top], "score": each["score"]}
                     )
-        show(f"DETR on {name}: AP50, AP, F1", box_scores(truth_of(name), found, 0.9))
+        show(f"DETR on {name}: {FIGURES}", box_scores(truth_of(name), found, 0.9))
 
 
-PARTS = {each.__name__: each for each in (scores, tiles, unlike, actors, detr)} | {"time": seconds}
+PARTS = {each.__name__: each for each in (fields, scores, tiles, unlike, actors, redrawn, examples, detr)}
+
+
+def cache_sam(folder: Path) -> None:
+    """Keeps SAM's embeddings and masks on disk."""
+
+    def computed(sam: Sam, name: str, key: object, given: tuple[Any, ...]) -> Any:
+        return methods[name](sam, *given)
+
+    def embed(sam: Sam, image: np.ndarray) -> Any:
+        return cached(sam, "embed", (sam.side_px, image), (image,))
+
+    def decode(sam: Sam, embedding: list[torch.Tensor], prompts: np.ndarray) -> Any:
+        return cached(sam, "decode", (embedding[-1].cpu().numpy().tobytes(), prompts), (embedding, prompts))
+
+    methods: dict[str, Any] = {"embed": Sam.embed, "decode": Sam.decode}
+    cached = joblib.Memory(folder, verbose=0).cache(computed, ignore=["sam", "given"])
+    mock.patch.multiple(Sam, embed=embed, decode=decode).start()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("work", type=Path)
-    parser.add_argument("parts", nargs="*", default=["scores", "tiles", "unlike", "actors"])
+    parser.add_argument("parts", nargs="*", default=["fields", "scores", "tiles", "unlike", "actors"])
     parser.add_argument("--name", default="default")
     parser.add_argument("--seed", type=int, default=0)
     given = parser.parse_args()
-    if "time" not in given.parts:
-        cache_calls(Backbone, "forward", given.work / "cache", features_of)
+    sys.modules["ray"] = None  # type: ignore[assignment]  # its workers would not use the cache
+    cache_calls(Backbone, "forward", given.work / "cache", features_of)
+    cache_sam(given.work / "cache")
     for part in given.parts:
         PARTS[part](Runs(given.work, given.work / "runs" / f"{given.name}-{given.seed}", given.seed))
 

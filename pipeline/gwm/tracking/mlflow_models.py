@@ -50,7 +50,7 @@ REQUIREMENTS = (
 
 def served_values() -> dict[str, Scalar]:
     """Returns a served model's options under dotted keys, with the defaults of `gwm segment`."""
-    config = SegmentConfig(images="", model="", output="", tiles=1)
+    config = SegmentConfig(images="", model="", output="")
     return {key: value for key, value in flatten(config).items() if key.split(".")[0] in SERVED}
 
 

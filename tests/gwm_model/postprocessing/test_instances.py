@@ -9,15 +9,16 @@ import pytest
 import torch
 
 from gwm.formats.masks import encode_box, encode_mask
-from gwm_model.config import RefineConfig
-from gwm_model.inference.tiles import tile_windows, with_tiles
-from gwm_model.learning.instances.composites import composite
-from gwm_model.learning.instances.labels import objects_of
+from gwm_model.config import Calibration, RefineConfig
+from gwm_model.images import scaled_size, tile_zoom
+from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
+from gwm_model.learning.instances.composites import composite, scaled_composite
+from gwm_model.learning.instances.labels import LabelledFrame, objects_of
 from gwm_model.learning.instances.loss import cell_targets
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.instances import find_instances
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
-from gwm_model.postprocessing.votes import View, pixels_of
+from gwm_model.postprocessing.votes import View
 
 SIZE, GRID = (720, 1280), (36, 64)
 COLOURS = np.array([(90, 120, 90), (250, 40, 40), (40, 40, 250), (250, 250, 40), (20, 20, 20)], np.uint8)
@@ -32,24 +33,28 @@ def scene(*ellipses: tuple[int, int, int, int]) -> np.ndarray:
 
 
 def perfect_cells(
-    objects: np.ndarray, quality: Sequence[float] = (0.9,) * 4, likeness: float = 1.0
+    objects: np.ndarray,
+    quality: Sequence[float] = (0.9,) * 4,
+    likeness: float = 1.0,
+    grid: tuple[int, int] = GRID,
 ) -> torch.Tensor:
-    targets = cell_targets(objects, GRID)
-    shares = [cell_targets(objects * (objects == number), GRID)[5] for number in range(1, len(quality) + 1)]
+    targets = cell_targets(objects, grid)
+    shares = [cell_targets(objects * (objects == number), grid)[5] for number in range(1, len(quality) + 1)]
     estimate = np.take(quality, np.argmax(shares, 0)) * (targets[4] > 0)
     return torch.tensor(
-        np.stack([*targets[:4], estimate, targets[5], np.full(GRID, likeness)]), dtype=torch.float32
+        np.stack([*targets[:4], estimate, targets[5], np.full(grid, likeness)]), dtype=torch.float32
     )
 
 
 def predicted(objects: np.ndarray, whole: torch.Tensor, tiles: int = 1, **options: float) -> Prediction:
     """The prediction of a model with an empty foreground, whose head sees each tile perfectly."""
-    windows = tile_windows(tiles) if tiles > 1 else []
-    closer = [View(perfect_cells(objects[pixels_of(each, SIZE)]), each, is_tile=True) for each in windows]
     nothing = torch.zeros(GRID)
     output = NetworkOutput(
-        nothing[None], nothing, nothing, is_refined=True, views=(View(whole), *closer), tiles=tiles
+        nothing[None], nothing, nothing, is_refined=True, views=(View(whole),), object_score=torch.tensor(0.4)
     )
+    if tiles > 1:
+        closer = perfect_cells(objects, grid=scaled_size(GRID, tile_zoom(tiles), 2))
+        output = with_tiled_view(output, View(closer), tiles)
     return postprocess(output, SIZE, COLOURS[objects], RefineConfig(), **options)
 
 
@@ -85,20 +90,49 @@ def test_things_unlike_the_trained_objects_get_none() -> None:
     assert (found.masks.shape, found.boxes.shape, found.confidences.shape) == ((0, *SIZE), (0, 4), (0,))
 
 
-@pytest.mark.parametrize(
-    "ellipse",
-    [(640, 200, 25, 25), (640, 360, 25, 25), (640, 150, 130, 40), (640, 360, 130, 80)],
-    ids=["in the overlap", "where four tiles meet", "cut by two tiles", "cut by four tiles"],
-)
-def test_an_object_on_a_seam_is_one_object_and_joins_the_mask(ellipse: tuple[int, int, int, int]) -> None:
-    objects = scene(ellipse, (150, 600, 22, 22))
+def test_a_crowd_is_counted_whole() -> None:
+    objects = scene(*((x, y, 10, 10) for x in range(20, 1270, 24) for y in range(20, 710, 24)))[::2, ::2]
+    targets = torch.from_numpy(cell_targets(objects, (90, 160)))
+    cells = torch.cat([targets[:4], 0.9 * (targets[4:5] > 0), targets[5:]])
+    assert len(find_instances([View(cells)], SIZE, None)) == objects.max() > 1500
+
+
+def test_the_calibrated_threshold_becomes_the_default_confidence() -> None:
+    cells = perfect_cells(scene((400, 300, 150, 110), (900, 330, 130, 160)), (0.1, 0.8))
+    view = View(cells, calibration=Calibration(threshold=0.1))
+    found = find_instances([view], SIZE, None, min_confidence=0.29)
+    assert [each.confidence for each in found] == pytest.approx([0.94, 0.3], abs=0.01)
+
+
+def test_a_box_that_examples_have_taught_may_reach_beyond_the_mask() -> None:
+    box = np.array([220, 180, 580, 430])
+    targets = torch.from_numpy(cell_targets(scene((400, 300, 150, 110)), GRID, {1: box}))
+    cells = torch.cat([targets[:4], 0.9 * (targets[4:5] > 0), targets[5:]])
+    (found,) = find_instances([View(cells, calibration=Calibration(voted_share=1))], SIZE, None)
+    assert found.box == tuple(box)
+    assert found.whole_mask(SIZE).any(0).argmax() > 235
+
+
+def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:
+    frame = LabelledFrame(COLOURS[objects := scene((400, 300, 90, 50))], objects, scale=0.3)
+    frame = frame._replace(boxes=frame.all_boxes())
+    for seed in range(12):
+        made = scaled_composite(frame, [frame.cutouts([1], 1)], 1, 168, np.random.default_rng(seed))
+        for number, visible in made._replace(boxes=None).all_boxes().items():
+            assert ((visible - made.boxes[number]) * [1, 1, -1, -1] > -6).all()
+
+
+def test_what_only_tiles_find_joins_the_mask_and_the_object_score() -> None:
+    objects = scene((640, 360, 25, 25), (150, 600, 22, 22))
     found = predicted(objects, perfect_cells(objects, (0, 0)), tiles=2)
     assert_same_objects(found, objects, 0.75)
     assert np.array_equal(found.mask, found.masks.any(0))
     assert np.array_equal(found.mask, found.probability > 0.5)
+    assert found.object_score == 1
+    assert predicted(0 * objects, perfect_cells(0 * objects), tiles=2).object_score == pytest.approx(0.4)
 
 
-def test_a_large_object_stays_whole_although_tiles_are_surer_of_its_parts() -> None:
+def test_a_large_object_stays_whole_beside_the_small_ones_of_tiles() -> None:
     objects = scene((640, 360, 420, 260), (90, 80, 15, 15))
     found = predicted(objects, perfect_cells(objects, (0.5, 0)), tiles=4)
     assert_same_objects(found, objects, 0.75)
@@ -115,7 +149,7 @@ def test_many_objects_of_fifty_megapixels_take_little_more_memory_than_one_mask(
     objects = scene(*((x, y, 45, 45) for x in range(100, 1280, 120) for y in range(80, 720, 120)))
     cells = torch.from_numpy(cell_targets(objects, GRID))
     view, size = (
-        View(torch.cat([cells[:4], 0.9 * (cells[4:5] > 0), cells[5:], torch.ones(1, *GRID)])),
+        View(torch.cat([cells[:4], 0.9 * (cells[4:5] > 0), cells[5:6], torch.ones(1, *GRID)])),
         (5300, 9430),
     )
     tracemalloc.start()
@@ -146,7 +180,9 @@ def test_without_a_head_the_mask_gains_only_what_lies_wholly_inside_a_tile() -> 
 
     nothing = torch.zeros(360, 640)
     whole = NetworkOutput(nothing[None], nothing, nothing, is_refined=True)
-    found = postprocess(with_tiles(whole, COLOURS[objects], 2, predict), SIZE, None, RefineConfig())
+    found = postprocess(
+        with_tiled_masks(whole, predict(tiles_of(COLOURS[objects], 2)), 2), SIZE, None, RefineConfig()
+    )
     (small,) = found.objects
     assert iou(small, objects == 1) > 0.85
 
@@ -155,10 +191,10 @@ def test_composites_have_touching_objects_that_lie_where_their_labels_say() -> N
     objects = cv2.resize(scene((400, 300, 90, 70)), (224, 126), interpolation=cv2.INTER_NEAREST)
     frame, cutouts = objects_of(COLOURS[objects], (100 * objects[::2, ::2]).astype(np.int8))
     made = [composite([frame], [cutouts], np.random.default_rng(seed)) for seed in range(20)]
-    is_red = [image[..., 0] > 1.5 * image[..., 1] for image, _ in made]
-    assert np.mean([iou(red, numbers > 0) for red, (_, numbers) in zip(is_red, made, strict=True)]) > 0.85
+    is_red = [image[..., 0] > 1.5 * image[..., 1] for image, *_ in made]
+    assert np.mean([iou(red, numbers > 0) for red, (_, numbers, *_) in zip(is_red, made, strict=True)]) > 0.85
     touching = [
-        len(np.unique(each)) > cv2.connectedComponents((each > 0).view(np.uint8))[0] for _, each in made
+        len(np.unique(each)) > cv2.connectedComponents((each > 0).view(np.uint8))[0] for _, each, *_ in made
     ]
     assert sum(touching) > 10
     assert np.array_equal(frame.image, COLOURS[objects])

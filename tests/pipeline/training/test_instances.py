@@ -1,8 +1,11 @@
 """`gwm train` adds an instance head to the default model: the same one however the training is run or interrupted."""
 
+import filecmp
+import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,16 +17,20 @@ from safetensors.torch import load_file
 from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.common import torch_setup
+from gwm.common.errors import GwmError
 from gwm.common.placement import TrainPlacement, WorkerPlacement
-from gwm.config import TrainConfig
+from gwm.config import ReportConfig, TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.formats.record import read_record
 from gwm.media.pictures import encode_jpeg
-from gwm.training import instances
+from gwm.tracking.mlflow_logger import MlflowLogger
+from gwm.training import gates, instance_labels, instances
 from gwm_model import Prediction, load_object_finder
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.learning.instances.loss import InstanceLoss
 from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.postprocessing.instances import Instance
+from gwm_model.postprocessing.sam import Sam
 from tests import default_model
 from tests.pipeline.conftest import StagesOfPrepare
 from tests.pretended_gpu import pretended_gpu
@@ -86,11 +93,11 @@ def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
     monkeypatch.setattr(instances, "MIN_CUTOUTS", 1)
     step, composite, steps, made = instances.InstanceTraining.step, instances.composite, [], []
 
-    def interrupted(self: instances.InstanceTraining, batch: Any) -> None:
-        step(self, batch)
-        steps.append(self.state.step)
+    def interrupted(self: instances.InstanceTraining, batch: Any) -> Any:
+        steps.append(self.state.step + 1)
         if len(steps) == 4 + 3:
-            raise KeyboardInterrupt
+            signal.raise_signal(signal.SIGINT)
+        return step(self, batch)
 
     def noted(*given: Any) -> Any:
         made.append((frame := composite(*given)).image.tobytes())
@@ -106,6 +113,101 @@ def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
     assert steps == [1, 2, 3, 4] * 2
     torch.testing.assert_close(weights(resumed, of_head=True), weights(whole, of_head=True), rtol=0, atol=0)
     assert not Path(resumed.output, instances.FOLDER).exists()
+
+
+class DiscSam(Sam):
+    """Stands for a SAM that sees a small object at each prompt, and so a crowd in every component."""
+
+    def __init__(self, fails_at: int = 0) -> None:
+        self.side_px, self._device, self.fails_at, self.num_embedded = 128, "cpu", fails_at, 0
+
+    def to(self, device: str) -> Sam:
+        return self
+
+    def embed(self, image: np.ndarray) -> list[torch.Tensor]:
+        self.num_embedded += 1
+        if self.num_embedded == self.fails_at:
+            raise KeyboardInterrupt
+        return [torch.zeros(1)]
+
+    def decode(self, embedding: Any, prompts: np.ndarray) -> Any:
+        x, y = 32 * prompts.reshape(len(prompts), -1, 2).mean(1).T[..., None, None, None]
+        logits = 20 * (2.2 - np.hypot(np.arange(32) + 0.5 - x, np.arange(32)[:, None] + 0.5 - y))
+        return logits.repeat(3, 1).astype(np.float32), np.full((len(prompts), 3), 0.9)
+
+
+def no_sam(*_: object) -> Sam:
+    raise ValueError("It cannot be downloaded.")
+
+
+def test_sam_teaches_a_crowd_and_a_rerun_keeps_to_its_labels(
+    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    def run(name: str, sam: Sam | None) -> dict[str, Any]:
+        monkeypatch.setattr(instance_labels, "load_sam", (lambda *_: sam) if sam else no_sam)
+        return train(
+            replace(trained, output=str(tmp_path / name), instance_labels="auto", report=ReportConfig())
+        )
+
+    logged = dict[str, float]()
+    monkeypatch.setattr(MlflowLogger, "log_metrics", lambda _, values, **__: logged.update(values))
+    monkeypatch.setattr(instances, "MIN_CUTOUTS", 2)
+    summary = run("whole", DiscSam())
+    assert summary["instances"]["labels"] == "sam2"
+    assert "learns from the objects that SAM 2 outlines" in capsys.readouterr().err
+    assert "disagrees with its labels" in summary["warning"]  # after four steps
+    assert ': instance labels"' in (tmp_path / "whole/report.html").read_text()
+    assert logged["instance_loss"] > 0
+    with pytest.raises(KeyboardInterrupt):
+        run("resumed", DiscSam(fails_at=5))
+    assert len([*(tmp_path / "resumed").rglob("*-moving.bin")]) >= 4
+    next((tmp_path / "resumed").rglob("*-moving.bin")).write_bytes(b"damaged")
+    with pytest.raises(GwmError, match="needs SAM 2"):
+        run("resumed", None)
+    run("resumed", DiscSam())
+    for file in ("segmenter.safetensors", "segmenter.json"):
+        assert filecmp.cmp(tmp_path / "resumed" / file, tmp_path / "whole" / file, shallow=False)
+    whole = replace(trained, output=str(tmp_path / "whole"))
+    torch.testing.assert_close(weights(whole, of_head=False), weights(trained, of_head=False), rtol=0, atol=0)
+
+
+def test_without_sam_a_new_training_says_so_and_keeps_to_components(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    config = TrainConfig(flow="flow", output=str(tmp_path))
+    monkeypatch.setattr(instance_labels, "load_sam", no_sam)
+    with pytest.raises(GwmError, match="needs SAM 2"):
+        instance_labels.teacher_of(replace(config, instance_labels="sam2"), may_use=True)
+    assert instance_labels.teacher_of(config, may_use=True) is None
+    assert "will learn from connected components" in capsys.readouterr().err
+    monkeypatch.setattr(instance_labels, "load_sam", lambda *_: DiscSam())
+    assert instance_labels.teacher_of(config, may_use=True) is None
+
+
+def test_bad_batches_of_the_head_end_the_training(
+    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(InstanceLoss, "forward", lambda self, maps, _: self.head(maps).sum() * torch.nan)
+    with pytest.raises(GwmError, match=r"max_bad_batches=2 .* instance head"):
+        train(replace(trained, output=str(tmp_path / "model"), max_bad_batches=2))
+    assert not (tmp_path / "model/segmenter.json").exists()
+
+
+def test_an_initial_model_keeps_its_head(trained: TrainConfig, tmp_path: Path, without_ray: None) -> None:
+    config = replace(
+        trained, output=str(tmp_path / "model"), initial_model=trained.output, instance_steps=0, num_steps=1
+    )
+    assert train(config)["instance_head"]
+    torch.testing.assert_close(weights(config, of_head=True), weights(trained, of_head=True), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("budget", "sampled"), [(96, 96), (1000, 192), (16_000, 1000), (160_000, 4096)])
+def test_the_frames_of_the_prototypes_follow_the_budget(budget: int, sampled: int) -> None:
+    config = TrainConfig(flow="flow", output="model", num_steps=min(budget, 20_000))
+    assert (
+        len(gates.gate_frames(SimpleNamespace(config=config, flow=SimpleNamespace(num_frames=budget))))
+        == sampled
+    )
 
 
 def test_auto_chooses_the_tiles_once_for_an_output(
@@ -136,22 +238,35 @@ def test_auto_chooses_the_tiles_once_for_an_output(
     assert len(rows) == 2
 
 
+@pytest.fixture(scope="module", params=["components", "sam2"])
+def taught(trained: TrainConfig, request: pytest.FixtureRequest) -> TrainConfig:
+    """A finished training with either kind of labels, the second by the real SAM 2."""
+    if request.param == "components":
+        return trained
+    config = replace(trained, output=f"{trained.output}-sam2", instance_labels="sam2", num_steps=2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "ray", None)
+        assert train(config)["instances"]["labels"] == "sam2"
+    return config
+
+
 @pytest.mark.slow
-def test_two_workers_train_the_head_of_one(trained: TrainConfig, tmp_path: Path, ray_local: None) -> None:
-    train(config := replace(trained, output=str(tmp_path / "model"), num_workers=2))
-    assert_alike(config, trained)
+def test_two_workers_train_the_head_of_one(taught: TrainConfig, tmp_path: Path, ray_local: None) -> None:
+    train(config := replace(taught, output=str(tmp_path / "model"), num_workers=2))
+    assert_alike(config, taught)
 
 
 @pytest.mark.slow
 def test_on_the_pretended_gpu(
-    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
+    taught: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = TrainPlacement(train_worker=WorkerPlacement(num_cpus=0.5, num_gpus=1))
     monkeypatch.setattr(torch_setup, "usable_gpus", lambda: 1)
     monkeypatch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
+    monkeypatch.setattr(instance_labels, "load_sam", Sam)  # other tests need the cached one on the CPU
     with pretended_gpu():
-        train(config := replace(trained, output=str(tmp_path / "model"), placement=place))
+        train(config := replace(taught, output=str(tmp_path / "model"), placement=place))
         finder = replace(load_object_finder(config.output, "cuda"), tiles=2, min_confidence=0)
         (found,) = finder.segment([render_scene(0, **SIZE).frames[0]], [(64, 96)])
     assert found.instances is not None
-    assert_alike(config, trained)
+    assert_alike(config, taught)

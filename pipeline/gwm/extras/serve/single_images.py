@@ -20,7 +20,7 @@ def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
             "segment chooses for these images with tiles=auto."
         )
     fixed = ["images=-", "output=-", "write_objects=true"]
-    return load_config(SegmentConfig, None, ["tiles=1", *as_overrides(options), *fixed])
+    return load_config(SegmentConfig, None, [*as_overrides(options), *fixed])
 
 
 def check_min_confidence(config: SegmentConfig, model: Model) -> None:

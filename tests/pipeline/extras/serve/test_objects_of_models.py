@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ from gwm.extras.evaluate import validation_images
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.serve.serve import make_app
 from gwm.extras.serve.served_model import _load_pyfunc
-from gwm.formats.flow_reader import open_training_flow
 from gwm.formats.masks import encode_mask
 from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_models import _save
@@ -199,14 +197,6 @@ def test_evaluate_and_validation_score_a_model_alike(
     )
     monkeypatch.setattr("gwm.cli.last_words.next_step", lambda *_: "open it")
     assert "box AP50 100.0" in result_lines(trained, "flow", str(tmp_path), 1.0)[1]
-
-
-def test_without_validation_the_training_report_draws_objects_in_frames(model: str, tmp_path: Path) -> None:
-    flow = open_training_flow(str(Path(__file__).parents[3] / "released/flow"))
-    output = shutil.copytree(model, tmp_path / "model")
-    summary = {"instance_head": True, "frames": flow.num_frames, "steps": 1}
-    write_training_report(TrainConfig(flow="flow", output=str(output)), summary, None, [], flow=flow)
-    assert (output / "report.html").read_text().count(': objects"') == 4
 
 
 @pytest.mark.slow
