@@ -27,13 +27,13 @@ Plane = Float[np.ndarray, "h w"]
 
 CELL_PX = 8
 """The side of a cell in the masks of candidates."""
-MIN_OBJECTNESS = 0.25
+MIN_OBJECTNESS = 0.2
 """Cells with less do not vote."""
 SAME_OBJECT, AGREEING = 0.33, 0.65
 """Above the first IoU a vote is suppressed; above the second it is averaged into the box."""
 FULL_SUPPORT, SUPPORT_POWER = 0.4, 0.75
 """The cells of a true object vote alike. The confidence falls if they cover less than this share of its box."""
-FULL_FIT = 0.7
+FULL_FIT = 0.55
 """It also falls if the mask's tight box has a lower IoU with the voted one, as when another object took its pixels."""
 LIKENESS_GATE = 0.46, 0.68
 """By its best patch's similarity to the trained objects, a box has no confidence up to the first value, and all from
@@ -41,10 +41,12 @@ the second on."""
 LOWEST_SCORE = 0.02
 SIZES = 5, 10
 """A small and a large object, in cells along a side. The next two values are interpolated between them."""
-MARGINS = 0.1, 0.2
+MARGINS = 0.08, 0.2
 """A mask may reach beyond its voted box by this share of the box's sides."""
-LEVELS = 0.47, 0.33
+LEVELS = 0.5, 0.33
 """A mask ends at this share of its highest objectness. Cells blur a small object, and cover a large one unevenly."""
+OUTLINED_SAME_OBJECT, OUTLINED_LEVELS = 0.25, (0.28, 0.15)
+"""These apply to a head that has learned from SAM or from examples, whose outlines are tighter than those of motion."""
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
 EDGE_EPSILON = 1e-4
@@ -78,7 +80,8 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     cells = view.cells.float().numpy()
     rows, columns = np.mgrid[: cells.shape[1], : cells.shape[2]].astype(np.float32) + 0.5
     votes = np.dstack([columns - cells[0], rows - cells[1], columns + cells[2], rows + cells[3]])
-    boxes, scores = _voted_boxes(votes, *cells[4:])
+    is_outlined = view.calibration.object_px > 0
+    boxes, scores = _voted_boxes(votes, OUTLINED_SAME_OBJECT if is_outlined else SAME_OBJECT, *cells[4:])
     if not (
         wanted := [
             at for at, each in enumerate(scores) if view.calibration.confidence(each) >= min_confidence
@@ -98,7 +101,7 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     claims, strongest = [*_claims(boxes, scores**0.3, votes, edges)], np.zeros(probability.shape, np.float32)
     for claim, place in zip(claims, places, strict=True):
         np.maximum(strongest[place], claim, out=strongest[place])
-    masks, levels = [], np.interp(size_of(boxes), SIZES, LEVELS)
+    masks, levels = [], np.interp(size_of(boxes), SIZES, OUTLINED_LEVELS if is_outlined else LEVELS)
     for at in wanted:
         claim, soft = claims[at], probability[places[at]]
         own = np.sort(soft[::2, ::2][claim[::2, ::2] >= 0.5 * claim[::2, ::2].max()])
@@ -121,14 +124,14 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
 
 
 def _voted_boxes(
-    votes: Float[np.ndarray, "i j 4"], quality: Plane, objectness: Plane, likeness: Plane
+    votes: Float[np.ndarray, "i j 4"], same_iou: float, quality: Plane, objectness: Plane, likeness: Plane
 ) -> tuple[Boxes, Float[np.ndarray, " N"]]:
     """Returns the boxes, in cells, on which votes agree, and their scores."""
     weights, votes = (objectness * quality * (objectness > MIN_OBJECTNESS)).ravel(), votes.reshape(-1, 4)
     if not len(voters := np.flatnonzero(weights > LOWEST_SCORE)):
         return np.zeros((0, 4)), np.zeros(0)
     rectangles = np.c_[votes[voters, :2], votes[voters, 2:] - votes[voters, :2]]
-    best = voters[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[voters].tolist(), 0.0, SAME_OBJECT)]
+    best = voters[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[voters].tolist(), 0.0, same_iou)]
     spans = _inside(
         np.c_[np.floor(votes[best, :2]), np.ceil(votes[best, 2:])], np.array(quality.shape[::-1] * 2)
     )

@@ -36,6 +36,8 @@ MAX_TAKEN, PART_RATIO = 0.2, 3.0
 PROMPTING, ADDED, MAX_BOXES = 0.15, 0.2, 32
 """The head's objects prompt SAM from the first confidence on. They become labels if that times SAM's expected IoU
 reaches the second value, and are ignored otherwise."""
+TINY_PX = 12
+"""SAM outlines nothing smaller better than motion does, so such a component disagrees only if it is a group."""
 
 
 class Crop(NamedTuple):
@@ -146,7 +148,9 @@ def agreement(crop: Crop, objects: Labels) -> tuple[float, float]:
     np.add.at(both, (components, objects.clip(0)), 1 / objects.size)
     areas = both.sum(1)[1:]
     ious = both[1:, 1:] / (areas[:, None] + both.sum(0)[1:] - both[1:, 1:])
-    return float(areas[ious.max(1, initial=0) > 0.5].sum()), float(areas.sum())
+    is_group = (both[1:, 1:] > both.sum(0)[1:] / 2).sum(1) > 1
+    agrees = (ious.max(1, initial=0) > 0.5) | ((areas * objects.size < TINY_PX**2) & ~is_group)
+    return float(areas[agrees].sum()), float(areas.sum())
 
 
 def _clicks_into(unexplained: np.ndarray) -> Float[np.ndarray, "N 2"]:

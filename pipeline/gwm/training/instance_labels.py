@@ -39,10 +39,10 @@ from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
 ROUND_CROPS = 48
 """SAM labels a crop of each of so many frames in a round."""
-LEAST_AGREEMENT = 0.63
+LEAST_AGREEMENT = 0.67
 """With less agreement between components and SAM's objects, SAM teaches. It gained 23 points of AP50 or more in the
 fields with up to 0.56, and at most 4, or lost much, in those with 0.7 or more."""
-COMPARED_AT_ONCE, CLEAR_ERRORS = 16, 2.5
+COMPARED_AT_ONCE, CLEAR_ERRORS = 16, 3.0
 """The comparison ends early once the agreement is this many standard errors from that limit."""
 PASTED_QUANTILE = 0.4
 """SAM's objects with a score below this quantile are not pasted."""

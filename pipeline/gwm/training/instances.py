@@ -133,7 +133,9 @@ class InstanceTraining:
         if not self._rounds:
             return
         head = segmenter.instance_head = segmenter.instance_head or new_head(self._channels, config.seed)
+        head.calibration = Calibration()
         if self._scale:
+            head.calibration = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
             head.add_prototypes(self._channels[-1])
         self._trainer = HeadTrainer(head, loader.device, self.num_steps, config.batch_size, config.seed)
         self._checkpoints = Checkpoints(self._folder)
@@ -156,7 +158,7 @@ class InstanceTraining:
                 self._report(number + (1 + (step + 1 - start) / (stop - start)) / 2)
             samples.clear()
 
-    def step(self, samples: dict[int, list[Sample]]) -> dict[str, float]:
+    def update(self, samples: dict[int, list[Sample]]) -> dict[str, float]:
         """Updates the head once, and at the end of a round its prototypes; returns the loss and the gradient norm."""
         if self._ending_round is not None:
             own = {place: object_patches(each, self._channels[-1]) for place, each in samples.items()}
@@ -175,9 +177,6 @@ class InstanceTraining:
         if of_other_videos is not None:
             ids = anchor_positions(loader.flow.num_frames, HELD_OUT_FRAMES)
         ids, frames, _ = self._labels(self._labeller_of(loader, Share()), ids, len(self._rounds))
-        head.calibration = Calibration()
-        if self._scale:
-            head.calibration = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
         if not len(sizes := sizes_of(frames)):
             return
         if not self._scale and usual_size(sizes) < SMALL_OBJECTS * loader.segmenter.inputs().side_px:
@@ -249,9 +248,12 @@ class InstanceTraining:
         return labeller.outlines(ids, tile_zoom(self._scale.tiles), number, self._detect if number else None)
 
     def _detect(self, frame: LabelledFrame) -> list[Instance]:
-        tiles = (self._scale or self._trainer.head.calibration).tiles
+        calibration = self._trainer.head.calibration
         return objects_in(
-            self._loader.segmenter, frame, [features_at(self._extractor, frame, tiles)], Calibration()
+            self._loader.segmenter,
+            frame,
+            [features_at(self._extractor, frame, calibration.tiles)],
+            calibration,
         )
 
     def _round(self, number: int, num_steps: int) -> dict[int, list[Sample]]:

@@ -90,7 +90,7 @@ SECONDS_BETWEEN_NEWS = 2.0
 SOURCES_NAMED = 3
 BAD_HEAD = (
     "More than max_bad_batches={} batches gave a loss or gradient that is not finite, the last ones of the instance "
-    "head: train into another output with precision=float32, or with instance_steps=0 to do without that head."
+    "head: run gwm train into another output with precision=float32, or with instance_steps=0 to do without that head."
 )
 
 
@@ -161,7 +161,7 @@ class Trained(Protocol):
     state: TrainingState
     num_steps: int
 
-    def step(self, batch: Any, /) -> dict[str, float]:
+    def update(self, batch: Any, /) -> dict[str, float]:
         """Updates the weights once; returns metrics, among them `gradient_norm`."""
 
     def write_checkpoint(self) -> None:
@@ -252,21 +252,13 @@ class Rank:
                     break
                 with uninterrupted():
                     is_whole = False  # during a step, the weights and the optimiser must not be saved
-                    values = trained.step(batch) | {"stop": float(self.ranks.is_asked_to_stop())}
-                    state.step += 1
-                    state.bad_batches += not math.isfinite(values["gradient_norm"])
-                    state.recent.append(mean_over_ranks(values, self.share))
-                    self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
+                    self.step(batch, trained)
                     is_whole = True
                 if self.must_stop:
                     trained.write_checkpoint()
                     self.tell({"saved": self.state.step})
                     return False
                 after_step()
-                is_due = state.step % config.checkpoint_every_steps == 0 or state.step == trained.num_steps
-                if self.is_preempted(state.step) or is_due:
-                    trained.write_checkpoint()
-                self.idle_since_s = time.monotonic()
         except KeyboardInterrupt:
             if is_whole:
                 trained.write_checkpoint()
@@ -290,15 +282,16 @@ class Rank:
         )
         state = training.state
 
-        def log() -> None:
+        def after_step() -> None:
             if state.step % config.log_every_steps == 0 or state.step == training.num_steps:
                 values = mean_of_good(state.recent) | {"bad_batches": state.bad_batches}
                 self.tell(
                     {"of_head": {f"instance_{name}": values[name] for name in values}, "step": state.step}
                 )
                 state.recent.clear()
+            self._save_if_due(training)
 
-        if not self.take_steps(training, training.batches(), log):
+        if not self.take_steps(training, training.batches(), after_step):
             return False
         self.state.bad_batches += state.bad_batches
         for last in self.state.history[-1:]:
@@ -334,7 +327,16 @@ class Rank:
         appearance.learn([each[self.segmenter.compared_map] for each in maps])
         return chain(first, batches)
 
-    def step(self, batch: TrainBatch) -> dict[str, float]:
+    def step(self, batch: Any, trained: Trained | None = None) -> None:
+        """Trains on one batch, by default the segmenter, and records its metrics, averaged over all ranks."""
+        trained = trained or self
+        values, state = trained.update(batch) | {"stop": float(self.ranks.is_asked_to_stop())}, trained.state
+        state.step += 1
+        state.bad_batches += not math.isfinite(values["gradient_norm"])
+        state.recent.append(mean_over_ranks(values, self.share))
+        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
+
+    def update(self, batch: TrainBatch) -> dict[str, float]:
         """Trains the segmenter on one batch; returns its metrics."""
         began, config, state = time.monotonic(), self.config, self.state
         learning_rate = learning_rate_at(state.step, config.num_steps, config.optimizer)
@@ -352,7 +354,7 @@ class Rank:
         return values | {"learning_rate": learning_rate} | seconds
 
     def after_step(self) -> None:
-        """Logs metrics and renders a preview when each is due."""
+        """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
         config, state = self.config, self.state
         last = state.step == config.num_steps
         if self.share.rank == 0 and time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
@@ -369,10 +371,21 @@ class Rank:
         if self.share.rank == 0 and (state.step % config.picture_every_steps == 0 or last):
             picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": state.step})
+        self._save_if_due(self)
 
-    def is_preempted(self, step: int) -> bool:
+    def _save_if_due(self, trained: Trained) -> None:
+        step = trained.state.step
+        if (
+            self.is_preempted(step)
+            or step % self.config.checkpoint_every_steps == 0
+            or step == trained.num_steps
+        ):
+            trained.write_checkpoint()
+        self.idle_since_s = time.monotonic()
+
+    def is_preempted(self, step: int | None = None) -> bool:
         """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
-        if step % LOOK_EVERY_STEPS:
+        if (step or self.state.step) % LOOK_EVERY_STEPS:
             return False
         before, self.notice = self.notice, self.ranks.preemption()
         return self.notice is not None and self.notice != before

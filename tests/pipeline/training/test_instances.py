@@ -91,7 +91,7 @@ def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
 ) -> None:
     monkeypatch.setattr(instances, "ROUND_DRAWS", 8)
     monkeypatch.setattr(instances, "MIN_CUTOUTS", 1)
-    step, composite, steps, made = instances.InstanceTraining.step, instances.composite, [], []
+    step, composite, steps, made = instances.InstanceTraining.update, instances.composite, [], []
 
     def interrupted(self: instances.InstanceTraining, batch: Any) -> Any:
         steps.append(self.state.step + 1)
@@ -103,7 +103,7 @@ def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
         made.append((frame := composite(*given)).image.tobytes())
         return frame
 
-    monkeypatch.setattr(instances.InstanceTraining, "step", interrupted)
+    monkeypatch.setattr(instances.InstanceTraining, "update", interrupted)
     monkeypatch.setattr(instances, "composite", noted)
     train(whole := replace(trained, output=str(tmp_path / "whole")))
     assert len({*made}) == len(made) == 2 * 8
