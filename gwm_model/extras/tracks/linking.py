@@ -32,6 +32,8 @@ MAX_SHIFT, MIN_SUPPORT = 0.35, 0.35
 """Two that always touch are one, unless they shift by so many sizes, or the separator is so sure on average."""
 KEEP, CLEAR_SHARE = 1.0, 0.85
 """The bonus of a link that is reconsidered; and the share of a track's best scores from which it is in clear view."""
+CLEAR_SHARE_OF_HEAD = 0.6
+"""The instance head's confidences vary more than the separator's scores do."""
 MIN_SWING, MAX_SUM, MAX_GAP = 30.0, 1.3, 0.75
 """Pieces on both sides of a trunk: the change in the ratio of their areas; their sum, in the largest area of either;
 and the gap between them, in sizes."""
@@ -208,9 +210,10 @@ class _Window:
     def _reconsidered(self, tracks: list[Track]) -> list[Track]:
         """Links anew the stretches in which objects are in clear view: between these, they may have been swapped."""
         stretches, between, before, after, others = list[Track](), {}, {}, {}, []
+        share = CLEAR_SHARE_OF_HEAD if self.limits.are_whole else CLEAR_SHARE
         for track in tracks:
             scores = self.found["score"][track]
-            is_clear = scores >= CLEAR_SHARE * np.quantile(scores, 0.75)
+            is_clear = scores >= share * np.quantile(scores, 0.75)
             is_clear[1:] &= np.diff(self.times_s[track]) < 1.5 * self.limits.step_s
             is_settled = self.times_s[track] < self.frames[0][0]
             spans = np.flatnonzero(np.diff(is_clear | is_settled, prepend=False, append=False)).reshape(-1, 2)

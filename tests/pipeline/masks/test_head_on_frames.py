@@ -122,6 +122,18 @@ def test_events_follow_the_objects_in_the_region_of_interest(segment: Segment, t
     assert (event["first_frame"], event["last_frame"]) == ("3", "3")
 
 
+def test_a_resting_object_keeps_its_track_and_its_mot_rows_while_the_head_misses_it(
+    segment: Segment, tmp_path: Path
+) -> None:
+    frames = np.full((NUM_FRAMES, *SIZE, 3), 60, np.uint8)
+    frames[[0, 1, 2, 6, 7], 10:30, 10:30, 0] = frames[3:6, 60:80, 110:130, 2] = 255
+    write_video(tmp_path / "in/clip.mp4", frames)
+    assert [row.object_ids for row in segment()] == [[1]] * 3 + [[2]] * 3 + [[1]] * 2
+    assert main(["export", f"{tmp_path}/out", f"{tmp_path}/mot", "format=mot"]) == 0
+    rows = np.loadtxt(tmp_path / "mot/clip.txt", delimiter=",")
+    assert rows[rows[:, 1] == 1, 2:6] == pytest.approx(np.tile([11, 11, 20, 22], (NUM_FRAMES, 1)), abs=1)
+
+
 def test_the_fast_path_divides_the_foreground_also_in_a_rerun(segment: Segment) -> None:
     rows = segment("fast_path=true")
     assert [(row.object_ids, row.object_confidences) for row in rows] == [([], None)] * NUM_FRAMES
