@@ -27,6 +27,8 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
 
 BOX = ("left", "top", "right", "bottom")
+MISSED_S = 4.0
+"""An instance head also misses objects in plain view, so shorter gaps in its tracks are always filled."""
 STEADY_SHARE = 0.9
 LEAST_STEP = 0.1
 """Of the root of an object's area. Masks tremble by less, which would add up to a path of something that rests."""
@@ -42,6 +44,7 @@ def track_rows(
             "write_objects=true tells objects apart."
         )
     returns = _returns(video, columns, config) if hidden and columns else {}
+    missed_s = MISSED_S if video.has_head_objects else 0.0
     last_seen, numbers, frames_with = dict[int, Row](), set[int](), Counter[int]()
     for rows in _frames(video, columns, config, counts):
         for row, seen in zip(rows, _measure(video, rows, config), strict=True):
@@ -59,6 +62,7 @@ def track_rows(
                 number: place
                 for number, place in places.items()
                 if _may_be_hidden(last_seen[number], returns[number][0], place, seen.values())
+                or returns[number][0]["time_s"] - last_seen[number]["time_s"] < missed_s
             } | seen
             for number in sorted(places):
                 counts["rows"] += 1

@@ -133,9 +133,11 @@ def _record(job: Job[SegmentConfig], found: Mapping[str, Checked]) -> None:
         return
     checks, has_examples = Checks.read(job.output.url), "examples" in read_validation(str(job.config.model))
     in_training, advice = training_scores(job, [*checks.agreements, *found]), ADVICE_FOR_OTHER_VIDEOS
+    # Tiles add objects that rest, or whose motion is too small to measure.
+    is_tiled = job.output.record.frames_as_stills and job.config.tiles != 1
     for name, checked in found.items():
         checks.doubts.update({name: checked.doubt} if checked.doubt else {})
-        if (score := checked.agreement) is None or has_examples:
+        if (score := checked.agreement) is None or has_examples or is_tiled:
             checks.unscored[name] = score is not None and score < LEAST_AGREEMENT
         else:
             checks.agreements[name] = round(min(score, in_training.get(name, 1.0)), 3)
