@@ -11,14 +11,16 @@ from typing import NamedTuple
 
 import cv2
 import numpy as np
+import torch
 from jaxtyping import Bool, Float
 from torch import Tensor
 
-from gwm_model.config import Calibration
+from gwm_model.config import Calibration, RefineConfig
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import Boxes, area, paired_ious
 from gwm_model.postprocessing.boxes import size as size_of
 from gwm_model.postprocessing.components import main_parts
+from gwm_model.postprocessing.upsampling import guided_upsample
 from gwm_model.stills import shrink_quickly
 
 Window = tuple[float, float, float, float]
@@ -41,16 +43,15 @@ the second on."""
 LOWEST_SCORE = 0.02
 SIZES = 5, 10
 """A small and a large object, in cells along a side. The next two values are interpolated between them."""
-MARGINS = 0.08, 0.2
+MARGINS = 0.1, 0.2
 """A mask may reach beyond its voted box by this share of the box's sides."""
-LEVELS = 0.5, 0.33
+LEVELS = 0.47, 0.33
 """A mask ends at this share of its highest objectness. Cells blur a small object, and cover a large one unevenly."""
 OUTLINED_SAME_OBJECT, OUTLINED_LEVELS = 0.25, (0.28, 0.15)
-"""These apply to a head that has learned from SAM or from examples, whose outlines are tighter than those of motion."""
+"""These apply to a head that has learned from SAM alone, whose outlines are tight and can lack limbs."""
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
-EDGE_EPSILON = 1e-4
-"""The guided filter's regularisation, as in `RefineConfig`."""
+EDGES = RefineConfig(radius_cells=1)
 
 
 class View(NamedTuple):
@@ -80,7 +81,7 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     cells = view.cells.float().numpy()
     rows, columns = np.mgrid[: cells.shape[1], : cells.shape[2]].astype(np.float32) + 0.5
     votes = np.dstack([columns - cells[0], rows - cells[1], columns + cells[2], rows + cells[3]])
-    is_outlined = view.calibration.object_px > 0
+    is_outlined = view.calibration.object_px > 0 and not view.calibration.voted_share
     boxes, scores = _voted_boxes(votes, OUTLINED_SAME_OBJECT if is_outlined else SAME_OBJECT, *cells[4:])
     if not (
         wanted := [
@@ -186,20 +187,14 @@ def _cleaned(mask: Plane, is_own: Bool[np.ndarray, "h w"]) -> Plane:
 
 
 def _along_edges(objectness: Plane, image: Image | None) -> Plane:
-    """Enlarges the cells' objectness by a guided filter on the brightness, or bilinearly without an image."""
+    """Enlarges the cells' objectness by the guided filter, or bilinearly without an image."""
     size = objectness.shape[1] * CELL_PX, objectness.shape[0] * CELL_PX
     if image is None:
         return np.asarray(cv2.resize(objectness, size))
-
-    def mean(plane: Plane) -> Plane:
-        return np.asarray(cv2.blur(plane, (3, 3)))
-
-    pixels = shrink_quickly(cv2.cvtColor(image, cv2.COLOR_RGB2GRAY), *size[::-1]) * np.float32(1 / 255)
-    coarse = cv2.resize(objectness, None, fx=2, fy=2)
-    guide = cv2.resize(pixels, coarse.shape[::-1], interpolation=cv2.INTER_AREA)
-    usual, level = mean(guide), mean(coarse)
-    slope = (mean(guide * coarse) - usual * level) / (mean(guide * guide) - usual * usual + EDGE_EPSILON)
-    return np.asarray(cv2.resize(mean(slope), size) * pixels + cv2.resize(mean(level - slope * usual), size))
+    finer = torch.from_numpy(cv2.resize(objectness, None, fx=2, fy=2))[None, None]
+    pixels = shrink_quickly(image, *np.clip(image.shape[:2], finer.shape[2:], size[::-1]))
+    guide = torch.from_numpy(np.stack(cv2.split(pixels)))[None].float().div_(255)
+    return np.asarray(cv2.resize(guided_upsample(finer, guide, EDGES)[0, 0].numpy(), size))
 
 
 def pixels_of(window: Window, size_px: tuple[int, ...]) -> tuple[slice, slice]:

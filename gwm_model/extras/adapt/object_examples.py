@@ -56,7 +56,7 @@ NUM_FOLDS, MAX_LEFT_OUT = 3, 12
 """Folds of the examples are left out in turn, until so many images have been scored."""
 LEAST_OUTLINED_PX, LEAST_FILL = 20, 0.15
 """A smaller box, or one of which SAM fills less, is filled with an ellipse."""
-VOTED_SHARES = (0.0, 0.5, 1.0)
+VOTED_SHARES = (0.5, 0.75, 1.0)
 UNLABELLED_SHARE = 0.25
 """The labels seem partial if this share of the most confident objects in left-out examples lies outside all boxes."""
 

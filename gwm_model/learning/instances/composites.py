@@ -32,6 +32,8 @@ MAX_DECOYS = 3
 """Pieces of scenery in the shape of an object are pasted too, or the head would learn to find the seams of pasting."""
 SCALE_JITTER, CROP_STRETCH, GAMMA = 1.6, 1.3, 1.4
 """The largest factors by which a scaled composite departs from its scale, from its shape and from a gamma of 1."""
+FAR_SHARE = 0.15
+"""This share is seen from further away, as the whole image is beside its tiles."""
 AIMED_SHARE, PASTED_SHARE = 0.7, 0.6
 """The shares of scaled composites that are cropped around an object, and that gain objects."""
 
@@ -61,7 +63,9 @@ def scaled_composite(
 ) -> LabelledFrame:
     """Makes a square training image of about what tiles of this zoom show of a frame; most gain pasted objects."""
     (height, width), boxes = frame.objects.shape, frame.all_boxes()
-    side = side_px / (zoom * frame.scale * SCALE_JITTER ** random.uniform(-1, 1))
+    drawn = random.uniform(-1, 1)
+    is_far = zoom > 1 and drawn < 2 * FAR_SHARE - 1
+    side = side_px / (zoom * frame.scale * SCALE_JITTER ** (drawn - is_far))
     sides = side * CROP_STRETCH ** (random.uniform(-0.5, 0.5) * np.array([1, -1]))
     sides = (sides * min(1, width / sides[0], height / sides[1])).astype(int).clip(1)
     is_aimed = bool(boxes) and random.random() < AIMED_SHARE
