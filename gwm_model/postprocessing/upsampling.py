@@ -60,17 +60,25 @@ def guided_upsample(
     (Eqs. 19 and 20); a pixel takes the mean of the functions that cover it (Eq. 21). The filter is linear in the masks
     and keeps constants, so that masks that sum to 1 still do; a value may lie a little outside [0, 1].
     """
-    radius = config.radius_cells
     guide = F.interpolate(images, masks.shape[-2:], mode="bilinear", antialias=True)
+    at_pixels = F.interpolate(
+        local_models(masks, guide, config).flatten(1, 2), images.shape[-2:], mode="bilinear"
+    )
+    at_pixels = at_pixels.view(*masks.shape[:2], 4, *images.shape[-2:])
+    return (at_pixels[:, :, :3] * images[:, None]).sum(2) + at_pixels[:, :, 3]
+
+
+def local_models(
+    masks: Float[Tensor, "B K h w"], guide: Float[Tensor, "B 3 h w"], config: RefineConfig
+) -> Float[Tensor, "B K 4 h w"]:
+    """Returns the guided filter's linear function of the colour in each cell: three slopes and an offset."""
+    radius = config.radius_cells
     mean_guide, mean_mask = _window_mean(guide, radius), _window_mean(masks, radius)
     variance = _window_mean(_products(guide, guide), radius) - _products(mean_guide, mean_guide)
     covariance = _window_mean(_products(masks, guide), radius) - _products(mean_mask, mean_guide)
     slope = torch.einsum("bijhw,bkjhw->bkihw", _inverse(variance, config.epsilon), covariance)
     offset = mean_mask - (slope * mean_guide[:, None]).sum(2)
-    models = _window_mean(torch.cat([slope, offset[:, :, None]], dim=2), radius)
-    at_pixels = F.interpolate(models.flatten(1, 2), images.shape[-2:], mode="bilinear")
-    at_pixels = at_pixels.view(*masks.shape[:2], 4, *images.shape[-2:])
-    return (at_pixels[:, :, :3] * images[:, None]).sum(2) + at_pixels[:, :, 3]
+    return _window_mean(torch.cat([slope, offset[:, :, None]], dim=2), radius)
 
 
 def _window_mean(maps: Float[Tensor, "B *C h w"], radius: int) -> Float[Tensor, "B *C h w"]:

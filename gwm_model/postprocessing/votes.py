@@ -20,7 +20,7 @@ from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import Boxes, area, paired_ious
 from gwm_model.postprocessing.boxes import size as size_of
 from gwm_model.postprocessing.components import main_parts
-from gwm_model.postprocessing.upsampling import guided_upsample
+from gwm_model.postprocessing.upsampling import local_models
 from gwm_model.stills import shrink_quickly
 
 Window = tuple[float, float, float, float]
@@ -192,9 +192,13 @@ def _along_edges(objectness: Plane, image: Image | None) -> Plane:
     if image is None:
         return np.asarray(cv2.resize(objectness, size))
     finer = torch.from_numpy(cv2.resize(objectness, None, fx=2, fy=2))[None, None]
-    pixels = shrink_quickly(image, *np.clip(image.shape[:2], finer.shape[2:], size[::-1]))
-    guide = torch.from_numpy(np.stack(cv2.split(pixels)))[None].float().div_(255)
-    return np.asarray(cv2.resize(guided_upsample(finer, guide, EDGES)[0, 0].numpy(), size))
+    pixels = shrink_quickly(image, *size[::-1])
+    guide = shrink_quickly(cv2.blur(pixels, (3, 3)), *finer.shape[2:]).transpose(2, 0, 1).copy()
+    *slopes, offset = local_models(finer, torch.from_numpy(guide)[None] / 255, EDGES)[0, 0].numpy()
+    enlarged: Plane = cv2.resize(offset, size)  # OpenCV is several times as fast as torch here
+    for slope, channel in zip(slopes, cv2.split(pixels), strict=True):
+        enlarged += cv2.resize(slope / 255, size) * channel
+    return enlarged
 
 
 def pixels_of(window: Window, size_px: tuple[int, ...]) -> tuple[slice, slice]:

@@ -78,9 +78,14 @@ def train(config: TrainConfig) -> dict[str, Any]:
 def validation_images(config: TrainConfig, recorded: str | None) -> tuple[ValidationImages | None, str]:
     """Opens the given validation images, or else an earlier run's. If those fail, returns a warning instead."""
     if config.validation is not None:
-        return ValidationImages.open(config.validation), ""
+        return ValidationImages.open(config.validation, config.classes), ""
+    classes, earlier = config.classes, read_summary(config.output).get("validation", {})
+    if not classes and "objects of other classes" in earlier.get("ignored", ()):
+        classes = tuple(earlier["classes"])
+    if classes and recorded is None:
+        return None, "classes has no effect without validation=FOLDER."
     try:
-        return None if recorded is None else ValidationImages.open(recorded), ""
+        return None if recorded is None else ValidationImages.open(recorded, classes), ""
     except GwmError as error:
         return None, (
             f"The validation images of an earlier run were not scored again, because {str(error).rstrip('.')}. Name "

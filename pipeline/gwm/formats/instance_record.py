@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from gwm.common.errors import GwmError
+from gwm.formats.validation import GUIDE
 from gwm.io import storage
 
 FILE = "instance_head.json"
@@ -49,7 +50,7 @@ class InstanceRecord:
         return (
             f"The instance head disagrees with its labels on held-out frames (box AP50 {100 * self.ap50:.0f}), so do "
             "not trust its objects and counts. report.html shows both. A few images with boxes, as examples= of gwm "
-            "segment, correct it: see infra/guides/examples.md."
+            f"segment, correct it ({GUIDE})."
         )
 
     def write(self, model: str) -> None:

@@ -220,21 +220,6 @@ def _description(url: str) -> Iterator[Any]:
         raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
 
 
-def expectation(examples: Mapping[str, Any]) -> str:
-    """Returns a sentence on the mask IoU (J) to expect on new images, from a model's scores on labelled examples."""
-    count, before = examples["num_examples"], round(100 * examples["j_before"])
-    if examples["j_expected"] is None:
-        return (
-            f"The model has J {before} on the one example and is unchanged: gwm needs at least two examples to "
-            "validate a change."
-        )
-    mean, spread = 100 * examples["j_expected"], 100 * examples["j_spread"]
-    expected = f"expect J {mean:.0f} ± {spread / count**0.5:.0f} on other images (single ones differ by {spread:.0f})"
-    if examples["is_fitted"]:
-        return f"With {count} examples, {expected}; without them it was {before}."
-    return f"The {count} examples show no clear gain, so the model is unchanged: {expected}."
-
-
 def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
     """Saves, beside a model, which of its training images are the best ones to label first."""
     members = [(source.name, member_at(source.url)) for source in sources]

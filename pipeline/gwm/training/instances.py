@@ -20,6 +20,7 @@ import torch
 from gwm.config import TrainConfig
 from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
 from gwm.formats.instance_record import InstanceRecord, picture_urls, read_instance_record
+from gwm.formats.validation import GUIDE
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg
 from gwm.training.batches import BatchLoader, Share
@@ -76,7 +77,7 @@ SMALL_OBJECTS = 0.08
 NO_OBJECTS = (
     "No instance head was trained, because the pseudo-labels show too few whole, moving objects. With this model, "
     "gwm segment with write_objects=true takes the connected components of each mask. Train on videos in which objects "
-    "move apart from each other, and lie wholly inside the frame."
+    f"move apart from each other, and lie wholly inside the frame, or give a few images with boxes ({GUIDE})."
 )
 
 

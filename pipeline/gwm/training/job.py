@@ -201,7 +201,7 @@ def training_job(
         segmenter = replace(segmenter, architecture="maskformer")
     segmenter = with_original_architecture(segmenter, existing)
     config = config_paths.with_absolute_paths(
-        replace(config, segmenter=segmenter, initial_model=initial_model)
+        replace(config, segmenter=segmenter, initial_model=initial_model, classes=())  # those only validate
     )
     if config.initial_model is None:
         return resolve("train", config, existing, has_network=has_network)

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gwm.formats.validation import judged
+from gwm.formats.validation import CORRECT_THEM, judged
 from gwm.training.batches import BatchLoader, Share
 from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
@@ -105,6 +105,6 @@ def advice_for(*, is_residual: bool) -> str:
     if not is_residual:
         return "train again with the default architecture, and without a model to start from"
     return (
-        "inspect them, and correct a few with gwm review; or train longer and on better flow (gwm adapt into a new "
+        f"{CORRECT_THEM}; or train longer and on better flow (gwm adapt into a new "
         "output, with num_steps=1000 estimator=raft_large); or crop the videos if the objects are tiny"
     )
