@@ -288,10 +288,10 @@ class ObjectFinder:
     ) -> list[NetworkOutput]:
         """Runs one pass of the network, without crop refinement; the results stay on the device."""
         probe = self.segmenter.object_probe if with_score else None
-        with_maps = features == "all" or probe is not None
         with_views = (
             with_score and decision is None and self.with_instances and self.segmenter.finds_instances
         )
+        with_maps = features == "all" or probe is not None or with_views
 
         def predict_batch(indices: list[int]) -> dict[int, NetworkOutput]:
             batch = torch.from_numpy(np.stack([resized[index] for index in indices]))
@@ -315,7 +315,7 @@ class ObjectFinder:
                 for index, score, view, masks, own, probability, *own_maps in rows
             }
 
-        outputs = self._cached(resized) if self.cached_logits and decision is None and probe is None else {}
+        outputs = self._cached(resized) if self.cached_logits and decision is None and not with_maps else {}
         missing = {index: image.shape for index, image in enumerate(resized) if index not in outputs}
         for some in on_device(self.device, predict_batch, batches_by_key(missing, self._images_at_once)):
             outputs |= some
