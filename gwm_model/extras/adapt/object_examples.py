@@ -57,6 +57,9 @@ NUM_FOLDS, MAX_LEFT_OUT = 3, 12
 LEAST_OUTLINED_PX, LEAST_FILL = 20, 0.15
 """A smaller box, or one of which SAM fills less, is filled with an ellipse."""
 VOTED_SHARES = (0.5, 0.75, 1.0)
+KEPT_SHARES = (0.0, 0.3)
+"""A few examples make a head forget what videos taught it. The left-out ones choose how much of its former weights it
+keeps, and how far its boxes follow its votes."""
 UNLABELLED_SHARE = 0.25
 """The labels seem partial if this share of the most confident objects in left-out examples lies outside all boxes."""
 
@@ -143,28 +146,37 @@ class _Fitting:
             before.append(Matches.of(objects_in(segmenter, frame, features, segmenter.calibration), frame))
         start = head = (segmenter.finds_instances and segmenter.instance_head) or new_head(self._channels, 0)
         plain = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
-        found = {replace(plain, voted_share=share): list[list[Instance]]() for share in VOTED_SHARES}
+        keeps, every = KEPT_SHARES if before else (0.0,), [each for own in scored for each in own]
+        found = {(kept, share): list[list[Instance]]() for kept in keeps for share in VOTED_SHARES}
 
-        def detect(some: Sequence[_Scored]) -> None:
-            for calibration, own in found.items():
+        def detect(head: InstanceHead, some: Sequence[_Scored]) -> None:
+            for (kept, share), own in found.items():
+                segmenter.instance_head, calibration = (
+                    _blended(head, start, kept),
+                    replace(plain, voted_share=share),
+                )
                 own += [objects_in(segmenter, each.frame, each.features, calibration) for each in some]
+
+        def matched(choice: tuple[float, float], least_iou: float = 0.5) -> list[Matches]:
+            return [
+                Matches.of(own, frame, least_iou) for own, frame in zip(found[choice], frames, strict=True)
+            ]
 
         leaves_out = len(self._folds) > 1 and len(self._folds[1][0].boxes) > 0
         for fold, own in enumerate(filter(None, scored) if leaves_out else ()):
             head = self._trained(
                 start, samples[:fold] + samples[fold + 1 :], FOLD_STEPS_SHARE, 0.5 + fold / 10
             )
-            detect(own)
-        head, every = self._trained(head, samples, 1.0, 0.8), [each for own in scored for each in own]
-        detect([] if leaves_out else every)
-
-        def matched(calibration: Calibration, least_iou: float = 0.5) -> list[Matches]:
-            return [Matches.of(*each, least_iou) for each in zip(found[calibration], frames, strict=True)]
-
+            detect(head, own)
+        head = self._trained(start if before else head, samples, 1.0, 0.8)
+        detect(head, [] if leaves_out else every)
         best = max(
             found, key=lambda each: sum(average_precision(matched(each, iou)) for iou in (0.5, 0.6, 0.7))
         )
-        head.calibration = replace(best, threshold=counting_threshold(after := matched(best)))
+        head = segmenter.instance_head = _blended(head, start, best[0])
+        head.calibration = replace(
+            plain, voted_share=best[1], threshold=counting_threshold(after := matched(best))
+        )
         return Expectation(
             average_precision(before) if before else None,
             average_precision(after) if leaves_out else None,
@@ -182,7 +194,7 @@ class _Fitting:
             cutouts = deque[list[Cutout]](
                 maxlen=MAX_LEFT_OUT
             )  # those of other folds would flatter the scores
-            chosen = anchor_positions(len(examples), MAX_LEFT_OUT) if done < MAX_LEFT_OUT else []
+            chosen = [0, *anchor_positions(len(examples), MAX_LEFT_OUT - 1)] if done < MAX_LEFT_OUT else []
             for place, example in enumerate(examples):
                 frame, labelled = _labelled(example, self.segmenter.inputs().side_px, zoom, self._sam)
                 cutouts.extend(filter(None, [frame.cutouts(frame.all_boxes(), zoom)]))
@@ -206,7 +218,7 @@ class _Fitting:
     def _trained(
         self, start: InstanceHead, folds: list[list[Sample]], share: float, done: float
     ) -> InstanceHead:
-        """Trains a copy of a head for a share of the steps, and puts it into the segmenter."""
+        """Trains a copy of a head for a share of the steps."""
         head, samples = deepcopy(start).requires_grad_(), [each for fold in folds for each in fold]
         num_steps = round(share * STEPS * self._effort)
         trainer = HeadTrainer(head, self._extractor.device, num_steps, BATCH_SIZE, 0)
@@ -214,12 +226,19 @@ class _Fitting:
             if not np.isfinite(
                 trainer.step(step, dict.fromkeys(range(BATCH_SIZE), samples))["gradient_norm"]
             ):
-                raise FloatingPointError("the instance head's loss is not finite")
+                raise ValueError("The instance head's loss is not finite: the model or the device is faulty.")
             self._report(done + share * (step + 1) / num_steps / 5)
         head.add_prototypes(self._channels[-1])
         learn_prototypes(head, object_patches(samples, self._channels[-1]), 0)
-        self.segmenter.instance_head = head.eval()
-        return head
+        return head.eval()
+
+
+def _blended(head: InstanceHead, start: InstanceHead, kept: float) -> InstanceHead:
+    """Returns a copy of a head whose weights lie this share of the way back to those that it started from."""
+    blended = deepcopy(head)
+    for weight, earlier in zip(blended.parameters(), start.parameters(), strict=True):
+        weight.detach().lerp_(earlier.detach().to(weight.device), kept)
+    return blended
 
 
 def _scale_of(examples: Sequence[BoxedImage], segmenter: Segmenter) -> Scale:

@@ -22,6 +22,9 @@ SIDES, OBJECTS_ACROSS = (2 / 3, 1.0), 2.2
 """A composite has this range of the input's side, as far as so many of the larger objects need to fit across it."""
 THRESHOLDS = 0.05, 0.7
 """The range of calibrated thresholds."""
+NEW_SCENE_FACTOR, LEAST_WITHOUT_LABELS = 0.85, 0.2
+"""New scenes score lower than held-out frames. And labels from motion include specks that no head finds, so that
+counting them all would let false objects in."""
 
 
 class Scale(NamedTuple):
@@ -106,4 +109,4 @@ def counting_threshold(images: Sequence[Matches]) -> float:
 
 def threshold_for_new_scenes(images: Sequence[Matches]) -> float:
     """Returns the score that gives about the right count in scenes that the head has not seen."""
-    return counting_threshold(images)
+    return round(max(LEAST_WITHOUT_LABELS, NEW_SCENE_FACTOR * counting_threshold(images)), 4)

@@ -48,6 +48,8 @@ class Crop(NamedTuple):
     """The probability that each pixel moves."""
     frame_side_px: float
     """The root of the whole frame's area."""
+    watched: Bool[np.ndarray, "h w"] | None = None
+    """The region of interest, outside which nothing is an object."""
 
 
 class Outlined(NamedTuple):
@@ -64,7 +66,9 @@ def component_sizes(label: Int8[np.ndarray, "h w"]) -> list[float]:
     return [(width * height / label.size) ** 0.5 for _, _, width, height, area in stats if area >= 3]
 
 
-def crop_around_motion(image: Image, label: Int8[np.ndarray, "h w"], usual: float, random: Generator) -> Crop:
+def crop_around_motion(
+    image: Image, label: Int8[np.ndarray, "h w"], watched: np.ndarray | None, usual: float, random: Generator
+) -> Crop:
     """Crops a frame around a random moving pixel, so that SAM sees components of the `usual` size well."""
     moving, size = moving_pixels(label, image), np.array(image.shape[:2])
     is_moving = moving >= min(0.5, moving.max())
@@ -74,7 +78,9 @@ def crop_around_motion(image: Image, label: Int8[np.ndarray, "h w"], usual: floa
     sides = np.minimum(int(max(side, 2 * stats[components[pixel], 2:4].max())), size)
     top, left = (pixel - sides // 2).clip(0, size - sides)
     place = np.s_[top : top + sides[0], left : left + sides[1]]
-    return Crop(image[place].copy(), moving[place].copy(), moving.size**0.5)
+    if watched is not None:
+        watched = cv2.resize(watched, moving.shape[::-1])[place] > 0.5
+    return Crop(image[place].copy(), moving[place].copy(), moving.size**0.5, watched)
 
 
 class Teacher:
@@ -103,8 +109,15 @@ class Teacher:
     def with_resting_objects(self, moving: Outlined, proposed: Sequence[Instance]) -> Outlined:
         """Adds SAM's outlines of those objects of the head that have no label yet."""
         found = Outlined(moving.objects.copy(), [*moving.scores])
-        sure = (each for each in proposed if each.confidence >= PROMPTING)
-        new = [each for each in sure if (found.objects[each.place][each.mask] > 0).mean() < 0.3][:MAX_BOXES]
+        taken = found.objects > 0 if self._crop.watched is None else (found.objects > 0) | ~self._crop.watched
+        new = [
+            each
+            for each in proposed
+            if each.confidence >= PROMPTING and taken[each.place][each.mask].mean() < 0.3
+        ]
+        for each in new[MAX_BOXES:]:
+            found.objects[each.place][each.mask > taken[each.place]] = IGNORED
+        del new[MAX_BOXES:]
         if not new:
             return found
         boxes = np.array([each.box for each in new]) / (found.objects.shape[::-1] * 2)

@@ -114,7 +114,8 @@ def segmenter_of(output: str, checkpoint: Checkpoint) -> Segmenter:
     weights = {name.removeprefix("weights."): stored[name] for name in stored if name.startswith("weights.")}
     if "head.probe.weight" in weights and segmenter.residual_head is not None:
         segmenter.residual_head.add_probe()
-    if missing := trained_weights(segmenter).keys() - weights.keys():
+    needed = {name for name in trained_weights(segmenter) if not name.startswith("instance_head.")}
+    if missing := needed - weights.keys():
         raise GwmError(
             f"The checkpoint {checkpoint.name} in {output} belongs to another network: it lacks {min(missing)}."
         )

@@ -238,8 +238,7 @@ class BatchLoader:
                     flow = torch.from_numpy(
                         np.stack([without_overlays(each, is_overlay) for each in flow.numpy()])
                     )
-            if frame_id is not None and (watched := self._watched(frame_id, frame)) is not None:
-                inside = contents[place].crop_maps(watched.astype(np.float32))
+            if frame_id is not None and (inside := self.watched(frame_id, frame)) is not None:
                 label[(cv2.resize(inside, label.shape[::-1]) < 0.5) & (label != NO_LABEL)] = 0
                 outside = cv2.resize(inside, (flow.shape[3], flow.shape[2])) < 0.5
                 flow = torch.from_numpy(np.stack([without_overlays(each, outside) for each in flow.numpy()]))
@@ -252,7 +251,7 @@ class BatchLoader:
             self.segmenter.residual_head is not None or frame_id in self.held_out
         )
 
-    def _watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
+    def watched(self, frame_id: int, frame: Frame) -> np.ndarray | None:
         """Returns a frame's region of interest, or None. Anything outside it counts as background, even if it moves."""
         if not self._roi:
             return None
@@ -260,7 +259,8 @@ class BatchLoader:
         height_px, width_px = frame.image.shape[:2]
         if (roi := self._roi.get(dataset.url)) is None:
             return None
-        return roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
+        inside = roi.watched(video, self.reader.source_size(frame_id), (height_px, width_px))
+        return None if inside is None else _content(frame, self.config).crop_maps(inside.astype(np.float32))
 
 
 class BackbonePass:

@@ -40,8 +40,7 @@ from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 ROUND_CROPS = 48
 """SAM labels a crop of each of so many frames in a round."""
 LEAST_AGREEMENT = 0.67
-"""With less agreement between components and SAM's objects, SAM teaches. It gained 23 points of AP50 or more in the
-fields with up to 0.56, and at most 4, or lost much, in those with 0.7 or more."""
+"""With less agreement between components and SAM's objects, SAM teaches; with more, it gains little or loses much."""
 COMPARED_AT_ONCE, CLEAR_ERRORS = 16, 3.0
 """The comparison ends early once the agreement is this many standard errors from that limit."""
 PASTED_QUANTILE = 0.4
@@ -174,10 +173,12 @@ class InstanceLabeller:
         for frame_id, label in labels.items():
             sizes[videos[frame_id]] += component_sizes(label)
         for frame_id in self._share.part(chosen := [*labels][:ROUND_CROPS]):
-            image, _ = without_bars(loader.reader.read(frame_id), loader.config)
+            image, _ = without_bars(frame := loader.reader.read(frame_id), loader.config)
             image = resize_image(image, *downscaled_size(len(image), image.shape[1], 4 * QUICK_SIDE_PX))
             usual, random = float(np.median(sizes[videos[frame_id]])), np.random.default_rng(frame_id)
-            crops[frame_id] = crop_around_motion(image, labels[frame_id], usual, random)
+            crops[frame_id] = crop_around_motion(
+                image, labels[frame_id], loader.watched(frame_id, frame), usual, random
+            )
         crops = gathered(crops, self._share)
         self._teachers = {
             key: self._teachers[key] for key in map(_key, crops.items()) if key in self._teachers

@@ -17,6 +17,7 @@ from typing import cast
 import numpy as np
 import torch
 
+from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
 from gwm.formats.instance_record import InstanceRecord, picture_urls, read_instance_record
@@ -179,6 +180,8 @@ class InstanceTraining:
             ids = anchor_positions(loader.flow.num_frames, HELD_OUT_FRAMES)
         ids, frames, _ = self._labels(self._labeller_of(loader, Share()), ids, len(self._rounds))
         if not len(sizes := sizes_of(frames)):
+            self._tell({"said": "No held-out frame shows an object, so the instance head is not calibrated."})
+            replace(self._record, ap50=None, frames=()).write(self._config.output)
             return
         if not self._scale and usual_size(sizes) < SMALL_OBJECTS * loader.segmenter.inputs().side_px:
             head.calibration = Calibration(tiles=2)
@@ -264,6 +267,8 @@ class InstanceTraining:
             ids, frames, cutouts = self._labels(self._labeller, self._frames(of_frames), number)
             if frames and (scale or cutouts):
                 break
+        else:
+            raise GwmError("The frames of these steps show no object: run gwm train with a larger num_steps.")
         num_real = 0 if scale else min(len(frames), ROUND_FRAMES // 2, num_steps * size // 2)
 
         def drawn(index: int) -> LabelledFrame:

@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 import numpy as np
 import torch
-import torch.distributed
 
 from gwm.common.placement import WorkerPlacement
 from gwm.common.torch_setup import set_up_torch

@@ -67,7 +67,8 @@ def without_examples(model: Model) -> Segmenter:
     if storage.exists(storage.join(earlier, CONFIG_FILE)):
         inform(f"gwm: the fit starts from {earlier}, so earlier examples count only if they are given again.")
         return Model.open(earlier).segmenter()
-    return model.segmenter() if read_supervision(model.url) is None else builtin_segmenter()
+    has_seen_labels = read_supervision(model.url) is not None or model.segmenter().calibration.voted_share > 0
+    return builtin_segmenter() if has_seen_labels else model.segmenter()
 
 
 def example_learner(
