@@ -198,13 +198,13 @@ def is_quick(model: str) -> bool:
 
 def read_supervision(url: str) -> Supervision | None:
     """Reads from segmenter.json how a model was tuned on the user's labelled examples; None if it had none."""
-    with _description(url) as description:
+    with model_description(url) as description:
         return Supervision.of(description)
 
 
 def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
     """Returns the postprocessing that `ObjectFinder` would apply for a model, without loading its weights."""
-    with _description(url) as description:
+    with model_description(url) as description:
         if (supervision := Supervision.of(description)) is None:
             return refine.resolved()
         config = description["segmenter"]
@@ -212,7 +212,7 @@ def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
 
 
 @contextmanager
-def _description(url: str) -> Iterator[Any]:
+def model_description(url: str) -> Iterator[Any]:
     """Yields a model's parsed segmenter.json. Raises GwmError if parsing or using its content fails."""
     try:
         yield json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE)))

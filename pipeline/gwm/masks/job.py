@@ -13,7 +13,7 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import check_job_precision, for_workers, resolve
 from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import open_flow_dataset
-from gwm.formats.model import Model, _description, refinement_for
+from gwm.formats.model import Model, model_description, refinement_for
 from gwm.formats.record import DatasetRecord, read_record
 from gwm.io import storage
 from gwm.masks.image_files import FileWriter, WriteLostFiles
@@ -65,7 +65,7 @@ def _values_of_head(
     sees_frames, class_name = (existing.frames_as_stills, existing.class_name) if existing else (False, "")
     if existing is None and model is not None and model.finds_instances:
         sees_frames = (config.write_objects or config.tiles != 1) and config.allows_head_on_frames
-        with _description(model.url) as description:
+        with model_description(model.url) as description:
             class_name = str(description.get("class_name") or "")
     values: dict[str, Scalar] = {"frames_as_stills": sees_frames, "class_name": class_name}
     return {key: value for key, value in values.items() if value}
