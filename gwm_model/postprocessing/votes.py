@@ -49,6 +49,9 @@ LEVELS = 0.47, 0.33
 """A mask ends at this share of its highest objectness. Cells blur a small object, and cover a large one unevenly."""
 OUTLINED_SAME_OBJECT, OUTLINED_LEVELS = 0.25, (0.28, 0.15)
 """These apply to a head that has learned from SAM alone, whose outlines are tight and can lack limbs."""
+OUTLINED_GATE, GATE_CELLS = (0.6, 0.78), 32
+"""Such a head has seen little background that resembles objects. So a whole view is gated too, by the similarity of its
+likeliest cells to the trained objects."""
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
 EDGES = RefineConfig(radius_cells=1)
@@ -83,6 +86,9 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     votes = np.dstack([columns - cells[0], rows - cells[1], columns + cells[2], rows + cells[3]])
     is_outlined = view.calibration.object_px > 0 and not view.calibration.voted_share
     boxes, scores = _voted_boxes(votes, OUTLINED_SAME_OBJECT if is_outlined else SAME_OBJECT, *cells[4:])
+    if is_outlined and len(boxes):
+        likeliest = np.sort(cells[6][cells[5] > MIN_OBJECTNESS])[-GATE_CELLS:]
+        scores *= np.interp(likeliest.mean(), OUTLINED_GATE, (0, 1))
     if not (
         wanted := [
             at for at, each in enumerate(scores) if view.calibration.confidence(each) >= min_confidence

@@ -82,7 +82,7 @@ def scaled_composite(
         None if frame.boxes is None else dict(zip(boxes, moved, strict=True)),
     )
     if random.random() < PASTED_SHARE:
-        _with_pasted(made, [made], cutouts, random, max_scale=SCALE_JITTER)
+        _with_pasted(made, [made], cutouts, random, max_scale=MAX_ZOOM)
     levels = np.linspace(0, 1, 256)[:, None] ** GAMMA ** random.uniform(-1, 1) * random.uniform(0.8, 1.2)
     table = (255 * levels * random.uniform(0.93, 1.07, 3)).clip(0, 255).astype(np.uint8)
     return made._replace(image=cv2.LUT(made.image, table[None]))
