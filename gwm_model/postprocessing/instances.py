@@ -20,7 +20,7 @@ MAX_TAKEN = 0.4
 """A candidate is a duplicate if more confident objects have taken a larger share of its pixels."""
 LOWEST_REDRAWN, GOOD_OUTLINE = 0.05, 0.85
 """SAM redraws objects from this score on. An outline with less than this expected IoU counts less."""
-SMALL, LARGE = 0.06, 0.2
+SMALL, LARGE = 0.06, 0.25
 """Sizes of objects, as the root of their window's share of the image. Beside tiles, the whole image's candidates count
 half up to the first size, and fully from the second on. Those go first, so that tiles cannot cut them into parts."""
 

@@ -31,30 +31,45 @@ CELL_PX = 8
 """The side of a cell in the masks of candidates."""
 MIN_OBJECTNESS = 0.2
 """Cells with less do not vote."""
-SAME_OBJECT, AGREEING = 0.33, 0.65
-"""Above the first IoU a vote is suppressed; above the second it is averaged into the box."""
-FULL_SUPPORT, SUPPORT_POWER = 0.4, 0.75
-"""The cells of a true object vote alike. The confidence falls if they cover less than this share of its box."""
+AGREEING, SUPPORT_POWER = 0.65, 0.75
+"""Above this IoU a vote is averaged into a box, and supports it."""
 FULL_FIT = 0.55
-"""It also falls if the mask's tight box has a lower IoU with the voted one, as when another object took its pixels."""
-LIKENESS_GATE = 0.46, 0.68
-"""By its best patch's similarity to the trained objects, a box has no confidence up to the first value, and all from
-the second on."""
+"""The score falls if the mask's tight box has a lower IoU with the voted one, as when another took its pixels."""
 LOWEST_SCORE = 0.02
 SIZES = 5, 10
-"""A small and a large object, in cells along a side. The next two values are interpolated between them."""
-MARGINS = 0.1, 0.2
-"""A mask may reach beyond its voted box by this share of the box's sides."""
-LEVELS = 0.47, 0.33
-"""A mask ends at this share of its highest objectness. Cells blur a small object, and cover a large one unevenly."""
-OUTLINED_SAME_OBJECT, OUTLINED_LEVELS = 0.25, (0.28, 0.15)
-"""These apply to a head that has learned from SAM alone, whose outlines are tight and can lack limbs."""
-OUTLINED_GATE, GATE_CELLS = (0.6, 0.78), 32
-"""Such a head has seen little background that resembles objects. So a whole view is gated too, by the similarity of its
-likeliest cells to the trained objects."""
+"""A small and a large object, in cells along a side. Margins and levels are interpolated between them."""
+GATE_CELLS = 32
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
 EDGES = RefineConfig(radius_cells=1)
+
+
+class Thresholds(NamedTuple):
+    """The values of postprocessing that depend on a head's labels."""
+
+    same_object: float = 0.33
+    """Above this IoU with a better vote, a vote is suppressed."""
+    full_support: float = 0.4
+    """The cells of a true object vote alike. The score falls if they cover less than this share of its box."""
+    box_gate: tuple[float, float] = 0.46, 0.68
+    """A box's score rises from nothing to all over this range of its best patch's similarity to the trained objects."""
+    view_gate: tuple[float, float] = 0.0, 0.1
+    """The same for all boxes of a view, by the mean similarity of the best GATE_CELLS of its objects."""
+    margins: tuple[float, float] = 0.1, 0.2
+    """A mask may reach beyond its voted box by this share of the box's sides."""
+    levels: tuple[float, float] = 0.47, 0.33
+    """A mask ends at this share of its highest objectness. Cells blur small objects, and cover large ones unevenly."""
+
+
+OF_SAM = Thresholds(
+    same_object=0.3,
+    full_support=0.55,
+    box_gate=(0.5, 0.8),
+    view_gate=(0.6, 0.78),
+    margins=(0.06, 0.2),
+    levels=(0.31, 0.26),
+)
+"""A head that SAM alone has taught knows tight outlines that can lack limbs, and little background like its objects."""
 
 
 class View(NamedTuple):
@@ -84,11 +99,8 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     cells = view.cells.float().numpy()
     rows, columns = np.mgrid[: cells.shape[1], : cells.shape[2]].astype(np.float32) + 0.5
     votes = np.dstack([columns - cells[0], rows - cells[1], columns + cells[2], rows + cells[3]])
-    is_outlined = view.calibration.object_px > 0 and not view.calibration.voted_share
-    boxes, scores = _voted_boxes(votes, OUTLINED_SAME_OBJECT if is_outlined else SAME_OBJECT, *cells[4:])
-    if is_outlined and len(boxes):
-        likeliest = np.sort(cells[6][cells[5] > MIN_OBJECTNESS])[-GATE_CELLS:]
-        scores *= np.interp(likeliest.mean(), OUTLINED_GATE, (0, 1))
+    limits = OF_SAM if view.calibration.object_px and not view.calibration.voted_share else Thresholds()
+    boxes, scores = _voted_boxes(votes, limits, *cells[4:])
     if not (
         wanted := [
             at for at, each in enumerate(scores) if view.calibration.confidence(each) >= min_confidence
@@ -100,7 +112,10 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     probability = _along_edges(
         cells[5], None if image is None else image[pixels_of(view.window, image.shape)]
     )
-    margins = np.interp(size_of(boxes), SIZES, MARGINS)[:, None] * (boxes[:, 2:] - boxes[:, :2]) * CELL_PX + 1
+    margins = (
+        np.interp(size_of(boxes), SIZES, limits.margins)[:, None] * (boxes[:, 2:] - boxes[:, :2]) * CELL_PX
+        + 1
+    )
     edges = _inside(np.rint(boxes * CELL_PX + np.c_[-margins, margins]), size)
     places = [np.s_[top:bottom, left:right] for left, top, right, bottom in edges.tolist()]
 
@@ -108,7 +123,7 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     claims, strongest = [*_claims(boxes, scores**0.3, votes, edges)], np.zeros(probability.shape, np.float32)
     for claim, place in zip(claims, places, strict=True):
         np.maximum(strongest[place], claim, out=strongest[place])
-    masks, levels = [], np.interp(size_of(boxes), SIZES, OUTLINED_LEVELS if is_outlined else LEVELS)
+    masks, levels = [], np.interp(size_of(boxes), SIZES, limits.levels)
     for at in wanted:
         claim, soft = claims[at], probability[places[at]]
         own = np.sort(soft[::2, ::2][claim[::2, ::2] >= 0.5 * claim[::2, ::2].max()])
@@ -131,14 +146,14 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
 
 
 def _voted_boxes(
-    votes: Float[np.ndarray, "i j 4"], same_iou: float, quality: Plane, objectness: Plane, likeness: Plane
+    votes: Float[np.ndarray, "i j 4"], limits: Thresholds, quality: Plane, objectness: Plane, likeness: Plane
 ) -> tuple[Boxes, Float[np.ndarray, " N"]]:
     """Returns the boxes, in cells, on which votes agree, and their scores."""
     weights, votes = (objectness * quality * (objectness > MIN_OBJECTNESS)).ravel(), votes.reshape(-1, 4)
     if not len(voters := np.flatnonzero(weights > LOWEST_SCORE)):
         return np.zeros((0, 4)), np.zeros(0)
     rectangles = np.c_[votes[voters, :2], votes[voters, 2:] - votes[voters, :2]]
-    best = voters[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[voters].tolist(), 0.0, same_iou)]
+    best = voters[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[voters].tolist(), 0.0, limits.same_object)]
     spans = _inside(
         np.c_[np.floor(votes[best, :2]), np.ceil(votes[best, 2:])], np.array(quality.shape[::-1] * 2)
     )
@@ -146,8 +161,9 @@ def _voted_boxes(
     agreeing = weights[inside] * (paired_ious(votes[best][owners], votes[inside]) > AGREEING)
     boxes = np.add.reduceat(votes[inside] * agreeing[:, None], firsts)
     boxes /= np.add.reduceat(agreeing, firsts)[:, None]
-    support = (np.bincount(owners, agreeing > 0) / (FULL_SUPPORT * area(boxes))).clip(0, 1)
-    gate = np.interp(np.maximum.reduceat(likeness.ravel()[inside], firsts), LIKENESS_GATE, (0, 1))
+    support = (np.bincount(owners, agreeing > 0) / (limits.full_support * area(boxes))).clip(0, 1)
+    gate = np.interp(np.maximum.reduceat(likeness.ravel()[inside], firsts), limits.box_gate, (0, 1))
+    gate *= np.interp(np.sort(likeness.ravel()[voters])[-GATE_CELLS:].mean(), limits.view_gate, (0, 1))
     scores = weights[best] * support**SUPPORT_POWER * gate
     return boxes[scores >= LOWEST_SCORE], scores[scores >= LOWEST_SCORE]
 

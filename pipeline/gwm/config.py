@@ -378,7 +378,7 @@ class TrainConfig:
     """0 takes one step for each frame, at most 20,000, with batch_size=8. A larger batch takes proportionally fewer,
     but at least 300 (800 for MaskFormer and the U-Net). A larger number continues a training, also a finished one."""
     instance_steps: int | None = None
-    """Training steps of the instance head, which tells objects apart in still images. It is trained after the default
+    """Training steps of the instance head, which tells objects apart. It is trained after the default
     model, by default for as many steps; 0 trains none."""
     instance_labels: Literal["auto", "components", "sam2"] = "auto"
     """What the instance head learns from: the connected components of the pseudo-labels, or the objects that SAM 2

@@ -228,7 +228,7 @@ def _more_videos_block(comparison: Comparison) -> Block:
         return Block(
             title=title,
             text="The videos for training or the held-out ones are too few to tell: it matters more which videos these "
-            "are than how many. Gains usually continue up to about 30 videos of different scenes.",
+            "are than how many.",
         )
     if whole - half >= LEAST_GAIN:
         verdict = "Half of the videos would have done worse, so more videos are likely to help."

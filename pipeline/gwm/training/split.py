@@ -20,7 +20,7 @@ from gwm.inputs.recordings import recording_of, recordings_of
 from gwm.io import storage
 
 MANY_VIDEOS = 64
-"""From this many videos on, some are held out of training; that costs little, as gains flatten at about 30 videos."""
+"""From this many videos on, some are held out of training, which then costs little."""
 HELD_OUT_SHARE, MAX_HELD_OUT = 1 / 8, 128
 NUM_FOLDS = 4
 SHARES = (0.25, 0.5, 1.0)

@@ -2,7 +2,9 @@
 
 import filecmp
 import signal
+import subprocess
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -248,6 +250,24 @@ def taught(trained: TrainConfig, request: pytest.FixtureRequest) -> TrainConfig:
         patch.setitem(sys.modules, "ray", None)
         assert train(config)["instances"]["labels"] == "sam2"
     return config
+
+
+@pytest.mark.slow
+def test_a_kill_while_sam_labels_changes_no_weight(trained: TrainConfig, tmp_path: Path) -> None:
+    def started(name: str) -> subprocess.Popen[bytes]:
+        options = *default_model.OPTIONS, *OPTIONS, "num_steps=2", "instance_labels=sam2", "tracking.uri=none"
+        return subprocess.Popen(
+            [sys.executable, "-m", "gwm", "train", trained.flow, tmp_path / name, *options]
+        )
+
+    for sign in ("*-moving.bin", "*-round-1.bin"):
+        with started("killed") as process:
+            while not any((tmp_path / "killed").rglob(sign)):
+                assert process.poll() is None
+                time.sleep(0.05)
+            process.kill()
+    assert started("killed").wait() == started("whole").wait() == 0
+    assert filecmp.cmp(*tmp_path.glob("*/segmenter.safetensors"), shallow=False)
 
 
 @pytest.mark.slow
