@@ -188,7 +188,7 @@ class Segmenter(nn.Module):
             raise ValueError("this segmenter has no instance head")
         maps = joined(features).float()
         distances, logits = torch.split(head(maps), [4, 2], 1)
-        known = head.prototypes, self.object_probe and self.object_probe.prototypes[0]
+        known = head.prototypes, self.object_probe.prototypes[0] if self.object_probe else None
         prototypes = torch.cat([each for each in known if each is not None])
         likeness = (unit_patches(maps[:, -self.backbone.channels[-1] :]) @ prototypes.T).amax(2)
         likeness = F.interpolate(likeness.reshape(maps[:, :1].shape), scale_factor=2.0)

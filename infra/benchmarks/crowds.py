@@ -50,7 +50,7 @@ def rows(_: Path) -> None:
     set_up_torch(1)
     cv2.setNumThreads(1)
     for count, radius, tiles in CASES:
-        objects, seconds = crowd(count, radius), []
+        objects, seconds = crowd(count, radius), list[float]()
         image = np.random.default_rng(0).integers(256, size=(count + 1, 3), dtype=np.uint8)[objects]
         image = cv2.resize(image, min(SIZE, scaled_size(INPUT, tile_zoom(tiles), 1))[::-1])
         mask = torch.from_numpy(cv2.resize((objects > 0).astype(np.float32), INPUT[::-1]))

@@ -18,7 +18,15 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, Calibration
-from gwm_model.images import Downscaled, anchor_positions, as_pixels, resize_image, scaled_size, tile_zoom
+from gwm_model.images import (
+    LONGEST_SHAPE,
+    Downscaled,
+    anchor_positions,
+    as_pixels,
+    resize_image,
+    scaled_size,
+    tile_zoom,
+)
 from gwm_model.inference.object_finder import default_batch_size
 from gwm_model.inference.tiles import MAX_ENLARGEMENT, FeatureExtractor
 from gwm_model.learning.instances.calibration import (
@@ -259,7 +267,9 @@ def _labelled(
     boxes, ignored, others = (
         (np.reshape(each, (-1, 4)) / ([width, height] * 2)).clip(0, 1) for each in given
     )
-    shape = scaled_size((height, width), min(1.0, SCALE_JITTER * zoom * side_px / (height * width) ** 0.5), 1)
+    side = min((height * width) ** 0.5, SCALE_JITTER * zoom * side_px)
+    stretch = np.clip(height / width, 1 / LONGEST_SHAPE, LONGEST_SHAPE) ** 0.5  # as inference sees a panorama
+    shape = scaled_size((stretch, 1 / stretch), side, 1)
     order = [int(at) for at in np.argsort(-area(boxes), kind="stable") if area(boxes[at]) > 0]
     asked = [at for at in order if example.masks[at] is None and size(example.boxes[at]) >= LEAST_OUTLINED_PX]
     outlines = dict(zip(asked, sam.outlines(image, boxes[asked]), strict=True)) if sam else {}

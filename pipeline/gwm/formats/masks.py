@@ -185,7 +185,8 @@ def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None],
     }
     if output.record.has_times:
         boxes = [
-            own and [box_of(rle, *size) for rle in own] for own, size in zip(rles, sizes_px, strict=True)
+            None if own is None else [box_of(rle, *size) for rle in own]
+            for own, size in zip(rles, sizes_px, strict=True)
         ]
         columns[own_column(output, "object_boxes")] = boxes
     return with_columns(table, columns)

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from gwm.common.console import counted, say
 from gwm.formats.dataset import Dataset
@@ -21,7 +22,7 @@ def object_limit_file(output: str, unit: str, names: Sequence[str]) -> dict[str,
     )
 
 
-def object_limit_summary(output: Dataset, entries: Iterable[ShardEntry]) -> dict[str, int]:
+def object_limit_summary(output: Dataset, entries: Iterable[ShardEntry]) -> dict[str, Any]:
     """Warns if images of these shards reach the limit on objects; returns their number for the summary."""
     folder = storage.join(output.url, FOLDER)
     counts = dict(re.findall(r"([\w-]+)\.(\d+)\.json$", "\n".join(storage.list_folder(folder)), re.MULTILINE))

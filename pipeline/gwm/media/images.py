@@ -36,6 +36,7 @@ from gwm_model.images import (
     DOWNSCALED_SIDE_PX,
     Downscaled,
     Image,
+    as_pixels,
     encode_downscaled,
     encode_image,
     resize_image,
@@ -101,7 +102,7 @@ def read_image_at(url: str, height_px: int, width_px: int) -> tuple[Image, tuple
 def read_downscaled(url: str) -> tuple[bytes, Size]:
     """The downscaled image as a JPEG, and the original height and width; UnitError if it cannot be read."""
     (downscaled,), size_px = downscale_fetched((url, None), [Downscaler()])
-    return encode_image(downscaled), size_px
+    return encode_image(as_pixels(downscaled)), size_px
 
 
 def downscale_fetched(

@@ -279,11 +279,9 @@ class InstanceTraining:
                 frames[index % len(frames)], cutouts, tile_zoom(scale.tiles), scale.side_px, random
             )
 
-        places, each_place = (
-            self._share.part(range(size)),
-            -(-min(ROUND_COMPOSITES, num_steps * size) // size),
-        )
-        own, samples = [index for index in range(num_real + each_place * size) if index % size in places], []
+        places, samples = self._share.part(range(size)), list[Sample]()
+        each_place = -(-min(ROUND_COMPOSITES, num_steps * size) // size)
+        own = [index for index in range(num_real + each_place * size) if index % size in places]
         for some in in_lists((index for index in own if index < num_real), size):
             maps = joined(self._loader.batch([ids[index] for index in some], 0, Share()).features)
             targets = (

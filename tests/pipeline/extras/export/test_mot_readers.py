@@ -11,7 +11,8 @@ import pytest
 
 from gwm.cli.main import main
 from gwm.common.errors import DONE
-from tests.pipeline.extras.export.test_label_readers import pytestmark, python  # noqa: F401
+from tests.other_tools import dataset_tools
+from tests.pipeline.extras.export.test_label_readers import pytestmark  # noqa: F401
 from tests.pipeline.extras.recordings.test_tracks import OBJECTS, hide_and_seek, seen, segment  # noqa: F401
 
 READ = """
@@ -47,7 +48,8 @@ def write_crowd():
         np.savetxt(name, rows, "%g", ",")
 
 
-def test_their_own_tools_read_mot_files_and_score_them_alike(python):  # noqa: F811
+def test_their_own_tools_read_mot_files_and_score_them_alike():
+    python = dataset_tools()
     install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps"]
     subprocess.run(
         [*install, "trackeval>=1.3", "tabulate"], check=True
