@@ -18,7 +18,7 @@ MAX_OBJECTS = 10_000
 """The most objects of one image; `gwm segment` warns of images that reach it."""
 MAX_TAKEN = 0.4
 """A candidate is a duplicate if more confident objects have taken a larger share of its pixels."""
-LOWEST_REDRAWN, GOOD_OUTLINE = 0.05, 0.85
+LOWEST_REDRAWN, GOOD_OUTLINE = 0.05, 0.88
 """SAM redraws objects from this score on. An outline with less than this expected IoU counts less."""
 SMALL, LARGE = 0.06, 0.25
 """Sizes of objects, as the root of their window's share of the image. Beside tiles, the whole image's candidates count
@@ -135,7 +135,7 @@ def _redrawn(
     boxes, redrawn = np.reshape([each.box for each in chosen], (-1, 4)) / (size_px[::-1] * 2), {**placed}
     for each, (logits, window, quality) in zip(chosen, sam.outlines(image, boxes), strict=True):
         if (logits > 0).any():
-            score = placed[each].score * min(1.0, quality / GOOD_OUTLINE)
+            score = placed[each].score * min(1.0, quality / GOOD_OUTLINE) ** 3
             redrawn[each] = Candidate(logits + 0.5, window.tolist(), placed[each].box, score)
     return _by_score([*redrawn.values()])
 

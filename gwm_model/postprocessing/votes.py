@@ -38,6 +38,8 @@ FULL_FIT = 0.55
 LOWEST_SCORE = 0.02
 SIZES = 5, 10
 """A small and a large object, in cells along a side. Margins and levels are interpolated between them."""
+TINY_LEVELS = (2.5, 4.0), (0.08, -0.02)
+"""Cells blur a tiny object most, so the level of its mask moves by so much at these lengths of its longer side."""
 GATE_CELLS = 32
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
@@ -124,6 +126,7 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     for claim, place in zip(claims, places, strict=True):
         np.maximum(strongest[place], claim, out=strongest[place])
     masks, levels = [], np.interp(size_of(boxes), SIZES, limits.levels)
+    levels += np.interp((boxes[:, 2:] - boxes[:, :2]).max(1), *TINY_LEVELS)
     for at in wanted:
         claim, soft = claims[at], probability[places[at]]
         own = np.sort(soft[::2, ::2][claim[::2, ::2] >= 0.5 * claim[::2, ::2].max()])

@@ -8,7 +8,7 @@ from importlib.metadata import PackageNotFoundError, requires
 from gwm.common.console import DISTRIBUTION
 
 DONE, FAILED, PARTIAL, INTERRUPTED = 0, 1, 2, 130
-LEFT_OUT = ("aiohttp", "boto3", "mlflow", "psutil", "ray", "requests", "s3fs")
+LEFT_OUT = ("aiohttp", "boto3", "mlflow", "psutil", "ray", "requests", "s3fs", "transformers")
 """Packages that a light installation (infra/light.txt) lacks. Local images and videos need none of them."""
 
 
