@@ -99,7 +99,7 @@ def test_few_videos_are_cross_validated_and_the_figures_are_everywhere(trained: 
     assert ("too few to tell" in page, "a quarter:" in page) == (True, False)
     assert f"min_object_score={validation['min_object_score']:g}" in page
     assert "Objects in " in page
-    assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6 + 6, True, False)
+    assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6 + 2 + 6, True, False)
 
 
 def test_validation_images_change_no_weight_and_a_resumed_training_ends_alike(

@@ -104,7 +104,7 @@ def test_pngs_are_found_again_as_predictions(masks: Masks, tmp_path: Path) -> No
     for (source, frame), row in masks.rows.items():
         if row.error is None:
             name = Path(source).stem
-            key = ("", name) if frame is None else (name, stem_of(source, frame))
+            key = (Path(source).parent.name, name) if frame is None else (name, stem_of(source, frame))
             (mask,) = read_predictions(found.url, found.kind, found.places[key], LIMITS)
             assert np.array_equal(mask, decoded(row))
 
