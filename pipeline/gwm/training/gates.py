@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import numpy as np
 import torch
-import torch.distributed
 from torch import Tensor
 from torch.nn import functional as F
 
 from gwm.training.batches import BatchLoader, Share
+from gwm.training.ranks import summed
 from gwm.training.split import VideoSplit
 from gwm_model.images import anchor_positions
 from gwm_model.learning.pseudo_labels import NO_LABEL, SURE
@@ -71,8 +71,8 @@ def fit_gates(
                 for sample, is_own in ((objects, covered > OBJECT_LABEL), (scenery, covered < SCENERY_LABEL)):
                     chosen = generator.permutation(np.flatnonzero(is_own))[: sample.shape[1]]
                     sample[place, : len(chosen)] = patches[chosen].to(loader.device)
-    for tensor in (scenes, objects, scenery, means) if share.world_size > 1 else ():
-        torch.distributed.all_reduce(tensor)
+    for tensor in (scenes, objects, scenery, means):
+        summed(tensor, share)
     head.gate.learn(scenes, may_widen=head.probe is None)
     _fit_object_gates(
         head,

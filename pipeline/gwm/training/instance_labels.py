@@ -38,7 +38,7 @@ from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
 ROUND_CROPS = 48
-"""SAM labels a crop of each of so many frames in a round."""
+"""The number of frames in a round of which SAM labels one crop each."""
 LEAST_AGREEMENT = 0.67
 """With less agreement between components and SAM's objects, SAM teaches; with more, it gains little or loses much."""
 COMPARED_AT_ONCE, CLEAR_ERRORS = 16, 3.0

@@ -128,7 +128,7 @@ class InstanceTraining:
         self._record = self._settled_record()
         self._scale = self._record.scale and Scale(*self._record.scale)
         self._rounds = self._usable_rounds()
-        """The number of each round's frames, for `round_frames`."""
+        """For each round, the number under which `round_frames` lists its frames."""
         self.num_steps, self.state = _num_steps(config) * bool(self._rounds), TrainingState()
         if self._scale and config.instance_steps is None:
             self.num_steps += FURTHER_ROUNDS * self.num_steps // num_rounds(config)
