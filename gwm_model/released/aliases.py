@@ -125,6 +125,7 @@ PACKAGES = {former.rpartition(".")[0] for former in MODULES}
 
 
 def _moved(module: str, names: str) -> dict[str, str]:
+    """Returns the entries of NAMES for names that are the same today, but in another module."""
     return {name: f"{module}:{name}" for name in names.split()}
 
 
@@ -140,10 +141,9 @@ NAMES = {
         "PART_SCALE": "CROP_SCALE",
         "look_again": "refine_by_crops",
     },
-    "gwm_model.inference.flow_refinement": {
-        "self_training_loss": "gwm_model.learning.self_training:self_training_loss",
-        "sharpened": "gwm_model.learning.self_training:sharpened",
-    },
+    "gwm_model.inference.flow_refinement": _moved(
+        "gwm_model.learning.self_training", "self_training_loss sharpened"
+    ),
     "gwm_model.inference.object_finder": {
         "ObjectFinder.alike": "gwm_model.released.wrappers:alike",
         "ObjectFinder.see": "gwm_model.released.wrappers:see",
@@ -156,19 +156,16 @@ NAMES = {
     },
     "gwm_model.extras.adapt.still_image_probe": {
         "FRINGE": "HALO",
-        "overlap": "gwm_model.released.wrappers:overlap",
         "fitted_layer": "fit_probe",
         "have_fringe": "have_halo",
         "learn_photo_layer": "learn_linear_probe",
         "own_objects": "initial_pseudo_labels",
         "without_fringe": "without_halo",
         "PhotoLayer": "LinearProbe",
+        **_moved("gwm_model.released.wrappers", "overlap"),
     },
-    "gwm_model.learning.objective": {"NOISE_PX": "gwm_model.flow.motion:NOISE_PX"},
-    "gwm_model.networks.backbone": {
-        "HUB_FILE": "gwm_model.networks.hub:HUB_FILE",
-        "cached_dinov2": "gwm_model.networks.hub:cached_dinov2",
-    },
+    "gwm_model.learning.objective": _moved("gwm_model.flow.motion", "NOISE_PX"),
+    "gwm_model.networks.backbone": _moved("gwm_model.networks.hub", "HUB_FILE cached_dinov2"),
     "gwm_model.networks.heads": {"PhotoLayer": "LinearProbe"},
     "gwm_model.networks.segmenter": {
         "Segmenter.see": "Segmenter.forward_scale",
@@ -176,50 +173,41 @@ NAMES = {
     },
     "gwm_model.postprocessing.graph_cut": {"Links": "Edges"},
     "gwm_model.released.tracking": {"HEIR_SHARE": "SPLIT_SHARE"},
-    "gwm_model.postprocessing.upsampling": {
-        "at_image_size": "gwm_model.released.wrappers:at_image_size",
-        "object_at_image_size": "gwm_model.released.wrappers:object_at_image_size",
-    },
+    "gwm_model.postprocessing.upsampling": _moved(
+        "gwm_model.released.wrappers", "at_image_size object_at_image_size"
+    ),
     "gwm.cli.main": {"open_page": "import_command"},
     "gwm.extras.adapt.adapt": {
-        **{
-            name: f"gwm.extras.adapt.{module}:{name}"
-            for module, names in {
-                "plan": "CLIP_FRAMES SECONDS_ON_CPU SECONDS_ON_GPU chosen_inputs check flow_estimator forecast "
-                "objective_of",
-                "motion": "FINE_TUNING SHORT_FRAMES SHORT_BATCH SHORT_SHARE CHECKPOINTS FRAMES_COMPARED Measured "
-                "is_short in_small_steps with_fresh_head unexplained_flow",
-            }.items()
-            for name in names.split()
-        },
-        "learn": "gwm.released:learn",
-        "learn_from_videos": "gwm.released:learn_from_videos",
+        **_moved(
+            "gwm.extras.adapt.plan",
+            "CLIP_FRAMES SECONDS_ON_CPU SECONDS_ON_GPU chosen_inputs check flow_estimator forecast "
+            "objective_of",
+        ),
+        **_moved(
+            "gwm.extras.adapt.motion",
+            "FINE_TUNING SHORT_FRAMES SHORT_BATCH SHORT_SHARE CHECKPOINTS FRAMES_COMPARED Measured is_short "
+            "in_small_steps with_fresh_head unexplained_flow",
+        ),
+        **_moved("gwm.released", "learn learn_from_videos"),
     },
-    "gwm.commands.segment": {
-        "learned_model": "gwm.released:learned_model",
-        "open_job": "gwm.released:open_job",
-        "stages_of": "gwm.released:stages_of",
-        "write_lost_files": "gwm.released:write_lost_files",
+    "gwm.commands.segment": _moved("gwm.released", "learned_model open_job stages_of write_lost_files"),
+    "gwm.commands.train": {
+        "open_job": "gwm.released:open_training_job",
+        **_moved("gwm.released", "finished"),
     },
-    "gwm.commands.train": {"open_job": "gwm.released:open_training_job", "finished": "gwm.released:finished"},
-    "gwm.io.storage": {
-        "PLACES": "gwm.io.config_paths:PLACES",
-        "absolute_weights": "gwm.io.config_paths:absolute_weights",
-        "with_absolute_paths": "gwm.io.config_paths:with_absolute_paths",
-    },
-    "gwm.common.local_ray": {"can_start": "gwm.released:can_start"},
+    "gwm.io.storage": _moved("gwm.io.config_paths", "PLACES absolute_weights with_absolute_paths"),
+    "gwm.common.local_ray": _moved("gwm.released", "can_start"),
     "gwm.formats.dataset": {
-        name: f"gwm.formats.record:{name}"
-        for name in ("MASK_METHOD", "IN_WORDS", "COUNTS_BY", "INPUTS", "MAX_DIFFERENCES")
-    }
-    | {"Dataset.description": "gwm.released:description"},
+        "Dataset.description": "gwm.released:description",
+        **_moved("gwm.formats.record", "MASK_METHOD IN_WORDS COUNTS_BY INPUTS MAX_DIFFERENCES"),
+    },
     "gwm.formats.names": {
-        "PNG_HEADER_BYTES": "gwm.media.pictures:PNG_HEADER_BYTES",
         "FILMS": "VIDEO_OUTPUTS",
         "film_url": "video_url",
+        **_moved("gwm.media.pictures", "PNG_HEADER_BYTES"),
     },
     "gwm.tracking.mlflow_logger": {"Tracker": "MlflowLogger"},
-    "gwm.extras.render.write_overlay": {"Film": "VideoRenderer", "read_masks": "gwm.released:read_masks"},
+    "gwm.extras.render.write_overlay": {"Film": "VideoRenderer", **_moved("gwm.released", "read_masks")},
     "gwm.formats.model": {
         "KNOWN": "CACHED_LOGITS",
         "read_known": "read_cached_logits",
@@ -227,167 +215,120 @@ NAMES = {
     },
     "gwm.extras.serve.finder": {"with_guide": "gwm.released:with_downscaled"},
     "gwm.media.images": {
-        "present": "gwm.inputs.files:present",
-        **_moved("gwm.inputs.image_files", "are_unlike look_at_image"),
-        "used_values": "gwm.media.value_range:used_values",
-        "PNG_MARK": "gwm_model.decoding:PNG_MARK",
-        "TURNED": "gwm_model.originals:TURNED",
-        "ENDS": "gwm_model.decoding:ENDS",
-        "FAR_BEYOND": "gwm_model.decoding:FAR_BEYOND",
-        "FULL_RANGE": "gwm_model.decoding:FULL_RANGE",
-        "HEIF_MARK": "gwm_model.decoding:HEIF_MARK",
-        "LAST_BYTES": "gwm_model.decoding:LAST_BYTES",
-        "MARKS": "gwm_model.decoding:MARKS",
-        "Values": "gwm_model.decoding:Values",
         "encode_guide": "encode_downscaled",
         "decode_image_and_guide": "gwm.released:decode_image_and_downscaled",
-        "AS_STORED": "gwm_model.decoding:AS_STORED",
-        **_moved("gwm.released", "decode_image_and_downscaled read_image_and_downscaled"),
         "read_guide": "read_downscaled",
         "read_guide_and_resized": "read_downscaled_and_resized",
         "read_image_and_guide": "gwm.released:read_image_and_downscaled",
+        **_moved("gwm.inputs.files", "present"),
+        **_moved("gwm.inputs.image_files", "are_unlike look_at_image"),
+        **_moved("gwm.media.value_range", "used_values"),
+        **_moved(
+            "gwm_model.decoding",
+            "PNG_MARK ENDS FAR_BEYOND FULL_RANGE HEIF_MARK LAST_BYTES MARKS Values AS_STORED",
+        ),
+        **_moved("gwm_model.originals", "TURNED"),
+        **_moved("gwm.released", "decode_image_and_downscaled read_image_and_downscaled"),
     },
     "gwm.inputs.sources": {
-        "with_size": "gwm.inputs.files:with_size",
+        **_moved("gwm.inputs.files", "with_size READ_AT_ONCE READERS"),
         **_moved("gwm.inputs.search", "EVERYTHING FORMATS_NAMED FRAMES_READ MAX_FRAMES"),
-        "FEWEST_FRAMES": "gwm.inputs.frame_names:FEWEST_FRAMES",
-        "LIST_SUFFIXES": "gwm.inputs.tables:LIST_SUFFIXES",
+        **_moved("gwm.inputs.frame_names", "FEWEST_FRAMES"),
+        **_moved("gwm.inputs.tables", "LIST_SUFFIXES"),
         **_moved("gwm.media.value_range", "DEEP_SUFFIXES IMAGES_MEASURED value_range"),
-        "A_SUFFIX": "gwm.inputs.kinds:A_SUFFIX",
-        "CONTENTS": "gwm.inputs.kinds:CONTENTS",
-        "FIRST_BYTES": "gwm.inputs.kinds:FIRST_BYTES",
-        **{
-            name: f"gwm.inputs.kinds:{name}"
-            for name in ("FRAME_SUFFIXES", "IMAGE_SUFFIXES", "KINDS", "Kind", "SIDE_FILES")
-        },
-        "READ_AT_ONCE": "gwm.inputs.files:READ_AT_ONCE",
-        "READERS": "gwm.inputs.files:READERS",
-        "VIDEO_SUFFIXES": "gwm.inputs.kinds:VIDEO_SUFFIXES",
+        **_moved(
+            "gwm.inputs.kinds",
+            "A_SUFFIX CONTENTS FIRST_BYTES FRAME_SUFFIXES IMAGE_SUFFIXES KINDS Kind SIDE_FILES "
+            "VIDEO_SUFFIXES",
+        ),
     },
     "gwm.media.video": {
-        "NO_OTHER_FILES": "gwm.media.ffmpeg.streams:NO_OTHER_FILES",
         "Times": "gwm.media.ffmpeg.streams:Listed",
-        **{
-            name: f"gwm.media.ffmpeg.index:{name}"
-            for name in ("EARLY_FRAME_S", "UNTIMED_CONTAINERS", "kept_frames")
-        },
-        **{
-            name: f"gwm.media.ffmpeg.pixels:{name}"
-            for name in ("EXACT", "FULL_CHROMA", "HD_LINES", "UNNAMED_COLOURS")
-        },
+        **_moved("gwm.media.ffmpeg.streams", "NO_OTHER_FILES"),
+        **_moved("gwm.media.ffmpeg.index", "EARLY_FRAME_S UNTIMED_CONTAINERS kept_frames"),
+        **_moved("gwm.media.ffmpeg.pixels", "EXACT FULL_CHROMA HD_LINES UNNAMED_COLOURS"),
     },
     "gwm.engine.executor": {
-        **{
-            name: f"gwm.released:{name}"
-            for name in ("faulty_devices", "in_rounds", "is_little", "needs_no_ray", "run_stages")
-        },
-        **{
-            name: f"gwm.engine.workload:{name}" for name in ("FEW_PHOTOGRAPHS", "FEW_VIDEO_BYTES", "Workload")
-        },
         "MOST_IN_VAIN": "MAX_ROUNDS_WITHOUT_PROGRESS",
         "UNITS_TO_BE_SURE": "FAILURES_OF_A_FAULTY_DEVICE",
+        **_moved("gwm.released", "faulty_devices in_rounds is_little needs_no_ray run_stages"),
+        **_moved("gwm.engine.workload", "FEW_PHOTOGRAPHS FEW_VIDEO_BYTES Workload"),
     },
     "gwm.engine.job_run": {
-        "Run": "gwm.released:Run",
-        "resolve": "gwm.released:resolve",
-        "with_value_range": "gwm.released:with_value_range",
         "JobRun.tracker": "JobRun.logger",
-        "is_soon_done": "gwm.released:is_soon_done",
-        "start_run": "gwm.released:start_run",
+        **_moved("gwm.released", "Run resolve with_value_range is_soon_done start_run"),
     },
     "gwm.flow.plan_clips": {
         "Run": "UnitGroup",
-        "STATUSES": "gwm.engine.planning:STATUSES",
-        "planned": "gwm.released:planned",
+        **_moved("gwm.engine.planning", "STATUSES"),
+        **_moved("gwm.released", "planned"),
     },
     "gwm.engine.failures": {
         "actor_words": "actor_options",
         "task_words": "task_options",
-        "is_fault_of_device": "gwm.engine.device_faults:is_fault_of_device",
-        "in_rounds": "gwm.released:in_rounds",
+        **_moved("gwm.engine.device_faults", "is_fault_of_device"),
+        **_moved("gwm.released", "in_rounds"),
     },
     "gwm.formats.manifest": {
         **_moved("gwm.released", "by_size read_parts"),
-    }
-    | {name: f"gwm.formats.input_index:{name}" for name in ("Held", "Ledger")},
-    "gwm.resume.to_do": {name: f"gwm.resume.lost_files:{name}" for name in ("LostFiles", "lost_files")},
-    "gwm.engine.workers": {
-        **{
-            name: f"gwm.engine.feed:{name}"
-            for name in ("MAX_PAGE_INPUTS", "PAGE_BYTES", "SECONDS_BETWEEN_LOOKS")
-        },
-        "needs_no_ray": "gwm.released:needs_no_ray",
-        **{
-            name: f"gwm.engine.device_faults:{name}"
-            for name in ("DEVICE_ERRORS", "DEVICE_WORDS", "OWN_SHARE", "is_too_large")
-        },
+        **_moved("gwm.formats.input_index", "Held Ledger"),
     },
-    "gwm.engine.ray_start": {"patience_s": "gwm.released:patience_s"},
+    "gwm.resume.to_do": _moved("gwm.resume.lost_files", "LostFiles lost_files"),
+    "gwm.engine.workers": {
+        **_moved("gwm.engine.feed", "MAX_PAGE_INPUTS PAGE_BYTES SECONDS_BETWEEN_LOOKS"),
+        **_moved("gwm.released", "needs_no_ray"),
+        **_moved("gwm.engine.device_faults", "DEVICE_ERRORS DEVICE_WORDS OWN_SHARE is_too_large"),
+    },
+    "gwm.engine.ray_start": _moved("gwm.released", "patience_s"),
     "gwm.resume.units": {
-        "Chunk": "gwm.released:Chunk",
-        "LoadedImages": "gwm.masks.chunks:LoadedImages",
-        "Regions": "gwm.masks.chunks:Regions",
+        **_moved("gwm.released", "Chunk"),
+        **_moved("gwm.masks.chunks", "LoadedImages Regions"),
     },
     "gwm.masks.chunks": {
         f"{name}.__getattr__": "gwm_model.released.chunks:former_field"
         for name in ("ImageChunk", "VideoChunk", "ChunkWithData")
     },
-    "gwm.extras.evaluate.score_sequence": {
-        "ScoreModel": "gwm.extras.evaluate.score_model:ScoreModel",
-        "protocol_scores": "gwm.extras.evaluate.score_model:protocol_scores",
-    },
+    "gwm.extras.evaluate.score_sequence": _moved(
+        "gwm.extras.evaluate.score_model", "ScoreModel protocol_scores"
+    ),
     "gwm.extras.adapt.see_photographs": {"SeenPhotograph.guesses": "SeenPhotograph.pseudo_labels"},
     "gwm.masks.segment_images": {
-        "OPACITIES": "gwm.masks.inference:OPACITIES",
-        "object_masks": "gwm.masks.inference:object_masks",
-        "chunk_masks": "gwm.released:chunk_masks",
-        "images_of": "gwm.released:images_of",
-        "ImageObjects": "gwm.released:ImageObjects",
-        "VideoObjects": "gwm.released:VideoObjects",
-        "POSSIBLE": "gwm_model.postprocessing.postprocess:POSSIBLE",
-        "SURE": "gwm_model.postprocessing.postprocess:SURE",
-        "quality_of": "gwm_model.postprocessing.postprocess:quality_of",
-        "decoded": "gwm_model.released.wrappers:decoded",
+        **_moved("gwm.masks.inference", "OPACITIES object_masks"),
+        **_moved("gwm.released", "chunk_masks images_of ImageObjects VideoObjects"),
+        **_moved("gwm_model.postprocessing.postprocess", "POSSIBLE SURE quality_of"),
+        **_moved("gwm_model.released.wrappers", "decoded"),
     },
     "gwm.masks.load_chunk": {
-        "is_followed": "gwm.released:is_followed",
         "ChunkLoader.load_parts": "gwm.released:load_parts",
+        **_moved("gwm.released", "is_followed"),
     },
-    "gwm.masks.write_mask_shard": {"read_cutout": "gwm.released:read_cutout"},
+    "gwm.masks.write_mask_shard": _moved("gwm.released", "read_cutout"),
     "gwm.media.pictures": {
-        "encode_indexed_png": "gwm.extras.export.folders:encode_indexed_png",
+        **_moved("gwm.extras.export.folders", "encode_indexed_png"),
         **_moved("gwm.extras.render.cutouts", "encode_cutout put_before read_background"),
-        "around_object": "gwm.released:around_object",
+        **_moved("gwm.released", "around_object"),
     },
-    "gwm.inputs.tables": {"read_list": "gwm.released:read_list"},
+    "gwm.inputs.tables": _moved("gwm.released", "read_list"),
     "gwm.training.loop": {"Ranks.hear_first": "Ranks.broadcast"},
     "gwm.training.on_ray": {"RayRanks.hear_first": "RayRanks.broadcast"},
-    "gwm.training.log": {"ClusterMailbox": "gwm.training.on_ray:ClusterMailbox"},
+    "gwm.training.log": _moved("gwm.training.on_ray", "ClusterMailbox"),
     "gwm.extras.adapt.photographs": {"Known": "CachedLogits"},
-    "gwm_model.postprocessing.components": {
-        **_moved(
-            "gwm_model.released.labels",
-            "COLOURS_PER_CHANNEL COLOUR_FLOOR COLOUR_WEIGHT Colours PRIOR_FLOOR WINDOW carry_labels "
-            "colour_cells colour_histogram divide_component spread_labels",
-        ),
-    },
+    "gwm_model.postprocessing.components": _moved(
+        "gwm_model.released.labels",
+        "COLOURS_PER_CHANNEL COLOUR_FLOOR COLOUR_WEIGHT Colours PRIOR_FLOOR WINDOW carry_labels "
+        "colour_cells colour_histogram divide_component spread_labels",
+    ),
     "gwm.formats.flow_reader": {"FlowDataset.steps_needed": "gwm.released:steps_needed"},
-    "gwm.formats.masks": {
-        **_moved("gwm.released", "MAX_INDEX indexed_objects"),
-    },
+    "gwm.formats.masks": _moved("gwm.released", "MAX_INDEX indexed_objects"),
     "gwm.extras.demo.demo": {
-        "is_cached": "gwm.extras.demo.networks:is_cached",
+        **_moved("gwm.extras.demo.networks", "is_cached"),
         **_moved("gwm.extras.demo.report", "Below NUM_SAMPLES Summaries with_truth"),
     },
     "gwm.extras.export.shards": {
         "read_masks": "rows_to_export",
     },
-    "gwm_model.postprocessing.matting": {
-        **_moved("gwm_model.extras.cutouts", "COLOUR_REACHES cut_out"),
-    },
-    "gwm.extras.evaluate.predictions": {
-        "read_truth": "gwm.formats.mask_files:read_truth",
-    },
+    "gwm_model.postprocessing.matting": _moved("gwm_model.extras.cutouts", "COLOUR_REACHES cut_out"),
+    "gwm.extras.evaluate.predictions": _moved("gwm.formats.mask_files", "read_truth"),
 }
 """Today's module -> former name -> today's name in it, or `module:name` in another."""
 
