@@ -11,15 +11,19 @@ SLOW_GROUPS = {
         *("pipeline/test_hostile", "pipeline/test_surroundings.py"),
     ),
     "cluster": (
-        *("pipeline/cli/", "pipeline/engine/test_growing_cluster.py", "pipeline/test_growing_bucket.py"),
-        "pipeline/test_object_chain.py",
+        "pipeline/cli/",
+        "pipeline/engine/test_growing_cluster.py",
+        "pipeline/test_growing_bucket.py",
     ),
     "formats": (
         *("pipeline/flow/", "pipeline/formats/", "pipeline/inputs/", "pipeline/masks/", "pipeline/media/"),
         *("pipeline/report/", "pipeline/resume/", "pipeline/roi/", "pipeline/commands/test_segment.py"),
         *("pipeline/test_released", "pipeline/test_sequences.py", "gwm_model/released/"),
     ),
-    "training": ("pipeline/training/", "pipeline/commands/test_train.py", "pipeline/common/"),
+    "training": (
+        *("pipeline/training/", "pipeline/commands/test_train.py", "pipeline/common/"),
+        "pipeline/test_object_chain.py",
+    ),
     "quality": ("gwm_model/", "pipeline/extras/evaluate/", "pipeline/test_one_inference_path.py"),
     "recordings": ("pipeline/extras/recordings/", "gwm_model/extras/cameras/", "gwm_model/extras/tracks/"),
     "adapt": (
