@@ -1,6 +1,6 @@
 """The CPU time of `gwm segment` beside a GPU: in the GPU's worker, and in the stages before and after it.
 
-    python infra/benchmarks/gpu_worker.py [costs] [passes]
+    python infra/benchmarks/gpu_worker.py [costs] [objects] [passes]
 
 It needs no GPU. The worker's stage runs on one CPU thread, from a pickled chunk to a pickled chunk, and the time inside
 the network and other calls of torch is left out: on a GPU those only launch kernels. `network_python_ms` is the Python
@@ -30,7 +30,9 @@ from gwm.masks.job import stages_of
 from gwm.media.images import read_image
 from gwm.resume.to_do import JobInputs
 from gwm_model import Segmenter
-from gwm_model.config import RefineConfig
+from gwm_model.config import RefineConfig, SegmenterConfig
+from gwm_model.inference.tiles import FeatureExtractor
+from gwm_model.learning.instances.fitting import new_head
 from gwm_model.postprocessing.decoder import Decoder
 
 
@@ -63,11 +65,15 @@ def cpu_seconds() -> float:
     return time.process_time() + sum(sum(each.cpu_times()[:2]) for each in psutil.Process().children())
 
 
-def measure(case: str, images: Path, output: Path, method: Any) -> None:
+def measure(
+    case: str, images: Path, output: Path, method: Any, model: str = "builtin", tiles: int = 1
+) -> None:
     """Prints the row of the first chunk of these images."""
     config = SegmentConfig(
         images=str(images),
-        model="builtin",
+        model=model,
+        write_objects=model != "builtin",
+        tiles=tiles,
         output=str(output),
         batch_size=64,
         precision="float32",
@@ -88,6 +94,7 @@ def measure(case: str, images: Path, output: Path, method: Any) -> None:
     with (
         TimeInTorch() as in_torch,
         mock.patch.object(Segmenter, "forward_scales", in_torch.around(Segmenter.forward_scales)),
+        mock.patch.object(FeatureExtractor, "__call__", in_torch.around(FeatureExtractor.__call__)),
     ):
         sent = pickle.dumps(next(network(pickle.loads(arrived))), protocol=5)
     between = time.thread_time()
@@ -115,6 +122,19 @@ def costs(folder: Path) -> None:
         measure(f"frames, {method}", davis_frames("parkour")[0].parent, folder / f"b-{method}", method)
 
 
+def objects(folder: Path) -> None:
+    """Prints rows for an instance head, with and without tiles. It finds nothing: crowds.py times its objects."""
+    cv2.setNumThreads(1)
+    segmenter = Segmenter(SegmenterConfig(architecture="residual"))
+    assert segmenter.residual_head is not None
+    segmenter.residual_head.add_probe()
+    segmenter.instance_head = new_head(segmenter.residual_head.channels, 0)
+    segmenter.save_pretrained(model := folder / "model")
+    for tiles, count in ((1, 32), (2, 16), (8, 2)):
+        images = mosaics(folder / f"images-{tiles}", count, (1920, 1080))
+        measure(f"Full HD, objects, tiles={tiles}", images, folder / str(tiles), "decoder", str(model), tiles)
+
+
 def passes(_: Path) -> None:
     """Counts the passes of the network and of the mask refiner for a chunk of 256 photographs, in batches of 64."""
     finder = gwm.load("builtin", precision="float32", batch_size=64).object_finder
@@ -138,4 +158,4 @@ def passes(_: Path) -> None:
 
 
 if __name__ == "__main__":
-    run_cases(costs, passes)
+    run_cases(costs, objects, passes)
