@@ -322,6 +322,11 @@ class Calibration:
         require(is_valid and 0 <= self.voted_share <= 1, "the instance head's calibration is out of range")
 
     @property
+    def is_of_examples(self) -> bool:
+        """Whether the head was fitted to a user's boxes; only then do boxes follow its votes."""
+        return self.voted_share > 0
+
+    @property
     def learned_tiles(self) -> int:
         """The tiles to use where none are given or chosen: a head that has learned at one scale needs its own."""
         return self.tiles if self.object_px else 1

@@ -75,9 +75,7 @@ class FeatureExtractor:
             for tile, maps in own:
                 sums = weights.new_zeros(len(maps), *grid) if sums is weights else sums
                 y, x = (torch.arange(side, device=self.device) + 0.5 for side in weights[tile.place].shape)
-                maps = F.adaptive_avg_pool2d(
-                    maps, (len(y), len(x))
-                )  # for a backbone with overlapping patches
+                maps = F.adaptive_avg_pool2d(maps, (len(y), len(x)))  # a backbone's patches may overlap
                 to_edge = torch.minimum(y, y.flip(0)).outer(torch.minimum(x, x.flip(0)))
                 sums[:, *tile.place] += to_edge * maps
                 weights[tile.place] += to_edge

@@ -101,13 +101,10 @@ def candidates_of(view: View, image: Image | None, min_confidence: float = 0.0) 
     cells = view.cells.float().numpy()
     rows, columns = np.mgrid[: cells.shape[1], : cells.shape[2]].astype(np.float32) + 0.5
     votes = np.dstack([columns - cells[0], rows - cells[1], columns + cells[2], rows + cells[3]])
-    limits = OF_SAM if view.calibration.object_px and not view.calibration.voted_share else Thresholds()
+    limits = OF_SAM if view.calibration.object_px and not view.calibration.is_of_examples else Thresholds()
     boxes, scores = _voted_boxes(votes, limits, *cells[4:])
-    if not (
-        wanted := [
-            at for at, each in enumerate(scores) if view.calibration.confidence(each) >= min_confidence
-        ]
-    ):
+    wanted = [at for at, each in enumerate(scores) if view.calibration.confidence(each) >= min_confidence]
+    if not wanted:
         return
     size, origin = np.array(cells.shape[:0:-1] * 2) * CELL_PX, np.array(view.window[:2] * 2)
     pixel = (view.window[2:] * 2 - origin) / size

@@ -17,7 +17,7 @@ import numpy as np
 from jaxtyping import Bool, Float
 from torch import Tensor
 
-from gwm_model.config import MIN_CONFIDENCE, Calibration
+from gwm_model.config import MIN_CONFIDENCE, Calibration, InferencePrecision
 from gwm_model.images import (
     LONGEST_SHAPE,
     Downscaled,
@@ -28,7 +28,7 @@ from gwm_model.images import (
     tile_zoom,
 )
 from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.inference.tiles import MAX_ENLARGEMENT, FeatureExtractor
+from gwm_model.inference.tiles import MAX_ENLARGEMENT, FeatureExtractor, view_of
 from gwm_model.learning.instances.calibration import (
     Matches,
     Scale,
@@ -109,7 +109,10 @@ class _Scored(NamedTuple):
 
 
 def fit_to_boxes(
-    segmenter: Segmenter, examples: Sequence[BoxedImage], report: Callable[[float], None] = lambda _: None
+    segmenter: Segmenter,
+    examples: Sequence[BoxedImage],
+    report: Callable[[float], None] = lambda _: None,
+    precision: InferencePrecision = "auto",
 ) -> tuple[Segmenter, Expectation]:
     """Returns a copy of a segmenter whose instance head finds the examples' objects; `report` is told the share done.
 
@@ -121,53 +124,51 @@ def fit_to_boxes(
         )
     if not any((area(each.boxes) > 0).any() for each in examples):
         raise ValueError("The examples have no box: at least one image must show an object.")
-    fitting = _Fitting(deepcopy(segmenter).eval(), segmenter.backbone.channels, examples, report)
-    return fitting.segmenter, fitting.run()
+    fitted, device = deepcopy(segmenter).eval(), next(segmenter.parameters()).device
+    precision = inference_precision(fitted, device, precision)
+    extractor = FeatureExtractor(fitted, precision, default_batch_size(device))
+    return fitted, _Fitting(extractor, segmenter.backbone.channels, examples, report).run()
 
 
 class _Fitting:
     def __init__(
         self,
-        segmenter: Segmenter,
+        extractor: FeatureExtractor,
         channels: list[int],
         examples: Sequence[BoxedImage],
         report: Callable[[float], None],
     ) -> None:
-        self.segmenter, self._channels, self._report = segmenter, channels, report
-        device = next(segmenter.parameters()).device
-        precision = inference_precision(segmenter, device, "auto")
-        self._extractor = FeatureExtractor(segmenter, precision, default_batch_size(device))
+        self._extractor, self._channels, self._report = extractor, channels, report
+        self.segmenter = segmenter = extractor.segmenter
         self._scale, self._effort = _scale_of(examples, segmenter), max(1.0, len(examples) / 3) ** GROWTH
         ranked = sorted(examples, key=lambda each: -len(each.boxes))  # so that every fold has objects
         self._folds = [ranked[first::NUM_FOLDS] for first in range(min(NUM_FOLDS, len(ranked)))]
         self._sam: Sam | None = None
         self._needs_sam = any(mask is None for each in examples for mask in each.masks)
         with suppress(ValueError):
-            self._sam = load_sam(str(device), QUICK_SIDE_PX) if self._needs_sam else None
+            self._sam = load_sam(str(extractor.device), QUICK_SIDE_PX) if self._needs_sam else None
 
     def run(self) -> Expectation:
         """Gives the segmenter its fitted and calibrated head."""
         segmenter, (samples, scored) = self.segmenter, self._prepared()
-        frames, before = [each.frame for own in scored for each in own], list[Matches]()
-        for frame in frames if segmenter.finds_instances else ():
-            features = self._features(frame, segmenter.calibration.tiles)
-            before.append(Matches.of(objects_in(segmenter, frame, features, segmenter.calibration), frame))
+        every = [each for own in scored for each in own]
+        before = [*map(self._matches_before, every)] if segmenter.finds_instances else []
         start = head = (segmenter.finds_instances and segmenter.instance_head) or new_head(self._channels, 0)
         plain = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
-        keeps, every = KEPT_SHARES if before else (0.0,), [each for own in scored for each in own]
+        keeps = KEPT_SHARES if before else (0.0,)
         found = {(kept, share): list[list[Instance]]() for kept in keeps for share in VOTED_SHARES}
 
         def detect(head: InstanceHead, some: Sequence[_Scored]) -> None:
-            for (kept, share), own in found.items():
-                segmenter.instance_head, calibration = (
-                    _blended(head, start, kept),
-                    replace(plain, voted_share=share),
-                )
-                own += [objects_in(segmenter, each.frame, each.features, calibration) for each in some]
+            for kept in keeps:
+                segmenter.instance_head = _blended(head, start, kept)
+                for frame, _, features in some:
+                    views = [view_of(segmenter, maps) for maps in features]
+                    for share in VOTED_SHARES:
+                        found[kept, share].append(objects_in(frame, views, replace(plain, voted_share=share)))
 
         def matched(choice: tuple[float, float], least_iou: float = 0.5) -> list[Matches]:
             return [
-                Matches.of(own, frame, least_iou) for own, frame in zip(found[choice], frames, strict=True)
+                Matches.of(own, each.frame, least_iou) for own, each in zip(found[choice], every, strict=True)
             ]
 
         leaves_out = len(self._folds) > 1 and len(self._folds[1][0].boxes) > 0
@@ -194,14 +195,21 @@ class _Fitting:
             has_outlines=self._sam is not None or not self._needs_sam,
         )
 
+    def _matches_before(self, example: _Scored) -> Matches:
+        """Scores the head that the segmenter came with, at its own scale."""
+        calibration, (frame, _, features) = self.segmenter.calibration, example
+        if calibration.tiles != self._scale.tiles:
+            features = self._features(frame, calibration.tiles)
+        views = [view_of(self.segmenter, maps) for maps in features]
+        return Matches.of(objects_in(frame, views, calibration), frame)
+
     def _prepared(self) -> tuple[list[list[Sample]], list[list[_Scored]]]:
         """Makes each fold's samples, one image at a time, so that only those that are scored stay in memory."""
         samples, scored = [list[Sample]() for _ in self._folds], [list[_Scored]() for _ in self._folds]
         zoom, total, done = tile_zoom(self._scale.tiles), sum(map(len, self._folds)), 0
         for fold, examples in enumerate(self._folds):
-            cutouts = deque[list[Cutout]](
-                maxlen=MAX_LEFT_OUT
-            )  # those of other folds would flatter the scores
+            # The cut-outs of other folds would flatter the scores.
+            cutouts = deque[list[Cutout]](maxlen=MAX_LEFT_OUT)
             chosen = [0, *anchor_positions(len(examples), MAX_LEFT_OUT - 1)] if done < MAX_LEFT_OUT else []
             for place, example in enumerate(examples):
                 frame, labelled = _labelled(example, self.segmenter.inputs().side_px, zoom, self._sam)
@@ -231,9 +239,8 @@ class _Fitting:
         num_steps = round(share * STEPS * self._effort)
         trainer = HeadTrainer(head, self._extractor.device, num_steps, BATCH_SIZE, 0)
         for step in range(num_steps):
-            if not np.isfinite(
-                trainer.step(step, dict.fromkeys(range(BATCH_SIZE), samples))["gradient_norm"]
-            ):
+            metrics = trainer.step(step, dict.fromkeys(range(BATCH_SIZE), samples))
+            if not np.isfinite(metrics["gradient_norm"]):
                 raise ValueError("The instance head's loss is not finite: the model or the device is faulty.")
             self._report(done + share * (step + 1) / num_steps / 5)
         head.add_prototypes(self._channels[-1])

@@ -9,9 +9,8 @@ from torch import Tensor
 
 from gwm_model.config import MAX_TILES, Calibration
 from gwm_model.images import InputSize, scaled_size, tile_zoom
-from gwm_model.inference.tiles import FeatureExtractor, usual_size, view_of
+from gwm_model.inference.tiles import FeatureExtractor, usual_size
 from gwm_model.learning.instances.labels import IGNORED, LabelledFrame
-from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.postprocessing.instances import Instance, find_instances
 from gwm_model.postprocessing.votes import View
@@ -58,11 +57,9 @@ def features_at(extractor: FeatureExtractor, frame: LabelledFrame, tiles: int) -
     return maps
 
 
-def objects_in(
-    segmenter: Segmenter, frame: LabelledFrame, features: Sequence[Tensor], calibration: Calibration
-) -> list[Instance]:
-    """Returns the head's objects of all confidences, from the features of a frame and perhaps of its tiles."""
-    views = [View(view_of(segmenter, each).cells.cpu(), calibration=calibration) for each in features]
+def objects_in(frame: LabelledFrame, views: Sequence[View], calibration: Calibration) -> list[Instance]:
+    """Returns the objects of all confidences, from a head's view of a frame and perhaps of its tiles."""
+    views = [View(each.cells.cpu(), calibration=calibration) for each in views]
     return find_instances(views, frame.objects.shape, frame.image, min_confidence=0)
 
 

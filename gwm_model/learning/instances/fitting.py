@@ -94,9 +94,8 @@ def object_patches(samples: Sequence[Sample], channels: int) -> Tensor:
 def learn_prototypes(head: InstanceHead, patches: Tensor, num_earlier: int) -> None:
     """Gives these patches the same share of the head's prototypes as each of the earlier rounds has."""
     if head.prototypes is not None and len(patches):
-        new = fit_prototypes(patches, torch.zeros(1, 1)).to(
-            head.prototypes.device
-        )  # a GPU would sum in any order
+        # They are fitted on the CPU, because a GPU would sum in any order.
+        new = fit_prototypes(patches, torch.zeros(1, 1)).to(head.prototypes.device)
         drawn = torch.from_numpy(np.random.default_rng(num_earlier).random(len(new))).to(new.device)
         is_replaced = (drawn < 1 / (1 + max(1, num_earlier))) | ~head.prototypes.any(1)
         head.prototypes.copy_(torch.where(is_replaced[:, None], new, head.prototypes))

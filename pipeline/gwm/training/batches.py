@@ -53,6 +53,10 @@ class Share:
         return of_batch[self.rank :: self.world_size]
 
 
+ALL = Share()
+"""The share of a single process, which is the whole batch."""
+
+
 def num_readers() -> int:
     """Returns the number of reader threads: at least one per core, as with a GPU they also compute backgrounds."""
     return max(READERS, int(joblib.cpu_count()))
@@ -157,7 +161,9 @@ class BatchLoader:
             self._cues[frame_id] = labels.cues(frame_id, *without_bars(frame, self.config))
         return frame
 
-    def batch(self, ids: list[int], step: int, share: Share, frames: Frames = NO_FRAMES) -> TrainBatch:
+    def batch(
+        self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
+    ) -> TrainBatch:
         """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
         own = share.part(ids)
         missing = [id_ for id_ in dict.fromkeys(own) if not self.cache.holds(id_)]
@@ -278,9 +284,8 @@ class BackbonePass:
         """Returns the resized images [N, 3, h, w], rounded to 0..255, and a frozen backbone's feature maps."""
         images, backbone = torch.cat([*map(self._resized, pictures)]), self.segmenter.backbone
         with autocast(self.device, self.precision):
-            return images, self.segmenter.features(
-                images / 255.0
-            ) if backbone and backbone.config.frozen else []
+            maps = self.segmenter.features(images / 255.0) if backbone and backbone.config.frozen else []
+        return images, maps
 
     def _resized(self, picture: Image) -> Tensor:
         pixels = torch.from_numpy(np.ascontiguousarray(picture.transpose(2, 0, 1)))[None].to(self.device)

@@ -60,7 +60,7 @@ def fit_gates(
     for number in range(num_batches):
         report(number * len(ids) // num_batches, len(ids))
         some = places[number::num_batches]  # far apart, or several cores would compute one clip's background
-        batch = loader.batch([ids[place] for place in some], 0, Share())
+        batch = loader.batch([ids[place] for place in some])
         for row, place in enumerate(some):
             maps, generator = [each[row : row + 1] for each in batch.features], np.random.default_rng(place)
             (patches,) = unit_patches(maps[-1])

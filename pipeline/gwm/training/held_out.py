@@ -18,10 +18,11 @@ from torch.nn import functional as F
 from gwm.formats.comparison import NEW_SCENE_MARGIN, Comparison, HeldOutFrame, suggested_threshold
 from gwm.formats.flow_reader import FlowDataset
 from gwm.media.pictures import covered_shares, encode_jpeg, overlay
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader
 from gwm.training.sample_cache import SampleCache
 from gwm.training.split import SHARES, VideoSplit
-from gwm.training.validation import in_batches, object_masks, regions_of
+from gwm.training.validation import BATCH_FRAMES, object_masks, regions_of
+from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions
 from gwm_model.learning.motion_agreement import LEAST_AREA
 from gwm_model.learning.pseudo_labels import SURE
@@ -79,7 +80,7 @@ class HeldOutVideos:
             loader.held_out = frozenset(ids.tolist())  # so they get pseudo-labels with any head
         folds = self._split.fold[loader.videos_of(ids.tolist())]
         of_folds = (ids[folds == fold].tolist() for fold in np.unique(folds))
-        return [(some, loader.batch(some, 0, Share())) for own in of_folds for some in in_batches(own)]
+        return [(some, loader.batch(some)) for own in of_folds for some in in_lists(own, BATCH_FRAMES)]
 
     def compare(self) -> Comparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""

@@ -151,7 +151,7 @@ class InstanceLabeller:
         """Returns the image and the pseudo-label of those of this rank's frames that have one."""
         found = {}
         for some in in_lists(self._share.part(ids), self.loader.config.batch_size):
-            batch = self.loader.batch(some, 0, Share())
+            batch = self.loader.batch(some)
             for frame_id, image, label in zip(
                 some, batch.images, cast("Tensor", batch.pseudo_labels), strict=True
             ):
@@ -205,10 +205,12 @@ class InstanceLabeller:
             )
 
         own, found = self._share.part([*crops]), {}
+        self._has_computed = False
         with one_thread_each(torch.device("cpu")) as on_cores:
             for frame_id, outlined in zip(own, on_cores(label, own), strict=True):
                 found[frame_id] = outlined
-                self._report(len(found) * len(crops) // len(own), len(crops))
+                if self._has_computed:  # reading stored labels is no work to show
+                    self._report(len(found) * len(crops) // len(own), len(crops))
         return gathered(found, self._share)
 
     def _stored(self, name: str, crop: Crop, compute: Callable[[], Outlined]) -> Outlined:
@@ -219,7 +221,7 @@ class InstanceLabeller:
             return Outlined(
                 np.frombuffer(pixels, np.int32).reshape(crop.moving.shape).copy(), json.loads(scores)
             )
-        found = compute()
+        found, self._has_computed = compute(), True
         storage.write_bytes(
             url, zlib.compress(json.dumps(found.scores).encode() + b"\n" + found.objects.tobytes())
         )

@@ -23,7 +23,7 @@ from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
 from gwm.formats.instance_record import InstanceRecord, picture_urls, read_instance_record
 from gwm.formats.validation import GUIDE
 from gwm.io import storage
-from gwm.media.pictures import encode_jpeg
+from gwm.media.pictures import encode_jpeg, overlay_objects
 from gwm.training.batches import BatchLoader, Share
 from gwm.training.instance_labels import LEAST_AGREEMENT, InstanceLabeller, Labels
 from gwm.training.log import Event
@@ -32,7 +32,7 @@ from gwm_model.config import Calibration
 from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions, tile_zoom
 from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.inference.tiles import FeatureExtractor, usual_size
+from gwm_model.inference.tiles import FeatureExtractor, usual_size, view_of
 from gwm_model.learning.instances.calibration import (
     Matches,
     Scale,
@@ -52,7 +52,7 @@ from gwm_model.learning.instances.fitting import (
     new_head,
     object_patches,
 )
-from gwm_model.learning.instances.labels import LabelledFrame, sizes_of
+from gwm_model.learning.instances.labels import IGNORED, LabelledFrame, sizes_of
 from gwm_model.learning.instances.loss import cell_targets
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import joined
@@ -75,6 +75,7 @@ STORED_ENLARGEMENT = 3.0
 """The head learns at no scale that enlarges the frames of flow shards by more."""
 SMALL_OBJECTS = 0.08
 """A head of components needs tiles if a usual one has less than this share of the input's side."""
+NO_OUTLINES = "warning: instance_labels=sam2 has no effect, because SAM 2 outlines no moving object."
 NO_OBJECTS = (
     "No instance head was trained, because the pseudo-labels show too few whole, moving objects. With this model, "
     "gwm segment with write_objects=true takes the connected components of each mask. Train on videos in which objects "
@@ -200,9 +201,8 @@ class InstanceTraining:
             ):
                 storage.write_bytes(url, picture)
         names = [(loader.flow.sources([ids[at]])[0], loader.reader.read_image(ids[at])[1]) for at in shown]
-        replace(self._record, ap50=round(average_precision(matches), 4), frames=names).write(
-            self._config.output
-        )
+        record = replace(self._record, ap50=round(average_precision(matches), 4), frames=names)
+        record.write(self._config.output)
 
     def _labeller_of(self, loader: BatchLoader, share: Share) -> InstanceLabeller:
         def report(done: int, total: int) -> None:
@@ -211,9 +211,8 @@ class InstanceTraining:
         return InstanceLabeller(loader, share, self._sam, f"{self._folder}-labels", report)
 
     def _frames(self, number: int) -> list[int]:
-        return [each for each in round_frames(self._loader, number) if each not in self._held_out][
-            :ROUND_FRAMES
-        ]
+        usable = [each for each in round_frames(self._loader, number) if each not in self._held_out]
+        return usable[:ROUND_FRAMES]
 
     def _settled_record(self) -> InstanceRecord:
         """Chooses the kind of labels and the scale, by the first frames with motion, unless an earlier run has."""
@@ -225,14 +224,13 @@ class InstanceTraining:
             if record.labels == "sam2" or (agreement is not None and agreement < LEAST_AGREEMENT):
                 frames = self._labeller.outlines(ids, 1.0).frames
             is_enough = len(sizes := sizes_of(frames)) >= (1 if record.labels == "sam2" else 2 * MIN_CUTOUTS)
+            if record.labels == "sam2" and not is_enough:
+                self._tell({"said": NO_OUTLINES})
             record = InstanceRecord(agreement=agreement)
             if is_enough:
                 max_zoom = STORED_ENLARGEMENT / float(np.median([each.scale for each in frames]))
-                record = replace(
-                    record,
-                    labels="sam2",
-                    scale=scale_for(sizes, max_zoom, self._loader.segmenter.inputs()),
-                )
+                scale = scale_for(sizes, max_zoom, self._loader.segmenter.inputs())
+                record = replace(record, labels="sam2", scale=scale)
             if self._share.rank == 0:
                 record.write(self._config.output)
         self._tell({"said": record.choice()})
@@ -253,12 +251,8 @@ class InstanceTraining:
 
     def _detect(self, frame: LabelledFrame) -> list[Instance]:
         calibration = self._trainer.head.calibration
-        return objects_in(
-            self._loader.segmenter,
-            frame,
-            [features_at(self._extractor, frame, calibration.tiles)],
-            calibration,
-        )
+        view = view_of(self._loader.segmenter, features_at(self._extractor, frame, calibration.tiles))
+        return objects_in(frame, [view], calibration)
 
     def _round(self, number: int, num_steps: int) -> dict[int, list[Sample]]:
         """Computes a round's samples, by their place in the batch. Frames without objects are passed over."""
@@ -283,7 +277,7 @@ class InstanceTraining:
         each_place = -(-min(ROUND_COMPOSITES, num_steps * size) // size)
         own = [index for index in range(num_real + each_place * size) if index % size in places]
         for some in in_lists((index for index in own if index < num_real), size):
-            maps = joined(self._loader.batch([ids[index] for index in some], 0, Share()).features)
+            maps = joined(self._loader.batch([ids[index] for index in some]).features)
             targets = (
                 cell_targets(frames[index].objects, (2 * maps.shape[2], 2 * maps.shape[3])) for index in some
             )
@@ -307,10 +301,6 @@ def _pictures(frame: LabelledFrame, found: list[Instance]) -> Iterator[bytes]:
     for number, each in enumerate(found, 1):
         objects[each.place][each.mask] = number
     for numbers in (frame.objects, objects):
-        colours = (
-            np.random.default_rng(0).integers(40, 256, (numbers.max() + 2, 3))[numbers]
-            * (numbers > 0)[..., None]
-        )
-        is_edge = (numbers > 0) & np.any(np.gradient(numbers), 0)
-        opacity = (0.45 * (numbers != 0) + 0.55 * is_edge)[..., None]
-        yield encode_jpeg((frame.image + opacity * (colours - frame.image)).astype(np.uint8))
+        picture = overlay_objects(frame.image, np.where(numbers > 0, 1 + numbers % 255, 0).astype(np.uint8))
+        picture[numbers == IGNORED] //= 2
+        yield encode_jpeg(picture)

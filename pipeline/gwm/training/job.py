@@ -53,7 +53,7 @@ class Training:
     def trains_instances(self) -> bool:
         """Whether to train an instance head: only with a frozen backbone, a linear probe and `instance_steps` not 0."""
         is_default = self.segmenter.object_probe is not None and self.segmenter.config.backbone.frozen
-        has_examples = self.segmenter.calibration.voted_share > 0  # motion must not overrule the user's boxes
+        has_examples = self.segmenter.calibration.is_of_examples  # motion must not overrule the user's boxes
         return is_default and not has_examples and self.job.config.instance_steps != 0
 
     @property
@@ -80,7 +80,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
             "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
         )
         segmenter.instance_head = segmenter.class_name = None
-    elif segmenter.calibration.voted_share:
+    elif segmenter.calibration.is_of_examples:
         say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
     elif existing is not None and not existing.may_use_teacher:
         segmenter.instance_head = None  # the version that started this training made a new one

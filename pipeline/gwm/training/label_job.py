@@ -31,6 +31,7 @@ from gwm.training.loop import TrainJob, pictured_frames, set_up_training
 from gwm.training.pseudo_labels import Cues, PseudoLabels, background_shards
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.validation import Validation
+from gwm_model.cores import in_lists
 from gwm_model.images import Image
 from gwm_model.learning.labeller import label_of_cues, prior_of
 from gwm_model.networks.segmenter import Segmenter
@@ -98,8 +99,8 @@ class LabelFrames(Stage[FramesToLabel, FramesToLabel]):
         """Computes pseudo-labels for a group of frames, frees the inputs (`cues`), and yields the group."""
         if unit.cues is None:
             (unit,) = ComputeCues(self._config, self._mask_size).work(unit)
-        frames, device = iter((unit.cues or {}).items()), self._pass.device
-        while some := [*islice(frames, 1 if device.type == "cpu" else UNIT_FRAMES)]:  # as in `BatchLoader`
+        frames, device = (unit.cues or {}).items(), self._pass.device
+        for some in in_lists(frames, 1 if device.type == "cpu" else UNIT_FRAMES):  # as in `BatchLoader`
             _, maps = self._pass([picture for _, (picture, _) in some])
             for place, (frame_id, (_, cues)) in enumerate(some):
                 own = [each[place : place + 1] for each in maps]

@@ -26,7 +26,7 @@ from gwm.formats.validation import write_validation
 from gwm.io import storage
 from gwm.io.storage import write_json
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader
 from gwm.training.gates import fit_gates
 from gwm.training.held_out import HeldOutVideos
 from gwm.training.initial import initial_segmenter
@@ -35,7 +35,7 @@ from gwm.training.log import Outbox
 from gwm.training.ranks import Ranks, mean_over_ranks
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
-from gwm.training.validation import Validation
+from gwm.training.validation import Validation, regions_of
 from gwm_model.learning.training import (
     GraphedBackpropagation,
     SegmenterLoss,
@@ -65,9 +65,8 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
     rows = []
     for frame_id in pictured_frames(loader):
         frame = loader.reader.read(frame_id)
-        batch = loader.batch([frame_id], 0, Share()).to(loader.device)  # its features are in the cache
-        logits = segmenter.logits(batch.features, batch.images) if batch.features else segmenter(batch.images)
-        regions = logits.softmax(1)[0].cpu().numpy()
+        batch = loader.batch([frame_id]).to(loader.device)  # its features are in the cache
+        regions = regions_of(segmenter, batch)[0][0].cpu().numpy()
         pictures = [frame.image, colour_flow(frame.flow[0]), colour_regions(regions)]
         rows.append(side_by_side([resize(picture, height_px=HEIGHT_PX) for picture in pictures]))
     segmenter.train(was_training)

@@ -89,9 +89,8 @@ class RayRanks(Ranks):
         if self.share.world_size == 1:
             return module
         wrapped: Any = prepare_model(module)
-        wrapped.broadcast_buffers = (
-            False  # the constructor's argument has other names in other versions of torch
-        )
+        # The constructor's argument has other names in other versions of torch.
+        wrapped.broadcast_buffers = False
         return cast("Module", wrapped)
 
     def broadcast(self, name: str | None) -> str | None:

@@ -72,5 +72,4 @@ def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:
         return values
     means = torch.tensor(list(values.values()), dtype=torch.float64)
     means = means.to("cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
-    torch.distributed.all_reduce(means)
-    return dict(zip(values, (means.cpu() / share.world_size).tolist(), strict=True))
+    return dict(zip(values, (summed(means, share).cpu() / share.world_size).tolist(), strict=True))

@@ -1,7 +1,7 @@
 """Checks a segmenter's masks against the motion in its training videos; `held_out.py` checks other videos."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from statistics import mean
 from typing import Any
@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from gwm.formats.validation import CORRECT_THEM, judged
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader
+from gwm_model.cores import in_lists
 from gwm_model.images import anchor_positions
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.learning.motion_agreement import motion_agreement
@@ -34,7 +35,7 @@ class Validation:
 
     @cached_property
     def _batches(self) -> list[TrainBatch]:
-        return [self.loader.batch(ids, 0, Share()) for ids in in_batches(sorted(self.loader.held_out))]
+        return [self.loader.batch(ids) for ids in in_lists(sorted(self.loader.held_out), BATCH_FRAMES)]
 
     @torch.no_grad()
     def run(self) -> dict[str, Any]:
@@ -67,11 +68,6 @@ class Validation:
             )
             scores.append(motion_agreement(mask, batch.flow[place].to(mask.device).float(), label))
         return [score for score in scores if score is not None]
-
-
-def in_batches(frame_ids: list[int]) -> Iterator[list[int]]:
-    """Yields the frames in lists of BATCH_FRAMES."""
-    return (frame_ids[start : start + BATCH_FRAMES] for start in range(0, len(frame_ids), BATCH_FRAMES))
 
 
 def regions_of(segmenter: Segmenter, batch: TrainBatch) -> tuple[Tensor, Tensor]:

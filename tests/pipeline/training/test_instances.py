@@ -173,6 +173,20 @@ def test_sam_teaches_a_crowd_and_a_rerun_keeps_to_its_labels(
     torch.testing.assert_close(weights(whole, of_head=False), weights(trained, of_head=False), rtol=0, atol=0)
 
 
+def test_a_training_that_asks_for_sam_is_warned_if_sam_outlines_nothing(
+    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    class BlindSam(DiscSam):
+        def decode(self, embedding: Any, prompts: np.ndarray) -> Any:
+            logits, scores = super().decode(embedding, prompts)
+            return -abs(logits), scores
+
+    monkeypatch.setattr(instance_labels, "load_sam", lambda *_: BlindSam())
+    summary = train(replace(trained, output=str(tmp_path / "model"), instance_labels="sam2"))
+    assert summary["instances"]["labels"] == "components"
+    assert instances.NO_OUTLINES in capsys.readouterr().err
+
+
 def test_without_sam_a_new_training_says_so_and_keeps_to_components(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
