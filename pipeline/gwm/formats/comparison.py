@@ -85,9 +85,7 @@ def read_comparison(url: str) -> Comparison | None:
 def read_held_out_frames(url: str) -> list[HeldOutFrame]:
     """Returns the frames that were saved with a comparison, except those whose images are missing."""
     frames = []
-    for number, (video, frame_index) in enumerate(
-        json.loads(storage.read_bytes(storage.join(url, FILE)))["frames"]
-    ):
+    for number, (video, frame_index) in enumerate(storage.read_json(storage.join(url, FILE))["frames"]):
         urls = [_picture_url(url, number, place) for place in range(len(MASKS))]
         if all(map(storage.exists, urls)):
             frames.append(HeldOutFrame(video, frame_index, [*map(storage.read_bytes, urls)]))

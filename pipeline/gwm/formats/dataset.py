@@ -376,7 +376,7 @@ class Dataset:
 
     def quarantined(self) -> list[dict[str, Any]]:
         """Returns the parsed JSON failure reports in the `quarantine/` folder, sorted by unit ID."""
-        return [json.loads(storage.read_bytes(url)) for url in self._quarantine_urls()]
+        return [storage.read_json(url) for url in self._quarantine_urls()]
 
 
 def _recorded(url: str, record: DatasetRecord) -> Dataset:
@@ -418,7 +418,7 @@ def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:
 def _read_record(url: str, *, deletes: bool = True) -> ShardEntry | None:
     """Reads a failure report as a manifest row. Deletes it and returns None if damaged or not the input's fault."""
     with suppress(ValueError, KeyError, TypeError, RecursionError):
-        record = json.loads(storage.read_bytes(url))
+        record = storage.read_json(url)
         if OWN_FAULT in record["traceback"]:
             return quarantine_entry(record)
     if deletes:

@@ -1,7 +1,6 @@
 """Model folders: saving and loading trained segmenters, and the metadata that is stored beside them."""
 
 import hashlib
-import json
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -215,7 +214,7 @@ def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
 def model_description(url: str) -> Iterator[Any]:
     """Yields a model's parsed segmenter.json. Raises GwmError if parsing or using its content fails."""
     try:
-        yield json.loads(storage.read_bytes(storage.join(url, CONFIG_FILE)))
+        yield storage.read_json(storage.join(url, CONFIG_FILE))
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
 
@@ -234,7 +233,7 @@ def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
 def read_typical(url: str, images: str) -> list[MaskRow]:
     """Returns the images to label first, as rows without masks; empty if the model was trained on other `images`."""
     with suppress(GwmError, ValueError, TypeError, KeyError, RecursionError):
-        found = json.loads(storage.read_bytes(storage.join(url, TYPICAL)))
+        found = storage.read_json(storage.join(url, TYPICAL))
         if found["images"] == without_secrets(images):
             return [MaskRow(**row) for row in found["rows"]]
     return []
@@ -243,7 +242,7 @@ def read_typical(url: str, images: str) -> list[MaskRow]:
 def read_labelled(url: str) -> list[tuple[str, int | None]]:
     """Returns the input name and frame index of each labelled example that a model was given."""
     with suppress(GwmError, ValueError, TypeError, RecursionError):
-        return [(name, frame) for name, frame in json.loads(storage.read_bytes(storage.join(url, LABELLED)))]
+        return [(name, frame) for name, frame in storage.read_json(storage.join(url, LABELLED))]
     return []
 
 

@@ -239,7 +239,7 @@ def read_record(output: str) -> DatasetRecord | None:
 def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -> None:
     """Rewrites an output's dataset.json, as when its inputs have moved or its training was extended."""
     url = storage.join(storage.absolute(output), FILE)
-    content = json.loads(storage.read_bytes(url)) | {"config": {**values}, **fields}
+    content = storage.read_json(url) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
     storage.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
 

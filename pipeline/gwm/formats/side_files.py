@@ -10,7 +10,6 @@ validation.json                     an entry with the result of the video's chec
 NAME.mp4, cutouts/NAME.mov          the overlay video and the cut-out video
 """
 
-import json
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -83,7 +82,7 @@ class StudentRecord:
     def read(url: str) -> "StudentRecord":
         """Reads which per-camera neural network segments which frames from JSON. Raises GwmError if it is damaged."""
         try:
-            return StudentRecord(**json.loads(storage.read_bytes(url)))
+            return StudentRecord(**storage.read_json(url))
         except (ValueError, TypeError, RecursionError) as error:
             raise GwmError(f"{url} is damaged: delete it, and run the command again.") from error
 

@@ -96,6 +96,12 @@ def _ask(url: str, operation: Callable[[Any, str], T]) -> T:
         return _retried(url, partial(operation, filesystem, path))
 
 
+def _unless_missing(operation: Callable[..., T], *given: Any) -> T | None:
+    with contextlib.suppress(FileNotFoundError):
+        return operation(*given)
+    return None
+
+
 def _retried(url: str, operation: Callable[[], T]) -> T:
     protocol, path = split_protocol(url)
     if is_local(url):
@@ -232,10 +238,7 @@ def list_details(url: str, *, is_deep: bool = True, begins_with: str = "") -> It
 
 
 def _list_one(url: str, filesystem: Any, path: str) -> list[dict[str, Any]]:
-    try:
-        return [*_retried(url, partial(filesystem.ls, path, detail=True))]
-    except FileNotFoundError:
-        return []
+    return _unless_missing(_retried, url, partial(filesystem.ls, path, detail=True)) or []
 
 
 def existing(urls: Iterable[str]) -> set[str]:
@@ -271,15 +274,14 @@ def read_bytes(url: str, start: int | None = None, end: int | None = None) -> by
 
 def read_if_present(url: str) -> bytes | None:
     """Returns a file's content, or None if it is missing. On S3 this takes one request, not two as with `exists`."""
-
-    def read(filesystem: Any, path: str) -> bytes | None:
-        with contextlib.suppress(FileNotFoundError):
-            return bytes(filesystem.cat_file(path))
-        return None
-
     if url.startswith("s3://"):
-        return _ask(url, read)
+        return _ask(url, lambda filesystem, path: _unless_missing(filesystem.cat_file, path))
     return read_bytes(url) if exists(url) else None  # other clients have many errors for a missing file
+
+
+def read_json(url: str) -> Any:
+    """Returns the parsed content of a JSON file."""
+    return json.loads(read_bytes(url))
 
 
 def open_read(url: str) -> BinaryIO:
@@ -405,12 +407,7 @@ def _new_file(path: str, publish: Callable[[str, str], None]) -> Iterator[Binary
 
 def delete(url: str) -> None:
     """Removes one file; a missing one is no error."""
-
-    def remove(filesystem: Any, path: str) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            filesystem.rm_file(path)
-
-    _ask(url, remove)
+    _ask(url, lambda filesystem, path: _unless_missing(filesystem.rm_file, path))
 
 
 def delete_all(urls: Iterable[str]) -> None:

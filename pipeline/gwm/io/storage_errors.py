@@ -112,13 +112,12 @@ def is_about_one_file(error: BaseException | None) -> bool:
 
     Wrong credentials can look the same, because a server does not say why it refuses a request for a file's size.
     """
+    if error is None:
+        return False
     if isinstance(error, PermissionError):
         return server_code(error) in _OWN_CODES
-    if error is not None and server_status(error) == HTTPStatus.FORBIDDEN:
-        return True
-    if error is not None and (
-        type(error).__name__ == "ParamValidationError" or server_code(error) == "InvalidBucketName"
-    ):
+    is_misnamed = type(error).__name__ == "ParamValidationError" or server_code(error) == "InvalidBucketName"
+    if is_misnamed or server_status(error) == HTTPStatus.FORBIDDEN:
         return True
     return isinstance(error, FileNotFoundError) or (isinstance(error, OSError) and error.errno in _OWN_ERRNO)
 

@@ -1,6 +1,5 @@
 """`gwm verify`: checks every file of a dataset, and compares every shard with the manifest."""
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -174,7 +173,7 @@ def _bad_records(dataset: Dataset) -> Iterator[Problem]:
     """Yields a `Problem` for each malformed failure report in the quarantine folder. Removing one allows a retry."""
     for url in storage.list_files(storage.join(dataset.url, "quarantine")):
         try:
-            record = json.loads(storage.read_bytes(url))
+            record = storage.read_json(url)
         except ValueError:
             record = None
         if url.endswith(".json") and not (isinstance(record, dict) and record.keys() >= QUARANTINE_KEYS):
