@@ -7,6 +7,8 @@ from dataclasses import replace
 
 from gwm.common.console import say_once
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, suffix_of
+from gwm.inputs.layouts import FRAMES_SUFFIX
+from gwm.inputs.tables import folded
 
 WHOLE_VIDEOS = "none"
 """The value of decode.clip_column that ignores clip columns and reads whole videos."""
@@ -25,27 +27,19 @@ Span = tuple[float, float]
 
 def clips_of(video: Source, row: Mapping[str, object], column: str | None) -> Iterator[Source]:
     """Yields an input per clip in a list file's row, named like `walk.mp4/1.5-4.mp4`, or else the whole video."""
-    cells = {
-        name.strip().lower().replace(" ", "_"): value
-        for name, value in row.items()
-        if value not in (None, "")
-    }
-    spans = (
-        None
-        if column == WHOLE_VIDEOS
-        else _spans(cells, (column or CLIPS).lower(), takes_pairs=column is None)
-    )
+    cells = {folded(name): value for name, value in row.items() if value not in (None, "")}
+    spans = None if column == WHOLE_VIDEOS else _spans(cells, column)
     if not spans:
         yield video
-    suffix = (
-        suffix_of(video.url) if suffix_of(video.url) in VIDEO_SUFFIXES else ".mp4" * (video.kind == "video")
-    )
+    if (suffix := suffix_of(video.url)) not in VIDEO_SUFFIXES:
+        suffix = ".mp4" if video.kind == "video" else FRAMES_SUFFIX
     for span in spans or ():
         times = "-".join(f"{each:.3f}".rstrip("0").rstrip(".") for each in span)
-        yield replace(video, name=f"{video.name}/{times}{suffix or '.frames'}", span_s=span)
+        yield replace(video, name=f"{video.name}/{times}{suffix}", span_s=span)
 
 
-def _spans(cells: Mapping[str, object], column: str, *, takes_pairs: bool) -> list[Span] | None:
+def _spans(cells: Mapping[str, object], chosen: str | None) -> list[Span] | None:
+    column, takes_pairs = (chosen or CLIPS).lower(), chosen is None
     if column in cells:
         _say_used(f"the column {column} gives")
         plain = re.sub(r"dtype=\w+|np\.float\d+|array", "", str(cells[column]))

@@ -3,7 +3,8 @@
 import os
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -29,6 +30,7 @@ from gwm.inputs.kinds import (
 )
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.reach import LEADS_OUTSIDE, Reach, located
+from gwm.inputs.tables import ListedRow
 from gwm.inputs.web import fetch_all, public_url
 from gwm.io import storage
 from gwm.io.listing import on_disk, version_on_disk
@@ -39,7 +41,6 @@ REPEATED = (
     "gwm: the list names some files more than once, and only the first row of each is used; if the rows are clips of a "
     "video, decode.clip_column names their column."
 )
-Row = tuple[str, Mapping[str, object]]
 
 
 def listed_name(url: str) -> str:
@@ -52,25 +53,22 @@ def name_today(name: str) -> str:
     return listed_name(f"https://{name}")
 
 
+@dataclass(slots=True, kw_only=True)
 class ListedSources:
     """Converts the rows of list files (tables of paths or URLs) to input images and videos, dropping repeats."""
 
-    def __init__(
-        self,
-        *,
-        usual: Kind,
-        keep_columns: Sequence[str] = (),
-        archives: bool = False,
-        clip_column: str | None = None,
-    ) -> None:
-        """`usual` is the kind, image or video, that is assumed for a listed file whose kind cannot be detected."""
-        self._usual, self._keep, self._archives = usual, keep_columns, archives
-        self._clip_column = clip_column
-        self._is_mixed: bool | None = None
-        self._seen: list[npt.NDArray[np.int64]] = []
-        """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
+    usual: Kind
+    """The kind, image or video, that is assumed for a listed file whose kind cannot be detected."""
+    keep_columns: Sequence[str] = ()
+    archives: bool = False
+    clip_column: str | None = None
+    _is_mixed: bool | None = field(default=None, init=False)
+    _seen: list[npt.NDArray[np.int64]] = field(default_factory=list, init=False)
+    """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
 
-    def of(self, rows: Iterable[Row], folder: str, root: str, reach: Reach | None = None) -> Iterator[Source]:
+    def of(
+        self, rows: Iterable[ListedRow], folder: str, root: str, reach: Reach | None = None
+    ) -> Iterator[Source]:
         """Yields the inputs in a list file's rows, whose paths are relative to `folder`, named relative to `root`.
 
         `reach` limits where entries may point. It is None for gwm's own URLs, which were already checked.
@@ -81,8 +79,8 @@ class ListedSources:
                 say_once(LEADS_OUTSIDE)
             kinds, sources = self._kinds([*dict.fromkeys(url for url, _, _ in some)]), list[Source]()
             for url, name, (entry, row) in some:
-                own_key, columns = plain(row.get(KEY)), kept(row, self._keep)
-                is_described = self._usual == "image" and (own_key is not None or bool(columns))
+                own_key, columns = plain(row.get(KEY)), kept(row, self.keep_columns)
+                is_described = self.usual == "image" and (own_key is not None or bool(columns))
                 source = Source(
                     url=url,
                     name=name,
@@ -93,7 +91,7 @@ class ListedSources:
                     row_hash=hash_of(own_key, columns) if is_described else 0,
                 )
                 sources += (
-                    clips_of(source, row, self._clip_column)
+                    clips_of(source, row, self.clip_column)
                     if source.kind in ("video", "frames")
                     else [source]
                 )
@@ -118,36 +116,32 @@ class ListedSources:
         unknown = []
         for url in urls:
             suffix = suffix_of(url)
-            kind = "archive" if self._archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
+            kind = "archive" if self.archives and suffix in ARCHIVE_SUFFIXES else KINDS.get(suffix)
             if suffix == FRAMES_SUFFIX and member_at(url):  # in gwm's own list of an archive's videos
                 kind = "frames"
-            kinds[url] = kind or self._usual
+            kinds[url] = kind or self.usual
             if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
                 unknown.append(url)
         for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
             may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
-            kinds[url] = kind or ("frames" if may_be_folder else self._usual)
+            kinds[url] = kind or ("frames" if may_be_folder else self.usual)
         return kinds | self._kinds_on_web([url for url in unknown if is_web(url) and is_nameless(url)])
 
     def _kinds_on_web(self, urls: Sequence[str]) -> dict[str, Kind]:
         if urls and self._is_mixed is None:
-            self._is_mixed = not {*_looked_into(tuple(urls[:ADDRESSES_TRIED])).values()} <= {self._usual}
+            self._is_mixed = not {*_looked_into(tuple(urls[:ADDRESSES_TRIED])).values()} <= {self.usual}
         return _looked_into(tuple(urls)) if self._is_mixed else {}
 
 
-def _located(row: Row, folder: str, below: str, reach: Reach | None) -> tuple[str, str, Row]:
+def _located(row: ListedRow, folder: str, below: str, reach: Reach | None) -> tuple[str, str, ListedRow]:
     """Returns the URL and name of a row's input, and the row without any class label after the path."""
     entry = row[0]
     labelled = entry[-1].isdigit() and re.fullmatch(r"(.+\.\w+)\s+\d+", entry)  # as in `photo.jpg 3`
     if labelled and suffix_of(labelled[1]) in KINDS:
         entry = labelled[1]
     if "\\" in entry and "/" not in entry and "\0" not in entry and storage.is_local(folder):  # Windows
-        is_literal = os.path.lexists(storage.join(folder, entry))
-        entry = (
-            entry
-            if is_literal or not os.path.lexists(storage.join(folder, own := entry.replace("\\", "/")))
-            else own
-        )
+        spellings = entry, entry.replace("\\", "/")
+        entry = next((each for each in spellings if os.path.lexists(storage.join(folder, each))), entry)
     url, is_relative = located(entry, folder)
     name = posixpath.normpath(posixpath.join(below, entry)) if is_relative else listed_name(url)
     return reach.marked(url, is_relative) if reach else url, name, (entry, row[1])

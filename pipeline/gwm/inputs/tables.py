@@ -5,9 +5,9 @@ import csv
 import io
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cache, partial
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
 from itertools import chain, count, islice
 from typing import Any, BinaryIO, cast
 
@@ -49,15 +49,15 @@ NO_TEXT = re.compile("[\0\ud800-\udfff]")
 
 Row = tuple[object, Mapping[str, object]]
 """The entry that names a file, and the row's columns."""
+ListedRow = tuple[str, Mapping[str, object]]
+"""A row whose entry is a path or a URL."""
 
 
 class BadListError(GwmError):
     """A list or Parquet file is damaged or of the wrong format, as opposed to a storage failure."""
 
 
-def read_rows(
-    url: str, limits: DecodeLimits, columns: Sequence[str] = ()
-) -> Iterator[tuple[str, Mapping[str, object]]]:
+def read_rows(url: str, limits: DecodeLimits, columns: Sequence[str] = ()) -> Iterator[ListedRow]:
     """Yields each file path of a text file or table, with at least these `columns` of its row.
 
     Paths come from one of LIST_COLUMNS, else the first column with file names, else the first. May raise BadListError.
@@ -65,7 +65,7 @@ def read_rows(
     rows = (
         _parquet_rows(url, limits, columns)
         if suffix_of(url) == PARQUET
-        else _text_rows(url, partial(storage.open_read, url), limits.url_column)
+        else _text_rows(url, limits.url_column)
     )
     for entry, row in rows:
         line = "" if entry is None else str(entry).strip()
@@ -79,9 +79,7 @@ def read_rows(
             )
 
 
-def read_metadata(
-    url: str, limits: DecodeLimits, columns: Sequence[str]
-) -> Iterator[tuple[str, Mapping[str, object]]]:
+def read_metadata(url: str, limits: DecodeLimits, columns: Sequence[str]) -> Iterator[ListedRow]:
     """Yields each file that a metadata file names, with at least these `columns` of its row. May raise BadListError.
 
     Files are named by decode.url_column, or else by all FILE_NAMES. A metadata file inside an archive is parsed in this
@@ -89,10 +87,10 @@ def read_metadata(
     """
     wanted = limits.url_column or FILE_NAMES.pattern
     if suffix_of(url) != PARQUET:
-        rows = _text_rows(url, partial(open_input, url), wanted)
+        rows = _text_rows(url, wanted)
     else:
         rows = _member_rows(url, wanted) if member_at(url) else _parquet_rows(url, limits, columns, wanted)
-    is_naming = cache(lambda name: not limits.url_column and FILE_NAMES.fullmatch(_plain(name)) is not None)
+    is_naming = cache(lambda name: not limits.url_column and FILE_NAMES.fullmatch(folded(name)) is not None)
     for entry, row in rows:
         for cell in [value for name, value in row.items() if is_naming(name)] or [entry]:
             paths = cell if isinstance(cell, list) else [cell]
@@ -108,28 +106,24 @@ def _member_rows(url: str, wanted: str) -> Iterator[Row]:
         yield from ((row[name], row) for row in rows)
 
 
-def _text_rows(
-    url: str, opened: Callable[[], AbstractContextManager[BinaryIO]], wanted: str | None
-) -> Iterator[Row]:
-    with opened() as file:
+def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
+    with open_input(url) as file:
         url = shown(url) if member_at(url) else url
-        lines = _lines(url, file)
-        first = [*islice(lines, ROWS_COMPARED)]
-        if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
-            raise BadListError(
-                f"{url} is not a list that can be read: line {bad} is not UTF-8. Save it as UTF-8."
-            )
+        lines = _lines(file)
         try:
+            first = [*islice(lines, ROWS_COMPARED)]
+            if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
+                raise UnitError(f"line {bad} is not UTF-8. Save it as UTF-8")
             yield from (
                 _json_rows(first, lines, wanted)
                 if suffix_of(url) == ".jsonl"
                 else _table_rows(url, first, lines, wanted)
             )
-        except csv.Error as error:
+        except (csv.Error, UnitError) as error:
             raise BadListError(f"{url} is not a list that can be read: {error}.") from error
 
 
-def _lines(url: str, file: BinaryIO) -> Iterator[str]:
+def _lines(file: BinaryIO) -> Iterator[str]:
     """Yields the decoded lines of a text file, with any line ending normalised to a newline."""
     data = file.read(2**20)
     encoding = next((name for mark, name in ENCODINGS.items() if data.startswith(mark)), "utf-8")
@@ -140,9 +134,7 @@ def _lines(url: str, file: BinaryIO) -> Iterator[str]:
         *whole, begun = (begun + decoder.decode(data)).split("\n")
         yield from (f"{line}\n" for line in whole)
         if len(begun) > LONGEST_LINE:
-            raise BadListError(
-                f"{url} is not a list that can be read: a line has over {LONGEST_LINE:,} characters."
-            )
+            raise UnitError(f"a line has over {LONGEST_LINE:,} characters")
         data = file.read(2**20)
     if last := begun + decoder.decode(b"", final=True):
         yield last
@@ -206,7 +198,7 @@ def _header(lines: Sequence[str], mark: str | None, *, is_table: bool) -> tuple[
     """Returns the delimiter and the 1-based number of the header row, which has one of LIST_COLUMNS; else None."""
     for delimiter in mark or ",;\t":
         for number, row in enumerate(csv.reader(lines[:ROWS_ABOVE], delimiter=delimiter)):
-            names = [*map(_plain, row)]
+            names = [*map(folded, row)]
             if (sum(map(bool, names)) > 1 or (is_table and number == 0)) and _first_named(names):
                 return delimiter, number + 1
     return None
@@ -231,14 +223,14 @@ def _is_header(rows: Sequence[Sequence[str]], column: int) -> bool:
 def _said_column(names: Sequence[str], rows: Sequence[Sequence[object]], wanted: str | None) -> int:
     """Returns the index of decode.url_column, or else detects the file column and warns if there is a second one."""
     if wanted == FILE_NAMES.pattern:
-        naming = (place for place, name in enumerate(names) if FILE_NAMES.fullmatch(_plain(name)))
+        naming = (place for place, name in enumerate(names) if FILE_NAMES.fullmatch(folded(name)))
         return next(naming, _file_column(names, rows))
     if wanted is not None:
-        if _plain(wanted) not in (plain := [*map(_plain, names)]):
+        if folded(wanted) not in (plain := [*map(folded, names)]):
             raise BadListError(
                 f"decode.url_column={wanted}, but the list's columns are {printable(', '.join(names))}."
             )
-        return plain.index(_plain(wanted))
+        return plain.index(folded(wanted))
     column = _file_column(names, rows)
     if others := _other_pictures(names, rows, column):
         say_once(
@@ -267,7 +259,7 @@ def _first_text(cell: object) -> str | None:
 
 
 def _file_column(names: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
-    plain = [*map(_plain, names)]
+    plain = [*map(folded, names)]
     if named := _first_named(plain):
         return plain.index(named)
     width = max(map(len, rows), default=0)
@@ -286,7 +278,8 @@ def _first_named(names: Sequence[str]) -> str | None:
     return next((name for name in LIST_COLUMNS if name in names), None)
 
 
-def _plain(name: str) -> str:
+def folded(name: str) -> str:
+    """Returns a column's name as it is compared: `File name` becomes `file_name`."""
     return name.strip().lower().replace(" ", "_")
 
 
@@ -325,11 +318,11 @@ def _head_of_parquet(url: str, wanted: str | None) -> tuple[list[str], list[list
         reader = cast("ParquetReader", held_reader(url))
         if not reader.names:
             raise UnitError("it has no columns")
-        is_named = wanted or _first_named([*map(_plain, reader.names)])
+        is_named = wanted or _first_named([*map(folded, reader.names)])
         names = [
             name
             for name in reader.names
-            if wanted or not is_named or _plain(name) in LIST_COLUMNS or reader.holds_text(name)
+            if wanted or not is_named or folded(name) in LIST_COLUMNS or reader.holds_text(name)
         ]
         first = None if wanted or (is_named and not names[1:]) else reader.rows_from(0, names, ROWS_ABOVE)
         rows = [] if first is None else [[*row.values()] for row in first.to_pylist()]
