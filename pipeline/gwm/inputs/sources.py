@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from gwm.common.console import ANYWHERE, printable, say_once, split_mark, with_mark, without_secrets
 from gwm.common.errors import GwmError, UnitError
@@ -55,33 +55,10 @@ class Spread(Generic[T]):
 
 
 def find_videos(
-    spec: str,
-    root: str | None = None,
-    *,
-    frames: Frames = None,
-    archives: bool = False,
-    trust_lists: bool | None = None,
-    limits: DecodeLimits | None = None,
-    all_resolutions: bool = False,
+    spec: str, root: str | None = None, *, frames: Frames = None, **options: Any
 ) -> Iterator[Source]:
-    """Yields the videos that `videos=` names: video files, and folders of frames (sources of kind `frames`).
-
-    A folder is a video if its images' names differ only in numbers, one of which rises steadily, and the images have
-    one size and name no camera (`search._are_frames`). With `frames=True`, every folder of images is a video unless
-    both their names and sizes differ; with False, none is.
-
-    With `archives`, each tar, zip and Parquet file with embedded files is a source too, and is not opened. List files
-    in a folder count only if it has no other inputs, since they otherwise describe those. `limits` is the config's
-    `decode` section, which says how lists are read; without it, `trust_lists` does. A sequence that DAVIS's layout has
-    in several resolutions is taken in the lowest, unless `all_resolutions` is set.
-
-    Names are relative to `root` if given, else to the input's folder. Raises GwmError if no video is found.
-    """
-    limits = limits or DecodeLimits(trust_lists=trust_lists)
-    search = Search(
-        images=False, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
-    )
-    return _find(spec, root, search)
+    """Yields the videos that `videos=` names. The arguments are as in `find_images`."""
+    return find_images(spec, root, frames=frames, stills=False, **options)
 
 
 def find_images(
@@ -94,11 +71,23 @@ def find_images(
     trust_lists: bool | None = None,
     limits: DecodeLimits | None = None,
     all_resolutions: bool = False,
+    stills: bool = True,
 ) -> Iterator[Source]:
-    """Yields each still image and video that `images=` names. The arguments are as in `find_videos`."""
+    """Yields the video files, folders of frames and, with `stills`, still images that `images=` names.
+
+    By default, `search._are_frames` decides whether a folder is a video. With `frames=True`, every folder of images is
+    one unless both their names and sizes differ; with False, none is.
+
+    With `archives`, each tar, zip and Parquet file with embedded files is a source too, and is not opened. List files
+    in a folder count only if it has no other inputs, since they otherwise describe those. `limits` is the config's
+    `decode` section, which says how lists are read; without it, `trust_lists` does. A sequence that DAVIS's layout has
+    in several resolutions is taken in the lowest, unless `all_resolutions` is set.
+
+    Names are relative to `root` if given, else to the input's folder. Raises GwmError if no input is found.
+    """
     limits = limits or DecodeLimits(trust_lists=trust_lists)
     search = Search(
-        images=True, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
+        images=stills, frames=frames, archives=archives, limits=limits, all_resolutions=all_resolutions
     )
     return _find(spec, root, replace(search, keep_columns=keep_columns))
 
@@ -109,11 +98,9 @@ def _find(spec: str, root: str | None, search: "Search") -> Iterator[Source]:
     images, source = search.images, None
     for source in map(_escaped, search.sources(spec)):
         named = _named_from(other_root, source) if other_root else source
-        yield (
-            replace(named, has_all_resolutions=True)
-            if search.all_resolutions and named.kind == "archive"
-            else named
-        )
+        if search.all_resolutions and named.kind == "archive":
+            named = replace(named, has_all_resolutions=True)
+        yield named
     left_out = search.left_out_in_words()
     if source is None:
         what = "image or video" if images else "video"

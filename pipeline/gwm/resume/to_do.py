@@ -22,7 +22,7 @@ from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Kind, Source, is_web
 from gwm.inputs.lists import listed_name
 from gwm.inputs.search import input_root
-from gwm.inputs.sources import find_images, find_videos, matched_by, say_repeated_keys, unpacked
+from gwm.inputs.sources import find_images, matched_by, say_repeated_keys, unpacked
 from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
@@ -62,18 +62,20 @@ class JobInputs:
         found = Dataset.found(config.output)
         self.spec = config.videos if isinstance(config, PrepareConfig) else config.images
         self._ledger: Ledger | None = None
-        self.config, self._found, self.is_dry = config, found, is_dry
+        self.config, self.is_dry = config, is_dry
+        self.output = found
+        """The job's existing output, or None if there is none yet."""
         self._is_rerun = found is not None and videos is None
         self.shares = Shares()
         """How the frame budget was last shared out."""
         self._checksums: dict[str, int] = {}
         if found is not None:
-            self._found = found = follow_move(found, self.spec, config.decode, self.ledger, writes=not is_dry)
+            self.output = found = follow_move(found, self.spec, config.decode, self.ledger, writes=not is_dry)
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
         self._kinds_seen = set[Kind]()
-        self._videos, self._takes_archives = videos, found is None or found.record.has_keys
+        self._videos = videos
         self._kept: list[Source] = []
         self._is_full = False
         self._others: Iterator[Source] | None = None
@@ -108,23 +110,19 @@ class JobInputs:
     def _listed(self) -> Iterator[Source]:
         """Lists all input files afresh, including those that `part=` assigns to other jobs."""
         config = self.config
-        limits = self._found.record.list_options(config.decode) if self._found else config.decode
+        limits = self._record.list_options(config.decode)
         frames = self._was_video if config.frames is None else config.frames
         if self._videos is not None:
             return map(_as_listed, self._videos)
-        every = not self._record.knows_recordings
-        if isinstance(config, PrepareConfig):
-            return find_videos(
-                self.spec, self.root, frames=frames, archives=True, limits=limits, all_resolutions=every
-            )
         return find_images(
             self.spec,
             self.root,
             frames=frames,
-            archives=self._takes_archives,
-            keep_columns=config.keep_columns,
+            archives=isinstance(config, PrepareConfig) or self._record.has_keys,
+            keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=limits,
-            all_resolutions=every,
+            all_resolutions=not self._record.knows_recordings,
+            stills=not isinstance(config, PrepareConfig),
         )
 
     def kept_types(self) -> list[tuple[str, str]]:
@@ -157,12 +155,7 @@ class JobInputs:
 
     @property
     def _record(self) -> DatasetRecord:
-        return self._found.record if self._found else DatasetRecord()
-
-    @property
-    def output(self) -> Dataset | None:
-        """The job's existing output, or None if there is none yet."""
-        return self._found
+        return self.output.record if self.output else DatasetRecord()
 
     def has_only_images(self, count: int) -> bool:
         """Whether the input listing begins with `count` still images, loose or in archives, before any video."""
@@ -189,10 +182,9 @@ class JobInputs:
         sources = [*(self if self.config.part is None else self._listed())]
         recordings = Recordings.of(sources, Ledger(), self._checksums)
         kinds = Counter(source.kind for source in sources if source.name not in recordings.copies)
-        num_videos = kinds.total() + (
-            kinds["archive"] and kinds["archive"] * (self._videos_of_an_archive - 1)
-        )
-        return recordings.num_shares(num_videos)
+        num_archives = kinds.pop("archive", 0)
+        in_archives = num_archives and num_archives * self._videos_of_an_archive
+        return recordings.num_shares(kinds.total() + in_archives)
 
     @cached_property
     def _videos_of_an_archive(self) -> int:
@@ -206,10 +198,10 @@ class JobInputs:
 
     def ledger(self) -> Ledger:
         """Returns the output's manifest (its index of finished inputs), loaded on the first call and then cached."""
-        if self._ledger is None and self._found and self.is_dry:
-            self._ledger = self._watching(self._found.read_ledger(retry=self.config.retry_quarantined))
+        if self._ledger is None and self.output and self.is_dry:
+            self._ledger = self._watching(self.output.read_ledger(retry=self.config.retry_quarantined))
         elif self._ledger is None:
-            self._ledger = self._watching(self._found.take_up()) if self._found else Ledger()
+            self._ledger = self._watching(self.output.take_up()) if self.output else Ledger()
         return self._ledger
 
     def _watching(self, ledger: Ledger) -> Ledger:
@@ -225,7 +217,7 @@ class JobInputs:
 
     def forget_ledger(self, output: Dataset) -> None:
         """Frees the cached index of finished inputs, because the output has changed."""
-        self._found, self._ledger = output, None
+        self.output, self._ledger = output, None
 
     def is_mine(self, hashed: int) -> bool:
         """Whether the input file whose name has this hash is in this job's share of the inputs (`part=3/8`)."""
