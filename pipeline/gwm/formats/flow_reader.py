@@ -341,12 +341,7 @@ class FrameReader:
     def read(self, frame_id: int) -> Frame:
         """Reads and decodes the RGB image and the optical flow of the frame with this ID."""
         row = self._row(frame_id, self.columns)
-        flow = [stored_integers(row, gap)[0] for gap in self.flow.gaps]
-        return Frame(
-            image=decode_image(row["image"][0].as_py()),
-            flow=decode_flow(np.stack(flow)),
-            has_flow=np.array([row[has_flow_column(gap)][0].as_py() for gap in self.flow.gaps]),
-        )
+        return Frame(decode_image(row["image"][0].as_py()), *_flow_in(row, self.flow.gaps))
 
     def read_image(self, frame_id: int) -> tuple[npt.NDArray[np.uint8], int]:
         """Returns only a frame's image, and its index in its video."""
@@ -374,6 +369,12 @@ class FrameReader:
         start, stop = _start(wanted[0]), _start(wanted[-1]) + wanted[-1].total_compressed_size
         file = pq.ParquetFile(_Part(storage.read_bytes(url, start, stop), start), metadata=footer)
         return file.read_row_group(number, columns=columns, use_threads=False)
+
+
+def _flow_in(row: pa.Table, gaps: Sequence[int]) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
+    """Decodes a row's `Frame.flow` and `Frame.has_flow`."""
+    flow = decode_flow(np.stack([stored_integers(row, gap)[0] for gap in gaps]))
+    return flow, np.array([row[has_flow_column(gap)][0].as_py() for gap in gaps])
 
 
 def _footer(url: str) -> bytes:
@@ -471,7 +472,7 @@ def _index(
 
 def _frames(
     shard: str, gaps: Sequence[int], wanted: Mapping[int, int]
-) -> Iterator[tuple[int, npt.NDArray[np.float32], list[bool]]]:
+) -> Iterator[tuple[int, npt.NDArray[np.float32], npt.NDArray[np.bool_]]]:
     """Yields the frame index, flow [G, 2, H, W] and has-flow flags of each wanted frame in a shard."""
     rows = [(row, position) for row, position in enumerate(_positions(shard)) if position in wanted]
     if not rows:
@@ -481,9 +482,7 @@ def _frames(
         file = pq.ParquetFile(source)
         for number, position in rows:
             row = file.read_row_group(number, columns=columns)  # a row group is one row
-            flow = [stored_integers(row, gap)[0] for gap in gaps]
-            has_flow = [row[has_flow_column(gap)][0].as_py() for gap in gaps]
-            yield position, decode_flow(np.stack(flow)), has_flow
+            yield position, *_flow_in(row, gaps)
 
 
 @lru_cache(maxsize=INDEXED_SHARDS)

@@ -131,11 +131,9 @@ def totals(entries: Iterable[ShardEntry]) -> DatasetTotals:
     num_shards = num_rows = num_bytes = num_photographs = 0
     videos = set[str]()
     for entry in (each for each in entries if each.is_done):
-        num_shards, num_rows, num_bytes = (
-            num_shards + 1,
-            num_rows + entry.num_rows,
-            num_bytes + entry.num_bytes,
-        )
+        num_shards += 1
+        num_rows += entry.num_rows
+        num_bytes += entry.num_bytes
         if entry.is_video:
             videos.add(entry.source)
         else:
@@ -304,11 +302,9 @@ def _batches(part: bytes | str) -> Iterator[pa.RecordBatch]:
         groups = map(file.metadata.row_group, range(file.num_row_groups))
         row_bytes = max((each.total_byte_size // max(1, each.num_rows) for each in groups), default=0)
         for batch in file.iter_batches(_rows_at_once(row_bytes), use_threads=False):
-            columns = {
-                "versions": pa.repeat(b"", len(batch)),
-                **dict(zip(batch.schema.names, batch.columns, strict=True)),
-            }
-            yield pa.record_batch([columns[name] for name in SCHEMA.names], schema=SCHEMA)
+            if "versions" not in batch.schema.names:
+                batch = batch.append_column("versions", pa.repeat(b"", len(batch)))
+            yield pa.record_batch([batch[name] for name in SCHEMA.names], schema=SCHEMA)
 
 
 def read_part(part_url: str) -> list[ShardEntry] | None:

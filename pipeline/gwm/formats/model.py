@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -113,28 +114,18 @@ class Model:
             self._opened = segmenter
         return self._opened
 
-    def __reduce__(self) -> tuple[Callable[..., "Model"], tuple[str, str, float, InputSize, bool, bool]]:
-        return _unopened, (
-            self.url,
-            self.sha256,
-            self.scale,
-            self.inputs,
-            self.needs_anchors,
-            self.finds_instances,
+    def __reduce__(self) -> tuple[Callable[[], "Model"], tuple[()]]:
+        """Pickles what is known about the network, and not the network itself."""
+        unopened = partial(
+            Model,
+            url=self.url,
+            sha256=self.sha256,
+            scale=self.scale,
+            _inputs=self.inputs,
+            _needs_anchors=self.needs_anchors,
+            _finds_instances=self.finds_instances,
         )
-
-
-def _unopened(
-    url: str, sha256: str, scale: float, inputs: InputSize, anchors: bool, instances: bool
-) -> Model:
-    return Model(
-        url=url,
-        sha256=sha256,
-        scale=scale,
-        _inputs=inputs,
-        _needs_anchors=anchors,
-        _finds_instances=instances,
-    )
+        return unopened, ()
 
 
 def _load(url: str) -> "tuple[Segmenter, str]":

@@ -74,8 +74,7 @@ def video_folder(source: str) -> str:
 
 def sequence_name(source: str) -> str:
     """Returns a video's sequence name: the last component of its path, without a video suffix."""
-    path = PurePosixPath(source)
-    return path.stem if path.suffix.lower() in VIDEO_SUFFIXES else path.name
+    return PurePosixPath(video_folder(source)).name
 
 
 def file_url(
@@ -172,10 +171,7 @@ def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) ->
         delete_image_files([source], output, naming)
         return
     for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-        for url in dict.fromkeys(
-            file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")
-        ):
-            storage.delete(url)
+        storage.delete_all({file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")})
 
 
 def delete_image_files(sources: Iterable[str], output: str, naming: Naming) -> None:

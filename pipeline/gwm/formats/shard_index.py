@@ -90,11 +90,8 @@ class ShardTable(Sequence[ShardEntry]):
     @overload
     def __getitem__(self, number: slice) -> Sequence[ShardEntry]: ...
     def __getitem__(self, number: int | slice) -> ShardEntry | Sequence[ShardEntry]:
-        if isinstance(number, slice):
-            return [self[each] for each in range(len(self))[number]]
-        number = range(len(self))[number]
-        place = bisect_right(self._starts, number) - 1
-        return entries_of(self._batches[place].slice(number - self._starts[place], 1))[0]
+        chosen = range(len(self))[number]
+        return self.take(chosen) if isinstance(chosen, range) else self.take([chosen])[0]
 
     def take(self, numbers: Iterable[int]) -> list[ShardEntry]:
         """Returns the manifest rows at these indices. Consecutive ones in a batch are read together, for speed."""
@@ -206,7 +203,7 @@ class ShardIndex(Sequence[ShardEntry]):
             units.append(as_names(unit.encode() for unit in index.units()))
             values.append(index._values.copy())
             values[-1]["video"] += len(sources)
-            sources += [f"{prefix}{source}" for source in index._sources.to_pylist()]
+            sources += [f"{prefix}{source}" for source in index.video_names]
         unique, first = np.unique(np.concatenate(units), return_index=True)
         return ShardIndex(unique, np.concatenate(values)[first], sources)
 

@@ -13,7 +13,6 @@ NAME.mp4, cutouts/NAME.mov          the overlay video and the cut-out video
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -26,6 +25,7 @@ from gwm.formats.names import delete_files, overlay_url
 from gwm.formats.validation import keep_videos
 from gwm.inputs.kinds import Source
 from gwm.io import storage
+from gwm.io.listing import in_order
 
 STUDENTS, TRACKS, CLIPS = "students", "tracks", "events"
 OVERLAYS = "overlays"
@@ -103,8 +103,7 @@ class SideFiles:
             return None
 
         urls = [url for url in self._listed(STUDENTS) if url.endswith(".json")]
-        with ThreadPoolExecutor(READERS) as threads:
-            return dict(zip(urls, threads.map(read, urls), strict=True))
+        return dict(zip(urls, in_order(read, urls, READERS), strict=True))
 
     @cached_property
     def _by_hash(self) -> dict[bytes, list[str]]:
@@ -134,8 +133,7 @@ class SideFiles:
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
             delete_files(name, self._output.url, self._output.naming, is_video=True)
-            for url in self._by_hash.pop(name_digest(name), ()):
-                storage.delete(url)
+            storage.delete_all(self._by_hash.pop(name_digest(name), ()))
         self.remove_students(lambda _, record: (record.source, record.keys) in versions)
         keep_videos(self._output.url, lambda name: name not in names)
         storage.delete(storage.join(self._output.url, "report.html"))
@@ -150,8 +148,7 @@ class SideFiles:
     def sweep(self, entries: Collection[ShardEntry], is_mine: Callable[[str], bool]) -> None:
         """Deletes side files of videos without shards. Other jobs' per-camera networks stay, as shards may follow."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
-        for url in self._orphans(names):
-            storage.delete(url)
+        storage.delete_all(self._orphans(names))
         self.remove_students(
             lambda _, each: (each.source, each.keys) not in versions and is_mine(each.source)
         )
@@ -172,8 +169,7 @@ class SideFiles:
         """Deletes the frame assignments (JSON) that `goes` selects, and per-camera neural networks left unused."""
         records = {url: record for url, record in self.students.items() if record}
         gone = {url: records.pop(url) for url in [*records] if goes(url, records[url])}
-        for url in {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())}:
-            storage.delete(url)
+        storage.delete_all({*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())})
         for url in gone:
             storage.delete(url)
             del self.students[url]
