@@ -85,6 +85,10 @@ class Ledger:
             found.append(Held(entry, is_current, size >= HAS_ERROR, place))
         return found
 
+    def current(self, source: Source) -> list[ShardEntry]:
+        """Returns the work units that processed an input as it is now."""
+        return [unit.entry for unit in self.find(source.name, source.size_bytes) if unit.is_current]
+
     def knows(self, name: str) -> bool:
         """Whether an earlier run processed an input file of this name."""
         return len(self._places(name)) > 0

@@ -1,8 +1,6 @@
 """Compares a job's inputs with what earlier runs did: what is finished, what is outdated, and what is gone."""
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from itertools import chain
@@ -16,9 +14,12 @@ from gwm.inputs.kinds import KINDS, MISSING, Source, is_web, suffix_of
 from gwm.inputs.lists import name_today
 from gwm.inputs.web import is_signed, public_url
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.resume.comparison import Comparison, name_below
 from gwm.resume.corrections import correct_rows
 from gwm.resume.units import Input, Outcome, Settled, Status
+
+EARLIER: tuple[Status, ...] = ("skipped", "quarantined")
 
 
 @dataclass(slots=True)
@@ -58,19 +59,17 @@ class Known:
         """Replaced images, whose PNG files go: an error or a run without `cutouts` would not overwrite them."""
         self._counted: set[int] = set()
         """Hashes of the units of still images that have been counted."""
-        self._counts: dict[Status, Counter[str]] = {"skipped": Counter(), "quarantined": Counter()}
+        self._counts = {status: Outcome(status=status, num_units=0) for status in EARLIER}
         """Counts of earlier runs' units, by status, that the next `flush` yields."""
 
     def without_plain(self, sources: Sequence[Source]) -> Iterator[Source]:
         """Yields the input files except images that are done and unchanged, and listed files that were deleted."""
         sources = [s for s in sources if s.version != MISSING or not self._ledger.has_lost(s)]
         plain, others = self._comparison.sift(sources)
-        if any(source.size_bytes is None for source in sources):
+        if listed := [source for source in sources if source.size_bytes is None]:
             self.findings.has_list = True
             if len(self._ledger) and not self.findings.has_unchecked:
-                remote = [
-                    source.name for source in sources if source.size_bytes is None and not source.version
-                ]
+                remote = [source.name for source in listed if not source.version]
                 self.findings.has_unchecked = bool((self._ledger.first_places(remote) >= 0).any())
         self._count_units(self._ledger.units_at(plain))
         yield from others
@@ -92,9 +91,8 @@ class Known:
         entries = self._ledger.entries
         names = [entry.input_name for entry in entries if entry.video_units]
         if not self._dataset.record.has_keys:
-            with ThreadPoolExecutor(READERS) as threads:
-                of_photographs = (entry for entry in entries if not entry.video_units)
-                names += chain.from_iterable(threads.map(self._dataset.photographs_in, of_photographs))
+            of_photographs = (entry for entry in entries if not entry.video_units)
+            names += chain.from_iterable(in_order(self._dataset.photographs_in, of_photographs, READERS))
         return {name_today(name): name for name in names if "?" in name or "@" in name}
 
     def has_photograph(self, source: Source) -> bool:
@@ -182,7 +180,7 @@ class Known:
             else:  # a unit's photographs lie between those two, and so within what the job names
                 names = [entry.input_name] if entry.video_units else entry.source.split(" to ")
                 gone = mine if mine and all(map(is_named, names)) else set()
-            self._counts["skipped"].update(gone=len(gone))
+            self._counts["skipped"].num_gone += len(gone)
             self.findings.num_gone += len(gone)
             self.findings.num_of_others += len(mine - gone)
             counted |= mine if entry.video_units else set()
@@ -208,16 +206,9 @@ class Known:
             self._remove_outdated()
         self._outdated, self._outdated_inputs, self._outdated_images = {}, [], []
         for status, counts in self._counts.items():
-            if any(counts.values()):
-                yield Outcome(
-                    status=status,
-                    num_units=counts["units"],
-                    num_inputs=counts["inputs"],
-                    input_units=counts["units"],
-                    num_errors=counts["errors"],
-                    num_gone=counts["gone"],
-                )
-                counts.clear()
+            if counts.num_units or counts.num_inputs or counts.num_errors or counts.num_gone:
+                yield replace(counts, input_units=counts.num_units)
+                self._counts[status] = Outcome(status=status, num_units=0)
 
     def _remove_outdated(self) -> None:
         """Deletes the files of outdated results, and then their rows: so a rerun finds what a kill has left."""
@@ -231,9 +222,10 @@ class Known:
 
     def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:
         for entry in entries:
-            self._counts[_status_of(entry)].update(units=1)
+            self._counts[_status_of(entry)].num_units += 1
         of_input = _status_of(entries[0]) if entries else "skipped"
-        self._counts[of_input].update(inputs=num_inputs, errors=num_errors)
+        self._counts[of_input].num_inputs += num_inputs
+        self._counts[of_input].num_errors += num_errors
 
 
 def _status_of(entry: ShardEntry) -> Status:

@@ -44,20 +44,16 @@ def follow_move(
     with suppress(GwmError):  # of another storage
         if known.entries.has_source_in(f"{storage.path_from(folder, output.root)}/"):
             return output
+
+    def was_video(url: str, _images: object) -> bool:
+        return known.knows(name_below(url, folder))
+
     is_named, names = matched_by(spec), _some_names(known)
     for root in dict.fromkeys(_places_near(folder, output.root)):
         pairs = [(name, url) for name in names if is_named(url := storage.follow(root, name))]
         if root == folder:
             with suppress(GwmError):
-                listed = islice(
-                    find_images(
-                        spec,
-                        frames=lambda url, _: known.knows(name_below(url, folder)),
-                        archives=True,
-                        limits=limits,
-                    ),
-                    NUM_LISTED,
-                )
+                listed = islice(find_images(spec, frames=was_video, archives=True, limits=limits), NUM_LISTED)
                 pairs += [(each.name, each.url) for each in listed if known.knows(each.name)][:NUM_COMPARED]
         if _are_same(pairs, known, output.root):
             if root != output.root:
@@ -193,8 +189,7 @@ def _is_same(name: str, url: str, known: Ledger, former_root: str) -> bool | Non
     if not _is_there(url):
         return None
     source = Source(url=url, name=name, kind="frames" if storage.is_folder(url) else "video")
-    size_bytes = None if source.kind == "frames" else with_size(source).size_bytes
-    if not any(unit.is_current for unit in known.find(name, size_bytes)):
+    if not known.current(source if source.kind == "frames" else with_size(source)):
         return False
     expected, former = known.checksum_of(name), storage.follow(former_root, name)
     if expected == UNKNOWN and storage.is_local(former) and _is_there(former):  # an earlier version kept none

@@ -72,7 +72,7 @@ class Recordings:
 
 
 def _has_flow(source: Source, ledger: Ledger) -> bool:
-    return any(unit.is_current and unit.entry.is_done for unit in ledger.find(source.name, source.size_bytes))
+    return any(entry.is_done for entry in ledger.current(source))
 
 
 def _contents(sources: Sequence[Source], checksums: dict[str, int]) -> dict[str, Hashable]:
@@ -166,8 +166,7 @@ def share_budget(
     budget = min(config.max_frames or MAX_COUNT, MAX_COUNT) // num_parts
     had, unfinished = Counter[str](), []
     for source in sources:
-        held = [unit.entry for unit in ledger.find(source.name, source.size_bytes) if unit.is_current]
-        if held:
+        if held := ledger.current(source):
             had[recordings.shared.get(source.name, source.name)] += sum(entry.num_rows for entry in held)
         in_all = max((entry.video_units for entry in held), default=budget + 1)
         if len(held) < in_all and source.name not in recordings.copies:

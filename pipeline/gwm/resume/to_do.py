@@ -231,7 +231,7 @@ class JobInputs:
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
         ledger = self.ledger() if videos and dataset else Ledger()
         ledger.verify(videos)
-        new = (v for v in videos if not any(unit.is_current for unit in ledger.find(v.name, v.size_bytes)))
+        new = (video for video in videos if not ledger.current(video))
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
     def sweep(self, dataset: Dataset) -> None:

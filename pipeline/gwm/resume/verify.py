@@ -2,9 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Literal
 
 import pyarrow as pa
@@ -18,6 +16,7 @@ from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit_of
 from gwm.formats.side_files import PATHS, SideFiles
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
@@ -56,7 +55,7 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
     expected, problems = _expected(parts)
     entries: list[ShardEntry] = []
     with Progress("check", unit="shards", total=len(expected) or None) as progress:
-        for shard_url, found in _examined(dataset):
+        for shard_url, found in in_order(lambda shard: (shard, _examine(shard)), dataset.shards(), READERS):
             listed = expected.pop(unit_of(shard_url), [])
             problem = _shard_problem(shard_url, listed, found)
             if problem is not None:
@@ -126,15 +125,8 @@ def _doubles(dataset: Dataset, entries: Sequence[ShardEntry], command: str) -> I
         )
 
 
-def _examined(dataset: Dataset) -> Iterator[tuple[str, ShardEntry | str]]:
-    """Reads every shard, a few at a time. Yields its URL with a manifest row made from it, or a message if damaged."""
-    urls = dataset.shards()
-    with ThreadPoolExecutor(READERS) as threads:
-        while batch := list(islice(urls, READERS)):
-            yield from zip(batch, threads.map(_examine, batch), strict=True)
-
-
 def _examine(shard_url: str) -> ShardEntry | str:
+    """Reads a whole shard. Returns a manifest row made from it, or a message if it is damaged."""
     data = storage.read_bytes(shard_url)
     try:
         entry = shard_entry(unit_of(shard_url), data)
