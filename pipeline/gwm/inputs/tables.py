@@ -110,7 +110,7 @@ def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
     with open_input(url) as file:
         url = shown(url) if member_at(url) else url
         lines = _lines(file)
-        try:
+        with _errors_of(url, "list"):
             first = [*islice(lines, ROWS_COMPARED)]
             if bad := next((number for number, line in enumerate(first, 1) if NO_TEXT.search(line)), None):
                 raise UnitError(f"line {bad} is not UTF-8. Save it as UTF-8")
@@ -119,8 +119,6 @@ def _text_rows(url: str, wanted: str | None) -> Iterator[Row]:
                 if suffix_of(url) == ".jsonl"
                 else _table_rows(url, first, lines, wanted)
             )
-        except (csv.Error, UnitError) as error:
-            raise BadListError(f"{url} is not a list that can be read: {error}.") from error
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
@@ -347,11 +345,11 @@ def read_columns(
 
 
 @contextmanager
-def _errors_of(url: str) -> Iterator[None]:
+def _errors_of(url: str, what: str = "Parquet file") -> Iterator[None]:
     try:
         yield
-    except UnitError as error:
-        raise BadListError(f"{url} is not a Parquet file that can be read: {error}.") from error
+    except (UnitError, csv.Error) as error:
+        raise BadListError(f"{url} is not a {what} that can be read: {error}.") from error
 
 
 def _columns(url: str, names: Sequence[str], optional: Collection[str]) -> dict[str, list[Any]]:
