@@ -16,7 +16,7 @@ import base64
 import json
 import uuid
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -138,17 +138,13 @@ class Dataset:
         made_of = self.record.inputs
         return (self.root or None) if made_of in (images, without_secrets(storage.absolute(images))) else None
 
-    def shard_url(self, unit: str) -> str:
-        """Where a unit's shard is, or will be."""
-        return storage.join(self.url, "shards", f"{unit}.parquet")
+    def shard_url(self, unit: str, folder: str = "shards") -> str:
+        """Where a unit's shard is, or will be. In the folder SKIPPED, it marks a unit that had nothing to compute."""
+        return storage.join(self.url, folder, f"{unit}.parquet")
 
     def quarantine_url(self, unit: str) -> str:
         """Returns the URL of the JSON file that says why a unit of work failed."""
         return storage.join(self.url, "quarantine", f"{unit}.json")
-
-    def skipped_url(self, unit: str) -> str:
-        """Returns the URL of the marker for a unit that had nothing to compute."""
-        return storage.join(self.url, SKIPPED, f"{unit}.parquet")
 
     def add_chunk_size(self, chunk_images: int) -> None:
         """Records that a resumed job uses a chunk size other than the one in dataset.json."""
@@ -205,8 +201,18 @@ class Dataset:
         shards, skipped, quarantine = folders
         urls = (self.quarantine_url(unit) for unit, _ in quarantine.unclaimed())
         records = in_order(partial(_read_record, deletes=deletes), urls)
-        new = chain(_read_shards(shards, self.shard_url), _read_shards(skipped, self.skipped_url), records)
+        new = chain(self._read_shards(shards), self._read_shards(skipped, SKIPPED), records)
         yield from manifest.batches_of(filter(None, new))
+
+    def _read_shards(self, listed: ListedUnits, folder: str = "shards") -> Iterator[ShardEntry]:
+        """Yields manifest rows for shards that the manifest lacks, from their footers. A kill can leave many."""
+        if total := listed.num_unclaimed:
+            files = ((self.shard_url(unit, folder), num_bytes) for unit, num_bytes in listed.unclaimed())
+            with Progress("list of shards", unit="shards", total=total) as progress:
+                for entry in in_order(lambda file: manifest.read_shard_entry(*file), files):
+                    if entry is not None:
+                        yield entry
+                    progress.advance()
 
     def _known_rows(
         self, folders: Sequence[ListedUnits], parts: Mapping[str, int] | None = None
@@ -221,8 +227,7 @@ class Dataset:
         """Yields a manifest row per existing shard, unordered. Only shards missing from the manifest are read."""
         listed = ListedUnits(self.shard_sizes(folder))
         yield from self._known_rows([listed])
-        url_of = self.skipped_url if folder == SKIPPED else self.shard_url
-        yield from manifest.batches_of(_read_shards(listed, url_of))
+        yield from manifest.batches_of(self._read_shards(listed, folder))
 
     def entries(self) -> list[ShardEntry]:
         """Returns each shard's manifest row, sorted by unit ID. For millions, `table` needs a tenth of the memory."""
@@ -244,7 +249,7 @@ class Dataset:
         values = np.zeros(len(listed.units), INDEXED)
         values["num_bytes"], values["video"] = listed.sizes, -1
         known = manifest.newest_rows(self.url) if len(values) else ()
-        for rows in chain(known, manifest.batches_of(_read_shards(listed, self.shard_url))):
+        for rows in chain(known, manifest.batches_of(self._read_shards(listed))):
             places = listed.claim(rows)
             rows, places = rows.filter(places >= 0), places[places >= 0]
             values["num_rows"][places] = rows["num_rows"].to_numpy()
@@ -308,7 +313,9 @@ class Dataset:
         """Deletes inputs from a work unit. Returns its new manifest row (blank if deleted), or None if unchanged."""
         gone = ShardEntry(unit=unit, source="")
         if names is None:
-            storage.delete_all([self.shard_url(unit), self.quarantine_url(unit), self.skipped_url(unit)])
+            storage.delete_all(
+                [self.shard_url(unit), self.quarantine_url(unit), self.shard_url(unit, SKIPPED)]
+            )
             return gone
         if not storage.exists(self.shard_url(unit)):
             return None
@@ -348,7 +355,7 @@ class Dataset:
             "reason": reason,
         }
         data = manifest.parquet_bytes(pa.schema({"source": pa.string()}, metadata).empty_table())
-        storage.write_bytes(self.skipped_url(entry.unit), data)
+        storage.write_bytes(self.shard_url(entry.unit, SKIPPED), data)
         return shard_entry(entry.unit, data)
 
     def quarantine(
@@ -390,18 +397,6 @@ def check_writable(url: str) -> None:
             f"{url} cannot be an output, because a repository accepts only a few hundred files an hour: choose a "
             "folder or a bucket."
         )
-
-
-def _read_shards(listed: ListedUnits, url_of: Callable[[str], str]) -> Iterator[ShardEntry]:
-    """Yields manifest rows for shards that the manifest lacks, from their Parquet footers. A kill can leave many."""
-    if total := listed.num_unclaimed:
-        with Progress("list of shards", unit="shards", total=total) as progress:
-            for entry in in_order(
-                lambda each: manifest.read_shard_entry(url_of(each[0]), each[1]), listed.unclaimed()
-            ):
-                if entry is not None:
-                    yield entry
-                progress.advance()
 
 
 def quarantine_entry(record: Mapping[str, Any]) -> ShardEntry:

@@ -110,19 +110,20 @@ class JobInputs:
     def _listed(self) -> Iterator[Source]:
         """Lists all input files afresh, including those that `part=` assigns to other jobs."""
         config = self.config
-        limits = self._record.list_options(config.decode)
+        limits = self.output.record.list_options(config.decode) if self.output else config.decode
         frames = self._was_video if config.frames is None else config.frames
         if self._videos is not None:
             return map(_as_listed, self._videos)
+        stills = not isinstance(config, PrepareConfig)
         return find_images(
             self.spec,
             self.root,
             frames=frames,
-            archives=isinstance(config, PrepareConfig) or self._record.has_keys,
+            archives=not stills or self._record.has_keys,
             keep_columns=() if isinstance(config, PrepareConfig) else config.keep_columns,
             limits=limits,
             all_resolutions=not self._record.knows_recordings,
-            stills=not isinstance(config, PrepareConfig),
+            stills=stills,
         )
 
     def kept_types(self) -> list[tuple[str, str]]:
