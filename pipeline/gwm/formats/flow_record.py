@@ -1,34 +1,14 @@
 """The schema of flow shards, and how flow is encoded in them.
 
-One row per frame. Any Parquet reader sees these columns:
-
-| column                            | type                   | meaning                                   |
-|-----------------------------------|------------------------|-------------------------------------------|
-| video                             | string                 | source, relative to the input root        |
-| frame_index                       | int32                  | 0-based in the video's presentation order |
-| pts_s                             | float64                | presentation time, seconds                |
-| shot                              | int32                  | frame_index of the first frame that the   |
-|                                   |                        | clip saw of this frame's shot             |
-| image                             | binary                 | JPEG q95 4:4:4 at the stored size         |
-| flow_p1, flow_m1, ...             | list of int16          | flow to frame +1, -1, ...: dx right of    |
-|                                   |                        | all pixels, row by row, then dy down, in  |
-|                                   |                        | pixels of the stored size * 64            |
-| has_flow_p1, has_flow_m1, ...     | bool                   | whether that frame exists and no cut lies |
-|                                   |                        | between; else flow is 0                   |
-| flow_height_px, flow_width_px     | int32                  | the stored size, H and W                  |
-| source_height_px, source_width_px | int32                  | upright size of the source                |
-
-Datasets of single frames (`decode.spread_frames`) have two more columns, from which training computes backgrounds.
-Both are lists of (frame_index, image) without flow: `nearby` has frames shortly before and after the row's, and
-`background`, in the first row of each shard, frames from all over the video.
+infra/guides/results.md explains the columns, and `flow_schema` has their types. `image` is a JPEG of quality 95 in
+4:4:4, flow runs row by row, and the source's size is its upright one.
 
 Flow is stored as lists, because a tensor type includes its shape and readers cannot combine shards of different types.
 A binary column would be read four times as fast, but only lists are numbers to every reader. Training reads each frame
 once and then keeps it.
 Every row is a row group, so that one frame can be read alone.
-Frames of a video with equal `shot` have no cut between them. Clips are independent, so a shot that continues in the
-next clip has another number there. A clip with a negative gap also sees frames before its own: then `shot` equals
-`frame_index` exactly where a shot begins.
+`shot` is the `frame_index` of the first frame that the clip saw of this shot. A clip with a negative gap also sees
+frames before its own: then `shot` equals `frame_index` exactly where a shot begins.
 Gaps count kept frames (decode.stride, decode.fps). Schema metadata: schema_version, kind, source, gaps,
 flow_scale, estimator, iterations, precision, weights_sha256, height_px, width_px; precomputed flow has
 estimator=files and lacks the next three keys. Shards of version 1 hold Arrow's `fixed_shape_tensor` in the place of
