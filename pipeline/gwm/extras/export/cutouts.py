@@ -7,10 +7,9 @@
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from itertools import chain, islice
+from itertools import chain
 
 import joblib
 
@@ -18,10 +17,10 @@ from gwm.common.console import Progress, printable, say
 from gwm.common.errors import UnitError
 from gwm.config import ExportConfig
 from gwm.extras.export.shards import each_shard_with_images, inputs_of, mask_dataset, rows_to_export
-from gwm.extras.export.written import ExportFolder, into_folder, name_for
+from gwm.extras.export.written import ExportFolder, name_for
 from gwm.extras.render.cutouts import cutout_file, put_before, read_background, read_with_mask
 from gwm.extras.render.video_writer import TRANSPARENT
-from gwm.extras.render.write_overlay import FRAMES_AT_ONCE, VideoRenderer, cut_out_frame
+from gwm.extras.render.write_overlay import VideoRenderer, cut_out_frame
 from gwm.formats.masks import MaskRow
 from gwm.formats.names import namesakes, video_url
 from gwm.inputs.sandbox import sandboxed
@@ -31,10 +30,7 @@ from gwm_model.images import Image
 
 def write_cutouts(config: ExportConfig) -> Counter[str]:
     """A file for each photograph and each video. One that is there no more, or was changed, is named and left out."""
-    return into_folder(config.output, partial(_write_all, config))
-
-
-def _write_all(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
+    folder = ExportFolder(config.output)
     cutouts = _Cutouts(config, folder)
     counts = each_shard_with_images(config, cutouts.inputs, cutouts.write_photographs)
     if cutouts.videos:
@@ -43,7 +39,7 @@ def _write_all(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
                 num_failed = cutouts.write_video(source)
                 counts = counts + Counter(errors=num_failed) - Counter(images=num_failed)
                 progress.advance()
-    return counts
+    return folder.finish(counts)
 
 
 class _Cutouts:
@@ -92,7 +88,7 @@ class _Cutouts:
         """The cut-out of a video; returns how many of its frames are left out."""
         suffix, limits = ".webm" if self._is_for_web else ".mov", self._config.decode
         shards = [shard for _, shard in sorted(self.videos[source])]
-        masks = chain.from_iterable(self._masks(shard) for shard in shards)
+        masks = (rows_to_export(shard, self._config)[0] for shard in shards)
         first = next(masks)
         video = self.inputs.video(first[0])
         try:
@@ -107,11 +103,6 @@ class _Cutouts:
             say(f"gwm: {printable(source)} is left out: {printable(str(error))}.")
             return sum(len(rows_to_export(shard, self._config)[0]) for shard in shards)
         return 0
-
-    def _masks(self, shard: str) -> Iterator[list[MaskRow]]:
-        rows = iter(rows_to_export(shard, self._config)[0])
-        while some := [*islice(rows, FRAMES_AT_ONCE)]:
-            yield some
 
     def _draw(self, image: Image, mask: MaskRow) -> Image:
         found = cut_out_frame(image, mask)

@@ -7,15 +7,14 @@ Flows_gap-1/VIDEO/00003.flo              its flow to the previous one
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import partial
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.errors import as_gwm_error
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import FileNames, count_left_out, each_shard, folder_of, why_left_out
-from gwm.extras.export.written import ExportFolder, into_folder
+from gwm.extras.export.shards import FileNames, count_left_out, each_shard, folder_of, stem_of, why_left_out
+from gwm.extras.export.written import ExportFolder
 from gwm.flow.flow_files import FlowPx, encode_flo, encode_kitti
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.flow_record import decode_flow, has_flow_column, stored_integers
@@ -41,8 +40,9 @@ def _write(config: ExportConfig, encode: Encode, suffix: str) -> Counter[str]:
     flow = open_flow_dataset(str(config.flow))
     names, videos = FileNames(config, flow.dataset), dict[str, str]()
     entries = {entry.unit: entry for entry in flow.shards}
+    folder = ExportFolder(config.output)
 
-    def write(folder: ExportFolder, shard: str) -> Counter[str]:
+    def write(shard: str) -> Counter[str]:
         entry = entries.get(unit_of(shard))
         if entry and (change := why_left_out(config, entry.unit, entry.source)):
             return count_left_out([change] * entry.num_rows)
@@ -58,7 +58,7 @@ def _write(config: ExportConfig, encode: Encode, suffix: str) -> Counter[str]:
                 counts["flows"] += 1
         return counts
 
-    return into_folder(config.output, lambda folder: each_shard(flow.dataset, partial(write, folder)))
+    return folder.finish(each_shard(flow.dataset, write))
 
 
 def _rows(shard: str, names: FileNames) -> Iterator[tuple[str, pa.Table]]:
@@ -70,5 +70,5 @@ def _rows(shard: str, names: FileNames) -> Iterator[tuple[str, pa.Table]]:
         file = pq.ParquetFile(source)
         places = file.read(["video", "frame_index"]).to_pylist()
         frames = [MaskRow(source=each["video"], frame_index=each["frame_index"]) for each in places]
-        for number, stem in enumerate(names.stems(frames) if frames else ()):
+        for number, stem in enumerate(map(stem_of, names(frames))):
             yield stem, file.read_row_group(number)  # a row group is one row

@@ -9,7 +9,6 @@
 | webdataset  | UNIT.tar: KEY.jpg                  | KEY.mask.png: 0, 255; KEY.json describes it   |
 """
 
-import io
 import json
 import tarfile
 from collections import Counter, defaultdict
@@ -27,6 +26,7 @@ from gwm.extras.export.shards import (
     FileNames,
     by_source,
     class_name,
+    each_image,
     each_shard,
     each_shard_with_images,
     folder_of,
@@ -34,12 +34,12 @@ from gwm.extras.export.shards import (
     mask_dataset,
     mask_of,
     rows_to_export,
+    stem_of,
 )
-from gwm.extras.export.written import ExportFolder, into_folder
+from gwm.extras.export.written import ExportFolder
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import Inputs
+from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.names import safe_key, sequence_name
-from gwm.formats.record import Naming
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_mask_png, voc_palette
 
@@ -49,100 +49,75 @@ DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction"
 def write_png(config: ExportConfig) -> Counter[str]:
     """One PNG for each mask, named as in `gwm segment`; a video has a folder of frames."""
     dataset = mask_dataset(config)
-    write = partial(_write_pngs, config, dataset.naming, FileNames(config, dataset))
-    return into_folder(config.output, lambda folder: each_shard(dataset, partial(write, folder)))
+    folder, names = ExportFolder(config.output), FileNames(config, dataset)
+
+    def write(shard: str) -> Counter[str]:
+        rows, counts = rows_to_export(shard, config)
+        for row, name in zip(rows, names(rows), strict=True):
+            png = encode_mask_png(mask_of(row, config.decode))
+            if row.frame_index is None:
+                folder.write_png(row.source, png, dataset.naming)
+            else:
+                folder.write(f"{safe_key(row.source, is_folder=True)}/{stem_of(name)}.png", png)
+        return counts
+
+    return folder.finish(each_shard(dataset, write))
 
 
 def write_images(config: ExportConfig) -> Counter[str]:
     """Each image and frame as an upright JPEG, under the name that it has in COCO's and CVAT's files."""
-    inputs, names = inputs_of(config), FileNames(config, mask_dataset(config))
+    folder = ExportFolder(config.output)
 
-    def write(folder: ExportFolder, shard: str) -> Counter[str]:
-        rows, counts = rows_to_export(shard, config)
-        for run in by_source(rows):
-            for name, jpeg in zip(names(run), inputs.jpegs(run), strict=True):
-                folder.write("/".join(map(safe_key, name.split("/"))), jpeg)
-        return counts
+    def write(_: MaskRow, name: str, jpeg: bytes) -> None:
+        folder.write("/".join(map(safe_key, name.split("/"))), jpeg)
 
-    return into_folder(
-        config.output, lambda folder: each_shard_with_images(config, inputs, partial(write, folder))
-    )
+    return folder.finish(each_image(config, write))
 
 
 def write_davis(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of DAVIS 2016."""
-    return into_folder(config.output, _VideoFolders(config, "480p/", encode_mask_png).write)
+    folder = ExportFolder(config.output)
+    counts, _ = _write_sequences(config, folder, "480p/", encode_mask_png)
+    return folder.finish(counts)
 
 
 def write_youtube_vos(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of YouTube-VOS, with meta.json."""
-    folders = _VideoFolders(config, "", lambda mask: encode_indexed_png(mask.astype(np.uint8)))
-
-    def write(folder: ExportFolder) -> Counter[str]:
-        counts = folders.write(folder)
-        videos = {
-            sequence: {"objects": {"1": {"category": class_name(config), "frames": sorted(frames)}}}
-            for sequence, frames in sorted(folders.seen.items())
-        }
-        folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())
-        return counts
-
-    return into_folder(config.output, write)
+    folder = ExportFolder(config.output)
+    counts, seen = _write_sequences(
+        config, folder, "", lambda mask: encode_indexed_png(mask.astype(np.uint8))
+    )
+    videos = {
+        sequence: {"objects": {"1": {"category": class_name(config), "frames": sorted(frames)}}}
+        for sequence, frames in sorted(seen.items())
+    }
+    folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())
+    return folder.finish(counts)
 
 
 def write_webdataset(config: ExportConfig) -> Counter[str]:
     """One UNIT.tar for each mask shard."""
-    inputs = inputs_of(config)
-    write = partial(_write_tar, config, inputs)
-    return into_folder(
-        config.output, lambda folder: each_shard_with_images(config, inputs, partial(write, folder))
-    )
+    inputs, folder = inputs_of(config), ExportFolder(config.output)
+    return folder.finish(each_shard_with_images(config, inputs, partial(_write_tar, config, inputs, folder)))
 
 
-def _write_pngs(
-    config: ExportConfig, naming: Naming, names: FileNames, folder: ExportFolder, shard: str
-) -> Counter[str]:
-    rows, counts = rows_to_export(shard, config)
-    for run in by_source(rows):
-        for row, stem in zip(run, names.stems(run), strict=True):
-            png = encode_mask_png(mask_of(row, config.decode))
-            if row.frame_index is None:
-                folder.write_png(row.source, png, naming)
-            else:
-                folder.write(f"{safe_key(row.source, is_folder=True)}/{stem}.png", png)
-    return counts
+def _write_sequences(
+    config: ExportConfig, folder: ExportFolder, resolution: str, encode: Callable[[Mask], bytes]
+) -> tuple[Counter[str], dict[str, list[str]]]:
+    """Writes frames and masks by sequence; returns the counts, and each sequence's frames that show the object."""
+    sources, seen = dict[str, str](), defaultdict[str, list[str]](list)
 
+    def write(row: MaskRow, name: str, jpeg: bytes) -> None:
+        if row.frame_index is None:
+            raise GwmError(f"format={config.format} has videos only, and {row.source} is a single image.")
+        sequence, stem = folder_of(row.source, sequence_name(row.source), sources), stem_of(name)
+        mask = mask_of(row, config.decode)
+        folder.write(f"JPEGImages/{resolution}{sequence}/{stem}.jpg", jpeg)
+        folder.write(f"Annotations/{resolution}{sequence}/{stem}.png", encode(mask))
+        if mask.any():
+            seen[sequence].append(stem)
 
-class _VideoFolders:
-    """Writes frames and masks into the folders of their sequences."""
-
-    def __init__(self, config: ExportConfig, resolution: str, encode: Callable[[Mask], bytes]) -> None:
-        self._config, self._resolution, self._encode = config, resolution, encode
-        self._sources: dict[str, str] = {}
-        self._inputs, self._names = inputs_of(config), FileNames(config, mask_dataset(config))
-        self.seen: dict[str, list[str]] = defaultdict(list)
-        """The frames in which the object is visible, by sequence."""
-
-    def write(self, folder: ExportFolder) -> Counter[str]:
-        """Returns the numbers of frames that were written and left out."""
-        return each_shard_with_images(self._config, self._inputs, partial(self._write_shard, folder))
-
-    def _write_shard(self, folder: ExportFolder, shard: str) -> Counter[str]:
-        rows, counts = rows_to_export(shard, self._config)
-        for run in by_source(rows):
-            source = run[0].source
-            if run[0].frame_index is None:
-                raise GwmError(
-                    f"format={self._config.format} has videos only, and {source} is a single image."
-                )
-            sequence = folder_of(source, sequence_name(source), self._sources)
-            for row, name, jpeg in zip(run, self._names.stems(run), self._inputs.jpegs(run), strict=True):
-                mask = mask_of(row, self._config.decode)
-                folder.write(f"JPEGImages/{self._resolution}{sequence}/{name}.jpg", jpeg)
-                folder.write(f"Annotations/{self._resolution}{sequence}/{name}.png", self._encode(mask))
-                if mask.any():
-                    self.seen[sequence].append(name)
-        return counts
+    return each_image(config, write), seen
 
 
 def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard: str) -> Counter[str]:
@@ -162,7 +137,7 @@ def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard
             for suffix, data in {"jpg": jpeg, "mask.png": mask, "json": description}.items():
                 member = tarfile.TarInfo(f"{unit}-{number:05d}.{suffix}")
                 member.size = len(data)
-                archive.addfile(member, io.BytesIO(data))
+                archive.addfile(member, BytesIO(data))
     return counts
 
 

@@ -40,17 +40,8 @@ from gwm.extras.export.objects import (
     object_columns,
     objects_of,
 )
-from gwm.extras.export.shards import (
-    FileNames,
-    by_source,
-    class_name,
-    each_shard_with_images,
-    inputs_of,
-    mask_dataset,
-    rows_to_export,
-    why_left_out,
-)
-from gwm.extras.export.written import ExportFolder, into_folder
+from gwm.extras.export.shards import class_name, each_image, inputs_of, mask_dataset, stem_of, why_left_out
+from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Ledger
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
@@ -81,39 +72,30 @@ NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]
 
 def write_yolo(config: ExportConfig) -> Counter[str]:
     """Folders for training Ultralytics' segmenters or detectors; an image without an object has an empty label."""
-    dataset, inputs = mask_dataset(config), inputs_of(config)
-    names, known = FileNames(config, dataset), Ledger(rows=dataset.rows())
+    dataset = mask_dataset(config)
+    folder, known = ExportFolder(config.output), Ledger(rows=dataset.rows())
     is_beside_inputs = input_root(str(config.images)) == storage.absolute(
         storage.join(config.output, "images")
     )
 
-    def write_shard(folder: ExportFolder, shard: str) -> Counter[str]:
-        rows, counts = rows_to_export(shard, config, object_columns(dataset))
-        for run in by_source(rows):
-            for row, stem, jpeg in zip(run, names.stems(run), inputs.jpegs(run), strict=True):
-                found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
-                lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
-                key = (
-                    _nested(_yolo_key(row, stem)) if is_beside_inputs else _flat(_yolo_key(row, stem), known)
-                )
-                folder.write(f"images/{key}.jpg", jpeg)
-                folder.write(f"labels/{key}.txt", lines.encode())
-        return counts
+    def write(row: MaskRow, name: str, jpeg: bytes) -> None:
+        found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
+        lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
+        key = _nested(_yolo_key(row, name)) if is_beside_inputs else _flat(_yolo_key(row, name), known)
+        folder.write(f"images/{key}.jpg", jpeg)
+        folder.write(f"labels/{key}.txt", lines.encode())
 
-    def write(folder: ExportFolder) -> Counter[str]:
-        counts = each_shard_with_images(config, inputs, partial(write_shard, folder))
-        classes = yaml.safe_dump({"names": {0: class_name(config)}})
-        folder.write("data.yaml", DATA_YAML.partition(b"names:")[0] + classes.encode())
-        return counts
-
-    return into_folder(config.output, write)
+    counts = each_image(config, write, object_columns(dataset))
+    classes = yaml.safe_dump({"names": {0: class_name(config)}})
+    folder.write("data.yaml", DATA_YAML.partition(b"names:")[0] + classes.encode())
+    return folder.finish(counts)
 
 
-def _yolo_key(row: MaskRow, stem: str) -> str:
+def _yolo_key(row: MaskRow, name: str) -> str:
     """An image's path, made safe for file systems, without the suffix."""
     if row.frame_index is None:
         return file_url(row.source, "", ".png").removesuffix(".png").strip("/")
-    return f"{safe_key(row.source)}/{stem}"
+    return f"{safe_key(row.source)}/{stem_of(name)}"
 
 
 def _nested(key: str) -> str:

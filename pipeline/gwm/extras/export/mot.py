@@ -3,13 +3,12 @@
 import zipfile
 from collections import Counter
 from collections.abc import Iterator
-from functools import partial
 
 from gwm.config import ExportConfig
 from gwm.extras.export.shards import class_name, folder_of, mask_dataset
 from gwm.extras.export.times import Recordings
 from gwm.extras.export.track_rows import BOX, track_rows
-from gwm.extras.export.written import ExportFolder, into_folder
+from gwm.extras.export.written import ExportFolder
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.names import video_folder
 
@@ -19,24 +18,17 @@ FRAMES_FOLDER = "img1"
 
 def write_mot(config: ExportConfig) -> Counter[str]:
     """SEQUENCE.txt for each video."""
-    return into_folder(config.output, partial(_write_texts, config))
+    folder, counts = ExportFolder(config.output), Counter(rows=0)
+    for name, lines in mot_sequences(config, counts):
+        with folder.open(f"{name}.txt") as file:
+            file.writelines(lines)
+    return folder.finish(counts)
 
 
 def write_cvat_mot(config: ExportConfig) -> Counter[str]:
     """SEQUENCE.zip for each video, which CVAT takes as `MOT 1.1`."""
-    return into_folder(config.output, partial(_write_archives, config))
-
-
-def _write_texts(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
-    counts = Counter(rows=0)
-    for name, lines in mot_sequences(config, counts):
-        with folder.open(f"{name}.txt") as file:
-            file.writelines(lines)
-    return counts
-
-
-def _write_archives(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
-    counts, label = Counter(rows=0), " ".join(class_name(config).splitlines())
+    folder, counts = ExportFolder(config.output), Counter(rows=0)
+    label = " ".join(class_name(config).splitlines())
     for name, lines in mot_sequences(config, counts):
         with folder.open(f"{name}.zip") as file, zipfile.ZipFile(file, "w") as archive:
             for path, content in (("gt/gt.txt", lines), ("gt/labels.txt", [f"{label}\n".encode()])):
@@ -44,7 +36,7 @@ def _write_archives(config: ExportConfig, folder: ExportFolder) -> Counter[str]:
                 member.compress_type = zipfile.ZIP_DEFLATED
                 with archive.open(member, "w") as text:
                     text.writelines(content)
-    return counts
+    return folder.finish(counts)
 
 
 def mot_sequences(config: ExportConfig, counts: Counter[str]) -> Iterator[tuple[str, Iterator[bytes]]]:

@@ -128,11 +128,7 @@ def each_shard_with_images(
         if entry.is_video and checked_url(dataset.url, entry.input_name) not in checked:
             shard = dataset.shard_url(entry.unit)
             if entry.source not in outdated:
-                outdated[entry.source] = _is_outdated(
-                    rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))[0],
-                    inputs,
-                    config.decode,
-                )
+                outdated[entry.source] = _is_outdated(shard, config, inputs)
             left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
     for name in filter(outdated.get, outdated):
         say_once(
@@ -144,9 +140,26 @@ def each_shard_with_images(
     )
 
 
-def _is_outdated(rows: Sequence[MaskRow], inputs: Inputs, limits: DecodeLimits) -> bool:
+def each_image(
+    config: ExportConfig, write: Callable[[MaskRow, str, bytes], None], more: Sequence[str] = ()
+) -> Counter[str]:
+    """Calls `write` with the row, file name and JPEG of each image or frame; `more` is as in `rows_to_export`."""
+    inputs, names = inputs_of(config), FileNames(config, mask_dataset(config))
+
+    def write_shard(shard: str) -> Counter[str]:
+        rows, counts = rows_to_export(shard, config, more)
+        jpegs = (jpeg for run in by_source(rows) for jpeg in inputs.jpegs(run))
+        for row, name, jpeg in zip(rows, names(rows), jpegs, strict=True):
+            write(row, name, jpeg)
+        return counts
+
+    return each_shard_with_images(config, inputs, write_shard)
+
+
+def _is_outdated(shard: str, config: ExportConfig, inputs: Inputs) -> bool:
+    rows, _ = rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))
     with suppress(UnitError):  # whoever reads its frames says so
-        return bool(rows) and sandboxed(limits, probe, inputs.video(rows[0])).is_revised
+        return bool(rows) and sandboxed(config.decode, probe, inputs.video(rows[0])).is_revised
     return False
 
 
@@ -157,7 +170,10 @@ class FileNames:
         self._config, self._dataset = config, dataset
 
     def __call__(self, rows: Sequence[MaskRow]) -> list[str]:
-        """Paths below the input; all rows are of one source. A folder that is gone has numbers too."""
+        """Paths below the input. A folder that is gone has numbers too."""
+        return [name for run in by_source(rows) for name in self._of_one_source(run)]
+
+    def _of_one_source(self, rows: Sequence[MaskRow]) -> list[str]:
         if rows[0].frame_index is not None and suffix_of(rows[0].source) not in VIDEO_SUFFIXES:
             try:
                 return self._inputs.file_names(rows)
@@ -170,15 +186,16 @@ class FileNames:
                 )
         return [*map(frame_path, rows)]
 
-    def stems(self, rows: Sequence[MaskRow]) -> list[str]:
-        """The names of frames without their folder and suffix, made safe for file systems."""
-        return [safe_key(PurePosixPath(name).stem) for name in self(rows)]
-
     @cached_property
     def _inputs(self) -> Inputs:
         if self._config.images is not None:
             return Inputs(self._config.images, self._config.decode)
         return Inputs(self._dataset.root or self._dataset.record.inputs, self._config.decode, sources=())
+
+
+def stem_of(name: str) -> str:
+    """The name of a frame without its folder and suffix, made safe for file systems."""
+    return safe_key(PurePosixPath(name).stem)
 
 
 def box_columns(dataset: Dataset) -> list[str]:
@@ -211,7 +228,7 @@ def rows_to_export(
     ]
     if choice:
         names = FileNames(config, mask_dataset(config))
-        rows = [*compress(rows, (choice.has(name) for run in by_source(rows) for name in names(run)))]
+        rows = [*compress(rows, map(choice.has, names(rows)))]
     changes = [why_left_out(config, unit_of(shard), row.source) for row in rows]
     rows = [row for row, change in zip(rows, changes, strict=True) if not change]
     found = [with_own_confidences(row) for row in rows if row.mask_rle is not None]

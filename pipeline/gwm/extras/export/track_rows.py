@@ -214,17 +214,16 @@ class TrackSums:
     seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
 
     def add(self, row: Row, zones: Sequence[str]) -> None:
-        """Takes its next row."""
-        if not row["hidden"]:
-            self.entries.update(zone for zone in zones if zone not in self.zones)
-            self.last, self.zones = row, zones
-            for zone in zones:
-                self.seconds[zone] += row["duration_s"]
-            self.seen_s += row["duration_s"]
-            self.num_seen += 1
-            self.area_px += row["area_px"]
-            if self.path_px - self.measured_px >= LEAST_STEP * math.sqrt(row["area_px"]):
-                self.measured_px, self.corner = self.path_px, row
+        """Takes the next row in which it is seen."""
+        self.entries.update(zone for zone in zones if zone not in self.zones)
+        self.last, self.zones = row, zones
+        for zone in zones:
+            self.seconds[zone] += row["duration_s"]
+        self.seen_s += row["duration_s"]
+        self.num_seen += 1
+        self.area_px += row["area_px"]
+        if self.path_px - self.measured_px >= LEAST_STEP * math.sqrt(row["area_px"]):
+            self.measured_px, self.corner = self.path_px, row
 
     @property
     def path_px(self) -> float:

@@ -10,7 +10,7 @@ import posixpath
 import threading
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO
@@ -37,7 +37,7 @@ class _NotWrittenError(Exception):
 
 
 class ExportFolder:
-    """The folder of an export while it is written. Several threads may write; names are relative to the folder."""
+    """The folder of an export, up to its `finish`. Several threads may write; names are relative to the folder."""
 
     def __init__(self, url: str) -> None:
         self._url, self._lock = storage.absolute(url), threading.Lock()
@@ -53,11 +53,6 @@ class ExportFolder:
         self._edited: list[str] = []
         """Files that the user has edited, and for which this export has nothing new."""
         self._in_the_way: list[str] = []
-
-    @property
-    def has_export(self) -> bool:
-        """Whether an earlier export has written into the folder."""
-        return bool(self._before)
 
     def write(self, name: str, content: bytes) -> None:
         """Writes a file, at the latest when the export finishes. Raises GwmError if it has one of this name."""
@@ -89,8 +84,13 @@ class ExportFolder:
                 raise _NotWrittenError
             self._note({name: md5})
 
-    def finish(self) -> Counter[str]:
-        """Removes what earlier exports wrote and this one did not. Names the files that stay, and counts them."""
+    def finish(self, counts: Counter[str]) -> Counter[str]:
+        """Removes what only earlier exports wrote. Names the files that stay, and returns `counts` with them added."""
+        if self._before and counts["errors"] and not any(counts[each] for each in READ):
+            raise GwmError(
+                f"Nothing could be exported, so the earlier export in {self._url} stays: if the inputs have moved, "
+                "give their path with images=."
+            )
         self._flush(self._waiting)
         left = self._found.keys() - self._names
         others = sorted(name for name in left - self._remove(left) if not SIDE_FILES.search(name))
@@ -106,7 +106,9 @@ class ExportFolder:
         for sentence, names in sentences.items():
             if names:
                 say(f"gwm: in {self._url}, {counted(len(names), 'file')}, such as {min(names)}, {sentence}.")
-        return Counter(unwritten_files=len(self._in_the_way), other_files=len(others) + len(self._edited))
+        kept = Counter(unwritten_files=len(self._in_the_way), other_files=len(others) + len(self._edited))
+        counts.update(+kept)
+        return counts
 
     def _claim(self, name: str) -> None:
         with self._lock:
@@ -192,19 +194,6 @@ class ExportFolder:
     def _listing(self) -> dict[str, File]:
         start = len(self._url.rstrip("/")) + 1
         return {file.url[start:]: file for file in storage.list_details(self._url)}
-
-
-def into_folder(url: str, write: Callable[[ExportFolder], Counter[str]]) -> Counter[str]:
-    """Makes a folder hold what `write` writes, and nothing of earlier exports; returns the counts of both."""
-    folder = ExportFolder(url)
-    counts = write(folder)
-    if folder.has_export and counts["errors"] and not any(counts[each] for each in READ):
-        raise GwmError(
-            f"Nothing could be exported, so the earlier export in {url} stays: if the inputs have moved, give their "
-            "path with images=."
-        )
-    counts.update(+folder.finish())
-    return counts
 
 
 def name_for(source: str, suffix: str, naming: Naming = "full", *, is_alone: bool = True) -> str:
