@@ -1,10 +1,12 @@
 """Reads the frames of one video from image files, a video file or the shards of a flow dataset."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
+import cv2
 import numpy as np
 import pyarrow.parquet as pq
 
@@ -17,8 +19,8 @@ from gwm.io import storage
 from gwm.media.ffmpeg.index import VideoIndex
 from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
-from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, decode_frames, probe
-from gwm_model.images import decode_image, resize_image
+from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, close_video, decode_frames, probe
+from gwm_model.images import Image, decode_image, resize_image
 
 T = TypeVar("T")
 
@@ -99,17 +101,14 @@ class FrameList:
         )
         return frames
 
-    def decode(
-        self,
-        sizes_px: SizesPx,
-        limits: DecodeLimits,
-        *,
-        num_threads: int = 1,
-        skip_broken: bool = False,
-        keep_open: bool = False,
-        channels: int = 3,
-    ) -> list[Frames]:
-        """Decodes the frames of a video file once, and returns them at each of these sizes. Otherwise like `read`."""
+    def stream(self, size_px: tuple[int, int], limits: DecodeLimits, at_once: int) -> Iterator[Image]:
+        """Yields the frames as [H, W, 3], decoding a few at a time. Use it within `closing_video`."""
+        for start in range(0, len(self), at_once):
+            some = self.pick(range(len(self))[start : start + at_once])
+            yield from map(channels_last, some.read(*size_px, limits, keep_open=True))
+
+    def decode(self, sizes_px: SizesPx, limits: DecodeLimits, **options: Any) -> list[Frames]:
+        """Decodes the frames of a video file once, and returns them at each size. `options` are those of `read`."""
         source = Source(url=self.urls[0], name=self.urls[0], kind="video")
         frames = probed_frames(source, limits).pick(self.numbers) if self.numbers else self
         return sandboxed(
@@ -123,11 +122,8 @@ class FrameList:
             checksums=frames.checksums,
             timed=frames.timed,
             version=frames.version,
-            num_threads=num_threads,
-            skip_broken=skip_broken,
-            keep_open=keep_open,
-            channels=channels,
             sizes_px=sizes_px,
+            **options,
         )
 
     def notes(self, name: str, limits: DecodeLimits) -> list[str]:
@@ -137,6 +133,20 @@ class FrameList:
                 f"gwm: {printable(name)} changes its size, so all its frames are scaled to the size of the first."
             ]
         return []
+
+
+def channels_last(frame: Frames) -> Image:
+    """Converts a frame [C, H, W] to a contiguous image [H, W, C]."""
+    return np.asarray(cv2.merge([*frame]), np.uint8)
+
+
+@contextmanager
+def closing_video(limits: DecodeLimits) -> Iterator[None]:
+    """Closes the video that the decoding process has kept open, in the end."""
+    try:
+        yield
+    finally:
+        sandboxed(limits, close_video)
 
 
 def all_frames(source: Source, index: VideoIndex) -> FrameList:

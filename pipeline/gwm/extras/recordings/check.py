@@ -6,7 +6,7 @@ with nothing to check needs none of it.
 
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from statistics import mean
 from typing import TYPE_CHECKING, NamedTuple, cast
@@ -22,7 +22,7 @@ from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.stage import Stage
 from gwm.extras.recordings import scenery
-from gwm.extras.recordings.changes import BLOCK_FRAMES, SIZE_PX, ChangeScan
+from gwm.extras.recordings.changes import BLOCK_FRAMES, SIZE_PX, blocks_of, most_changed
 from gwm.extras.recordings.events import activity_of
 from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
@@ -192,16 +192,12 @@ class CheckVideo(Stage[ToCheck, Checked]):
             wanted = [*marked[:1], *every[2:3], *marked[3:], *every[1:2]]
         else:
             step_s = min(EVENTS.min_length_s, np.ptp(table[:, 1]) / BLOCK_FRAMES * 2) or 1.0
-            blocks = ChangeScan.blocks(
-                numbers[np.unique(table[:, 1] // step_s, return_index=True)[1]].tolist()
-            )
+            blocks = blocks_of(numbers[np.unique(table[:, 1] // step_s, return_index=True)[1]].tolist())
             watched = RegionsOfInterest.of(job.output).watched(video.name, video.size_px, SIZE_PX)
-            with closing(ChangeScan(frames, watched, self._limits)) as scan:
-                for block in blocks:
-                    scan.add(block)
-                    left -= (done := video.num_frames // (len(blocks) + 1))
-                    yield Checked(num_frames=done)
-            wanted = scan.most_changed()[:FRAMES_CHECKED]
+            for changed in most_changed(frames, blocks, watched, self._limits):
+                wanted = changed[:FRAMES_CHECKED]
+                left -= (done := video.num_frames // (len(blocks) + 1))
+                yield Checked(num_frames=done)
         last = int(numbers[numbers + 1 < len(frames)].max(initial=numbers[0]))  # flow needs a next frame
         masks = [self._row(video, number) for number in dict.fromkeys(min(each, last) for each in wanted)]
         found = agreements(job, masks, frames, has_event)

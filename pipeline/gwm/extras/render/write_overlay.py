@@ -51,10 +51,9 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.masks.plan_chunks import chunk_sizes, chunk_units, index_of, input_unit, numbered_unit
 from gwm.media.ffmpeg.index import FPS, Look, VideoIndex
-from gwm.media.frames import FrameList, all_frames
+from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.runs import RUN_FRAMES
-from gwm.media.video import close_video
 from gwm.resume.units import Timed
 from gwm_model.images import Image
 from gwm_model.originals import Original
@@ -64,9 +63,9 @@ Made = TypeVar("Made")
 FRAME_HEADER = struct.Struct("<q?I")
 """A frame's number, whether it is a keyframe, and its bytes."""
 FRAMES_AT_ONCE = 32
-"""Decoded frames that are held at a time."""
+"""While parts are joined, progress is told after so many frames."""
 PIXELS_AT_ONCE = 2**24
-"""Fewer, if they have more pixels than this."""
+"""Of all decoded frames that are held at a time."""
 OUTLINE_SHARE = 1 / 360
 """Of the picture's shorter side."""
 
@@ -108,9 +107,7 @@ class Part:
         rows = [row for row in rows if row.error is None]
         places = [(row.frame_index or 0) - self.first_frame for row in rows]
         at_once = max(1, PIXELS_AT_ONCE // math.prod(self.size_px))
-        few = (self.frames.pick(places[at : at + at_once]) for at in range(0, len(places), at_once))
-        frames = chain.from_iterable(each.read(*self.size_px, limits, keep_open=True) for each in few)
-        encoded = encode_part(frames, rows, self.look)
+        encoded = encode_part(self.frames.pick(places).stream(self.size_px, limits, at_once), rows, self.look)
         if keeps:
             storage.write_bytes(url, encoded)
         return encoded
@@ -131,14 +128,14 @@ def small_mark(output: Dataset, video: Source) -> str:
     return side_url(output, OVERLAYS, video.name, "-small")
 
 
-def encode_part(frames: Iterable[npt.NDArray[np.uint8]], rows: Sequence[MaskRow], look: Look) -> bytes:
-    """Frames [3, h, w] with their masks drawn over them: for each, a FRAME_HEADER and its packet."""
+def encode_part(frames: Iterable[Image], rows: Sequence[MaskRow], look: Look) -> bytes:
+    """Frames [h, w, 3] with their masks drawn over them: for each, a FRAME_HEADER and its packet."""
     others, shown = iter(frames), StandardRange(look)
     if (first := next(others, None)) is None:
         return b""
-    with encoding_errors(), PartEncoder(first.shape[1], first.shape[2], look) as encoder:
-        for number, (planes, row) in enumerate(zip(chain([first], others), rows, strict=True)):
-            encoder.add(number / FPS, draw_mask(shown(np.asarray(cv2.merge([*planes]), np.uint8)), row))
+    with encoding_errors(), PartEncoder(first.shape[0], first.shape[1], look) as encoder:
+        for number, (image, row) in enumerate(zip(chain([first], others), rows, strict=True)):
+            encoder.add(number / FPS, draw_mask(shown(image), row))
     pairs = zip(rows, encoder.packets, strict=True)
     return b"".join(
         FRAME_HEADER.pack(row.frame_index, is_key, len(data)) + data for row, (data, is_key) in pairs
@@ -204,11 +201,10 @@ class DrawParts(Stage[tuple[Part, ...], Overlay]):
 
     def work(self, unit: tuple[Part, ...]) -> Iterator[Overlay]:
         """Something for each."""
-        with suppress(UnitError):
+        with suppress(UnitError), closing_video(self._limits):
             for part in unit:
                 part.drawn(self._output, self._limits, keeps=True)
                 yield Overlay(source=part.video, status="drawing")
-            sandboxed(self._limits, close_video)
 
 
 class WriteOverlay(_OverlayStage[Overlay]):
@@ -240,19 +236,17 @@ class WriteOverlay(_OverlayStage[Overlay]):
     def _write(self, source: Source, url: str, losses: list[str]) -> Iterator[int]:
         """Writes the overlay in one piece; yields the number of frames of each run."""
         index, units = self._done_units(source)
-        size_px = self._size_px(index)
+        size_px, limits = self._size_px(index), self._config.decode
         with storage.open_write(url) as file:
             if self._cuts_out:
-                renderer = VideoRenderer(file.name, source, index, self._config.decode, TRANSPARENT[".mov"])
+                renderer = VideoRenderer(file.name, source, index, limits, TRANSPARENT[".mov"])
                 shards = map(self._output.read_shard, units)
                 yield from renderer.write(map(mask_rows, shards), cut_out_frame)
             else:
-                renderer = VideoRenderer(file.name, source, index, self._config.decode)
+                renderer = VideoRenderer(file.name, source, index, limits)
                 frames = all_frames(source, index)
                 parts = (Part(source.name, unit, frames, 0, size_px, index.look) for unit in units)
-                yield from renderer.join(
-                    (part.drawn(self._output, self._config.decode) for part in parts), size_px
-                )
+                yield from renderer.join((part.drawn(self._output, limits) for part in parts), size_px)
                 if size_px != video_size(index.height_px, index.width_px):
                     storage.write_bytes(small_mark(self._output, source), b"\n")
         losses += renderer.losses
@@ -264,19 +258,12 @@ class VideoRenderer:
     def __init__(
         self, path: str, source: Source, index: VideoIndex, limits: DecodeLimits, encoding: Encoding = H264
     ) -> None:
-        self._path, self._source, self._index, self._limits, self._encoding = (
-            path,
-            source,
-            index,
-            limits,
-            encoding,
-        )
+        self._path, self._encoding = path, encoding
+        self._source, self._index, self._limits = source, index, limits
         self._frames = all_frames(source, index)
         self._times_s = index.times_s if index.start_s is None else index.pts_s
         own = index.height_px, index.width_px
         self._size = video_size(*own) if encoding is H264 else own
-        self.began_s = 0.0
-        """The time of the first frame that has a mask."""
         self.losses: list[str] = []
         """What the rendered video lacks of its video, in words."""
         if self._size != own:
@@ -324,16 +311,15 @@ class VideoRenderer:
         with (
             encoding_errors(),
             VideoWriter(self._path, *self._size, look.pixel_aspect, self._encoding, look.rate) as writer,
-            self._read_through(),
+            closing_video(self._limits),
         ):
             yield writer
             if not writer.num_frames:
                 raise UnitError("none of its frames has a mask")
-            self.began_s = writer.began_s
         if writer.has_left_out_time:
             self.losses.append("its time stamps jump by hours, and its rendered video leaves that gap out")
         if self._frames.kind == "video" and self._index.has_sound:
-            self._add_sound()
+            self._add_sound(writer.began_s)
 
     def _drawn(
         self, masks: Iterable[list[MaskRow]], draw: Callable[[Image, MaskRow], Image]
@@ -347,14 +333,14 @@ class VideoRenderer:
                 positions = [mask.frame_index or 0 for mask in few]
                 frames = self._frames.pick(positions)
                 images = frames.read(*self._size, self._limits, keep_open=True, channels=channels)
-                pictures = (shown(np.asarray(cv2.merge([*planes]), np.uint8)) for planes in images)
+                pictures = (shown(channels_last(planes)) for planes in images)
                 yield [*zip(self._times_s[positions].tolist(), map(draw, pictures, few), strict=True)]
 
-    def _add_sound(self) -> None:
+    def _add_sound(self, began_s: float) -> None:
         whole, container = Path(f"{self._path}-sound"), self._encoding.container
         try:
             if sandboxed(
-                self._limits, copy_sound, self._source.url, self.began_s, self._path, str(whole), container
+                self._limits, copy_sound, self._source.url, began_s, self._path, str(whole), container
             ):
                 shutil.copyfile(whole, self._path)
         except UnitError as error:
@@ -364,14 +350,6 @@ class VideoRenderer:
             )
         finally:
             whole.unlink(missing_ok=True)
-
-    @contextmanager
-    def _read_through(self) -> Iterator[None]:
-        """Closes the video that the decoding process has open, in the end."""
-        try:
-            yield
-        finally:
-            sandboxed(self._limits, close_video)
 
 
 def draw_mask(image: Image, row: MaskRow) -> Image:

@@ -206,14 +206,13 @@ def probe_file(url: str, name: str, file: BinaryIO, *, has_value_range: bool) ->
     )
     pts = None if listed is None else _shown(url, file, listed, first, is_tried=not is_usual)
     if listed is None or pts is None or not has_pts:
-        index = _counted(url, file, index, listed)
+        index = _counted(url, file, index, listed, start_s)
     else:
         index = replace(
             index,
             pts=pts,
             pts_s=np.asarray(pts * tick_s, dtype=np.float64),
             keyframe_pts=listed.keyframe_pts,
-            keyframe_dts=np.zeros(0, np.int64),
             timed=True,
             stamps="all",
             last_duration_s=max(0, listed.last_duration) * tick_s,
@@ -303,13 +302,14 @@ def _shown(url: str, file: BinaryIO, listed: Listed, first: VideoFrame, *, is_tr
     return pts
 
 
-def _counted(url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None) -> VideoIndex:
+def _counted(
+    url: str, file: BinaryIO, index: VideoIndex, listed: Listed | None, start_s: float
+) -> VideoIndex:
     """Fills in the index by decoding the whole file."""
     allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
     frame_s = index.height_px * index.width_px / SLOWEST_PIXELS_PER_S
     with open_stream(url, file) as (container, stream):
         num_indexed, has_pts = len(stream.index_entries), _has_pts(stream)
-        start_s = stated_start(container)[0]
         found = streams.counted_frames(container, stream, lambda: allow_more_time(frame_s))
         tick_s, step_s = float(stream.time_base or 0.0), 1.0 / float(streams.counted_rate(stream))
         kind, num_chunks = container.format.name, stream.frames

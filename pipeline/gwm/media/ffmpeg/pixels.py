@@ -26,7 +26,7 @@ WITH_ALPHA = {"vp8": "libvpx", "vp9": "libvpx-vp9"}
 """The decoders to use for WebM with transparency, which FFmpeg's built-in decoders ignore."""
 
 
-def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[object]]:
+def decoder_of(stream: VideoStream) -> Callable[[Any], Iterable[VideoFrame]]:
     """Returns the function that decodes the stream's packets. It must start at a keyframe."""
     has_alpha = any(name.lower() == "alpha_mode" and value == "1" for name, value in stream.metadata.items())
     name = WITH_ALPHA.get(stream.codec_context.name) if has_alpha else None

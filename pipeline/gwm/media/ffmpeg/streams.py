@@ -114,18 +114,13 @@ def packets_of(container: InputContainer, stream: VideoStream) -> Iterator[Any]:
 def decoded(packets: Iterable[Any], stream: VideoStream) -> Iterator[VideoFrame]:
     """Yields the frames that FFmpeg decodes from these packets, in display order, skipping undecodable packets."""
     decode = decoder_of(stream)
-
-    def frames_of(packet: Any) -> Iterable[Any]:
+    for packet in chain(packets, [None]):  # None drains the decoder
         try:
-            return decode(packet)
+            yield from decode(packet)
         except MemoryError:
             raise
         except av.error.FFmpegError:
-            return ()
-
-    for packet in packets:
-        yield from frames_of(packet)
-    yield from frames_of(None)
+            continue
 
 
 def all_decoded(container: InputContainer, stream: VideoStream) -> Iterator[VideoFrame]:

@@ -28,9 +28,9 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.ffmpeg.clock import Clock
 from gwm.media.ffmpeg.index import VideoIndex
-from gwm.media.frames import FrameList, all_frames
+from gwm.media.frames import FrameList, all_frames, closing_video
 from gwm.media.pictures import DARKER_AND_GREYER, encode_jpeg, overlay, picture_size, voc_palette
-from gwm.media.video import close_video, probe
+from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import Image
 
@@ -131,7 +131,7 @@ class DrawEvents(Stage[Drawings, str]):
             frames = all_frames(unit.source, index)
         except (GwmError, UnitError):  # an earlier run may have reached a place that this one does not
             return
-        with suppress(UnitError):
+        with closing_video(self._limits), suppress(UnitError):
             video = VideoMasks(self._output, unit.files.entries, self._limits)
             if unit.has_scene:
                 storage.write_bytes(unit.files.scene, encode_jpeg(self._scene(video, frames), JPEG_QUALITY))
@@ -159,13 +159,9 @@ class DrawEvents(Stage[Drawings, str]):
                     picture = draw_mask(self._frame(video, frames, number, PICTURE_PX), rows[place])
                 storage.write_bytes(unit.files.picture(number), encode_jpeg(picture, JPEG_QUALITY))
                 yield unit.files.picture(number)
-        sandboxed(self._limits, close_video)
 
     def _frame(self, video: VideoMasks, frames: FrameList, number: int, side_px: int) -> Image:
-        (planes,) = frames.pick([number]).read(
-            *picture_size(*video.size_px, side_px), self._limits, keep_open=True
-        )
-        return np.ascontiguousarray(planes.transpose(1, 2, 0))
+        return next(frames.pick([number]).stream(picture_size(*video.size_px, side_px), self._limits, 1))
 
     def _clip(self, unit: Drawings, index: VideoIndex, rows: list[MaskRow], number: int) -> Image:
         """Writes the clip of these rows, and returns one of its frames."""

@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import cv2
 import numpy as np
 
 from gwm.common.console import Progress
@@ -27,7 +26,7 @@ from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.io.listing import in_order
-from gwm.media.frames import all_frames
+from gwm.media.frames import all_frames, channels_last
 from gwm.media.runs import Numbers, keyframes_before
 from gwm.media.video import probe
 from gwm.resume.units import InputVideo
@@ -139,7 +138,7 @@ class CameraTeacher:
             return (
                 [each for at in places for each in self._read(cohort, number, [at])] if is_one_frame else []
             )
-        jpegs = [encode_image(np.asarray(cv2.merge([*frame]), np.uint8)) for frame in frames]
+        jpegs = [encode_image(channels_last(frame)) for frame in frames]
         sections = (bisect_right(segment.edges, segment.positions[place]) - 1 for place in places)
         return [
             TrainingFrame(number, section, jpegs[2 * n : 2 * n + 2]) for n, section in enumerate(sections)

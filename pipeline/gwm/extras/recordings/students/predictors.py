@@ -39,6 +39,7 @@ from gwm.masks.chunks import (
     watched_regions,
 )
 from gwm.masks.routing import ModelPredictor, Router
+from gwm.media.frames import channels_last
 from gwm.media.images import Mask
 from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
@@ -120,7 +121,7 @@ class CameraStudent(_StudentPredictor):
         url = part_url(
             job.output, chunk.source, chunk.unit, rows, small_size(chunk.height_px, chunk.width_px)
         )
-        part = encode_part(loaded.images, loaded.readable(rows), chunk.look)
+        part = encode_part(map(channels_last, loaded.images), loaded.readable(rows), chunk.look)
         return MaskedChunk(chunk, rows, {url: part} if part else {})
 
 

@@ -10,7 +10,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
-import cv2
 import numpy as np
 import pyarrow as pa
 
@@ -36,9 +35,9 @@ from gwm.formats.masks import with_columns, with_objects
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
-from gwm.media.frames import FrameList, all_frames
+from gwm.media.frames import FrameList, all_frames, closing_video
 from gwm.media.runs import continued, keyframes_before
-from gwm.media.video import close_video, probe
+from gwm.media.video import probe
 from gwm.resume.units import Timed
 from gwm_model.extras.tracks.detection import DETECTION, detect, working_size
 from gwm_model.extras.tracks.singles import Survey, survey
@@ -90,13 +89,12 @@ class _TrackingStage(Stage[Work, Any]):
             yield unit
             return
         try:
-            yield from self._work(unit)
+            with closing_video(self._limits):
+                yield from self._work(unit)
         except UnitError as error:
             yield Tracked(
                 video=unit.source.name, reason=printable(without_secrets(f"{unit.source.name}: {error}"))
             )
-        finally:
-            sandboxed(self._limits, close_video)
 
     def _work(self, unit: Work) -> Iterator[Any]:
         raise NotImplementedError
@@ -109,10 +107,7 @@ class _TrackingStage(Stage[Work, Any]):
         return [row for row in table.to_pylist() if row["area_fraction"] is not None]
 
     def _pixels(self, frames: FrameList, size_px: tuple[int, int]) -> Iterator[np.ndarray]:
-        for start in range(0, len(frames), FRAMES_AT_ONCE):
-            some = frames.pick(range(len(frames))[start : start + FRAMES_AT_ONCE])
-            for planes in some.read(*size_px, self._limits, keep_open=True):
-                yield cv2.merge(list(planes))
+        return frames.stream(size_px, self._limits, FRAMES_AT_ONCE)
 
 
 class TeachSeparator(_TrackingStage[Video]):
