@@ -5,7 +5,7 @@ with nothing to check needs none of it.
 """
 
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import mean
@@ -25,11 +25,13 @@ from gwm.extras.recordings import scenery
 from gwm.extras.recordings.changes import BLOCK_FRAMES, SIZE_PX, blocks_of, most_changed
 from gwm.extras.recordings.events import activity_of
 from gwm.extras.recordings.status import incomplete_videos
+from gwm.extras.recordings.students.records import known_agreement, way_of
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 from gwm.formats.model import Model
 from gwm.formats.record import read_record
+from gwm.formats.side_files import StudentRecord
 from gwm.formats.validation import CORRECT_THEM, LEAST_AGREEMENT, Checks, read_validation
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import listed_name
@@ -68,10 +70,7 @@ class ToCheck(NamedTuple):
 
     source: Source
     entries: Sequence[ShardEntry]
-    known: float | None = None
-    """Its student's agreement, which stands if it has events."""
-    has_background: bool = False
-    """Whether its masks come from a student, which compares frames with a background."""
+    students: Sequence[StudentRecord]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -89,24 +88,16 @@ class Checked(Timed):
     error: str = ""
 
 
-def check_videos(
-    running: JobRun,
-    images: JobInputs,
-    known: Mapping[str, float | None] | None = None,
-    with_background: Container[str] = (),
-) -> None:
-    """Adds each whole video to the output's validation; `known` agreements are those of students."""
+def check_videos(running: JobRun, images: JobInputs, students: Mapping[str, Sequence[StudentRecord]]) -> None:
+    """Adds each whole video to the output's validation; `students` are as from `records_by_video`."""
     job, shards = running.job, shards_by_video(running.entries)
     before = Checks.read(job.output.url)
     if not (names := {name for name in shards if name not in before}):
         return
     names -= incomplete_videos(job.output, running.entries).keys()
-    found, known = dict[str, Checked](), known or {}
+    found = dict[str, Checked]()
     sources = (each for each in videos_of(images, job.output) if each.name in names)
-    units = [
-        ToCheck(each, shards[each.name], known.get(each.name), each.name in with_background)
-        for each in sources
-    ]
+    units = [ToCheck(each, shards[each.name], students[each.name]) for each in sources]
     if not units:
         return
     total, written_s = sum(entry.num_rows for unit in units for entry in unit.entries), time.monotonic()
@@ -180,9 +171,10 @@ class CheckVideo(Stage[ToCheck, Checked]):
         numbers, left = table[:, 0].astype(int), video.num_frames
         if numbers[-1] >= len(frames):
             raise UnitError("it has fewer frames than masks")
-        doubt = self._doubt(video, frames, table) if has_event and unit.has_background else ""
-        if has_event and unit.known is not None:
-            yield Checked(num_frames=left, video=video.name, agreement=unit.known, doubt=doubt)
+        has_background = way_of(unit.students) != "full"  # a student compares frames with one
+        doubt = self._doubt(video, frames, table) if has_event and has_background else ""
+        if has_event and (known := known_agreement(unit.students)) is not None:
+            yield Checked(num_frames=left, video=video.name, agreement=known, doubt=doubt)
             return
         if has_event:
             marked, every = (
@@ -214,10 +206,7 @@ class CheckVideo(Stage[ToCheck, Checked]):
 
         def mask(place: int) -> Mask:
             pixels = decode_mask(self._row(video, int(numbers[place])).mask_rle or b"", *video.size_px)
-            return np.asarray(
-                cv2.resize(pixels.astype(np.float32), scenery.SIZE_PX[::-1], interpolation=cv2.INTER_AREA)
-                > 0.5
-            )
+            return _shrunk(pixels, scenery.SIZE_PX)
 
         def pictures(places: Sequence[int]) -> scenery.Pictures:
             return (
@@ -303,5 +292,8 @@ def agreements(
 
 def on_grid(mask: Mask, motion: "SampledMotion") -> Mask:
     """A frame's mask on the grid of its motion."""
-    inside = motion.content.crop_maps(mask.astype(np.float32))
-    return np.asarray(cv2.resize(inside, motion.label.shape[::-1], interpolation=cv2.INTER_AREA) > 0.5)
+    return _shrunk(motion.content.crop_maps(mask.astype(np.float32)), motion.label.shape)
+
+
+def _shrunk(mask: np.ndarray, size_px: Sequence[int]) -> Mask:
+    return np.asarray(cv2.resize(mask.astype(np.float32), size_px[::-1], interpolation=cv2.INTER_AREA) > 0.5)

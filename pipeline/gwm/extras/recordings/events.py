@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from pycocotools import mask as coco
 
@@ -40,15 +40,6 @@ class Event:
     """Among the events of all videos. The parts of one that goes on in the next file share it."""
 
 
-class Frame(NamedTuple):
-    """What events need of a frame."""
-
-    number: int
-    time_s: float
-    duration_s: float
-    quality: float | None = None
-
-
 @dataclass(slots=True, kw_only=True)
 class Activity:
     """What one video shows, before the files around it are known."""
@@ -63,29 +54,30 @@ class Activity:
     num_left_out: int = 0
     """Those of them whose quality does not count."""
 
-    def add(self, frame: Frame, zone: str, area: float, config: EventsConfig) -> None:
-        """Takes the next frame in which something is in a zone."""
+    def add(self, row: Mapping[str, Any], zone: str, area: float, config: EventsConfig) -> None:
+        """Takes the next of the `recorded_rows` in which something is in a zone."""
+        frame, time_s = row["frame_index"], row["time_s"]
         events = self.candidates.setdefault(zone, [])
-        if not events or frame.time_s - events[-1].end_s > config.max_pause_s + ROUNDING_S:
+        if not events or time_s - events[-1].end_s > config.max_pause_s + ROUNDING_S:
             if len(events) > 1 and not _is_long_enough(events[-1:], config):
                 events.pop()
             events.append(
                 Event(
-                    start_s=frame.time_s,
-                    end_s=frame.time_s,
-                    first_frame=frame.number,
-                    last_frame=frame.number,
-                    clearest_frame=frame.number,
-                    clearest_s=frame.time_s,
+                    start_s=time_s,
+                    end_s=time_s,
+                    first_frame=frame,
+                    last_frame=frame,
+                    clearest_frame=frame,
+                    clearest_s=time_s,
                     zone=zone,
                 )
             )
         event = events[-1]
-        event.end_s, event.last_frame = frame.time_s + frame.duration_s, frame.number
-        event.seen_s += frame.duration_s
-        clearness = math.sqrt(area) * (1.0 if frame.quality is None else frame.quality)
+        event.end_s, event.last_frame = time_s + row["duration_s"], frame
+        event.seen_s += row["duration_s"]
+        clearness = math.sqrt(area) * (1.0 if row["quality"] is None else row["quality"])
         if clearness > event.clearness:
-            event.clearest_frame, event.clearest_s, event.clearness = frame.number, frame.time_s, clearness
+            event.clearest_frame, event.clearest_s, event.clearness = frame, time_s, clearness
 
     def has_event(self, config: EventsConfig) -> bool:
         """Whether it has one even without other files."""
@@ -111,7 +103,7 @@ def activity_of(
     counts: Callable[[float | None], bool] = lambda _: True,
 ) -> Activity:
     """That of the masks whose quality `counts`: in each zone, or without any in the whole frame."""
-    activity, began_s, zones = Activity(length_s=video.length_s), math.inf, zones or {}
+    activity, began_s, zones = Activity(length_s=video.clock.length_s), math.inf, zones or {}
     encoded = {name: encode_mask(mask) for name, mask in zones.items()}
     least = {name: min(config.min_area, mask.mean() / 2) for name, mask in zones.items()}
     columns = (
@@ -130,10 +122,9 @@ def activity_of(
             with readable_mask(video.name):
                 areas = sandboxed(limits, _areas, [row["mask_rle"] for row in kept], encoded, video.size_px)
         for row, by_zone in zip(kept, areas, strict=True):
-            frame = Frame(row["frame_index"], row["time_s"], row["duration_s"], row["quality"])
             for zone, area in by_zone.items():
                 if area and area >= least.get(zone, config.min_area):
-                    activity.add(frame, zone, area, config)
+                    activity.add(row, zone, area, config)
     return activity
 
 

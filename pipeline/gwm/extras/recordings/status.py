@@ -3,18 +3,18 @@
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Literal, NamedTuple
 
 from gwm.common.console import printable
 from gwm.extras.recordings.events import Activity, timecode
 from gwm.formats.dataset import Dataset, quarantine_entry
 from gwm.formats.input_index import Ledger
-from gwm.formats.manifest import READERS, ShardEntry
+from gwm.formats.manifest import ShardEntry
 from gwm.formats.validation import LEAST_AGREEMENT, Checks
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
+from gwm.io.listing import in_order
 
 AGAIN = "rerun the same gwm segment command"
 MOST_NAMED = 100
@@ -103,10 +103,7 @@ def _quarantined(output: Dataset) -> dict[ShardEntry, str]:
         except (ValueError, KeyError, TypeError, RecursionError):
             return None
 
-    with ThreadPoolExecutor(READERS) as threads:
-        return dict(
-            filter(None, threads.map(read, storage.list_files(storage.join(output.url, "quarantine"))))
-        )
+    return dict(filter(None, in_order(read, storage.list_files(storage.join(output.url, "quarantine")))))
 
 
 def untrusted_in_words(statuses: Mapping[str, Status]) -> str:

@@ -8,12 +8,7 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.run import Run
 from gwm.extras.recordings.check import check_videos
 from gwm.extras.recordings.students.job import Students
-from gwm.extras.recordings.students.records import (
-    fast_path_summary,
-    known_agreements,
-    records_by_video,
-    way_of,
-)
+from gwm.extras.recordings.students.records import fast_path_summary, records_by_video
 from gwm.extras.recordings.tracks.job import track_videos
 from gwm.extras.render.overlays import write_overlays
 from gwm.masks.image_files import FileWriter
@@ -52,6 +47,5 @@ class VideoSteps:
     def check(self, running: JobRun) -> dict[str, Any]:
         """Checks the masks of new videos against their motion; returns what the summary says of per-camera networks."""
         records = records_by_video(running.job.output, running.entries)
-        with_background = {name for name, own in records.items() if way_of(own) != "full"}
-        check_videos(running, self._inputs, known_agreements(records), with_background)
+        check_videos(running, self._inputs, records)
         return fast_path_summary(records, running.entries)

@@ -57,21 +57,10 @@ NO_STAMPS = (
 class Recording(Protocol):
     """What it takes of a video, as in `VideoMasks`."""
 
-    @property
-    def name(self) -> str:
-        """In the output."""
-
-    @property
-    def path(self) -> str:
-        """Where it was read."""
-
-    @property
-    def size_px(self) -> tuple[int, int]:
-        """Height and width."""
-
-    @property
-    def clock(self) -> Clock:
-        """That of its masks."""
+    name: str
+    path: str
+    size_px: tuple[int, int]
+    clock: Clock
 
 
 @dataclass(slots=True, kw_only=True)

@@ -3,7 +3,6 @@
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -14,12 +13,13 @@ from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import READERS, ShardEntry, input_key
+from gwm.formats.manifest import ShardEntry, input_key
 from gwm.formats.masks import Inputs, MaskRow, own_column
 from gwm.inputs.files import with_size
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.media.ffmpeg.clock import Clock, Seconds
 from gwm.media.ffmpeg.index import FPS, VideoIndex
 from gwm.media.video import probe
@@ -39,7 +39,7 @@ def shards_by_video(entries: Iterable[ShardEntry]) -> dict[str, list[ShardEntry]
     return dict(sorted(videos.items()))
 
 
-def in_order(output: Dataset, entries: Sequence[ShardEntry]) -> dict[int, ShardEntry]:
+def by_first_frame(output: Dataset, entries: Sequence[ShardEntry]) -> dict[int, ShardEntry]:
     """The shards of one video by their ascending first frames."""
     return {shard.first[0]: shard.entry for shard in _outlines(output, entries)}
 
@@ -75,9 +75,8 @@ def _outlines(output: Dataset, entries: Sequence[ShardEntry]) -> list[_Outline]:
             Clock.of_metadata(metadata) if b"clock" in metadata else None,
         )
 
-    with ThreadPoolExecutor(READERS) as threads:
-        found = threads.map(outline, entries) if len(entries) > 1 else map(outline, entries)
-        return sorted(found, key=lambda shard: shard.first[0])
+    found = in_order(outline, entries) if len(entries) > 1 else map(outline, entries)
+    return sorted(found, key=lambda shard: shard.first[0])
 
 
 class VideoMasks:
@@ -91,7 +90,7 @@ class VideoMasks:
         Without it, they keep those that they have, with a warning; GwmError if they have none.
         """
         self._output, self._shards, self._limits = output, _outlines(output, entries), limits
-        self._entries = {shard.first[0]: shard.entry for shard in self._shards}
+        self.entries = [shard.entry for shard in self._shards]
         self.name, self.num_frames = entries[0].source, sum(entry.num_rows for entry in entries)
         self.path = storage.follow(output.record.root, self.name) if output.record.root else self.name
         """Where it was read."""
@@ -102,7 +101,6 @@ class VideoMasks:
         self.clock = self._shards[0].clock or Clock(0.0, 1 / FPS, "")
         if not all(shard.clock and shard.clock.num_masks for shard in self._shards):
             self._correct_times(images)
-        self.length_s = self.clock.length_s
         if output.record.has_old_times and all(self.size_px):
             RegionsOfInterest.of(output).say_misfits(self.name, self.size_px)
 
@@ -133,7 +131,7 @@ class VideoMasks:
             )
 
     def _index(self, images: str | None) -> VideoIndex:
-        spec, entry = images or self._output.record.inputs, self._shards[0].entry
+        spec, entry = images or self._output.record.inputs, self.entries[0]
         inputs = _inputs(spec, self._limits, None if images else self._output.root_for(spec))
         video = inputs.video(self.first_row())
         index = sandboxed(self._limits, probe, video)
@@ -144,7 +142,7 @@ class VideoMasks:
 
     def first_row(self) -> MaskRow:
         """By which the video is found among the inputs."""
-        url, names = self._output.shard_url(next(iter(self._entries.values())).unit), ("archive", "position")
+        url, names = self._output.shard_url(self.entries[0].unit), ("archive", "position")
         place = read_columns(url, ["frame_index", *names], self._limits, optional=names)
         return MaskRow(source=self.name, **{name: values[0] for name, values in place.items()})
 
@@ -173,8 +171,8 @@ class VideoMasks:
 
     def shards_around(self, frame_index: int) -> list[ShardEntry]:
         """The shard that has a frame, and its neighbours."""
-        stop = bisect_right([*self._entries], frame_index)
-        return [*self._entries.values()][max(0, stop - 2) : stop + 1]
+        stop = bisect_right(self._shards, frame_index, key=lambda shard: shard.first[0])
+        return self.entries[max(0, stop - 2) : stop + 1]
 
     def _end_s(self, shard: _Outline, following: _Outline | None) -> float:
         """When a shard's last mask ends; it does not stand for shards that are missing."""

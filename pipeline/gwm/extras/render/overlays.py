@@ -14,7 +14,6 @@ from gwm.extras.render.write_overlay import (
     WriteOverlay,
     small_mark,
 )
-from gwm.formats.manifest import ShardEntry
 from gwm.formats.names import CUTOUTS, cutout_url, overlay_url
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import Source
@@ -59,7 +58,8 @@ def write_overlays(
     there = storage.existing(videos)
     missing = [source for url, source in videos.items() if url not in there]
     outcomes["skipped"] = len(videos) - len(missing)
-    total = _num_frames(missing, job.output.table()) if missing else 0
+    names = {video.name for video in missing}
+    total = sum(entry.num_rows for entry in job.output.table() if entry.source in names) if missing else 0
     if not is_asked and total > MAX_FRAMES:
         say(f"gwm: {len(missing):,} videos have no overlay video; write_files=true renders them.")
         missing = []
@@ -84,12 +84,6 @@ def write_overlays(
         **({"reason": reasons[0]} if reasons else {}),
         "look_at": look_at if storage.exists(look_at) else "",
     }
-
-
-def _num_frames(videos: Iterable[Source], entries: Iterable[ShardEntry]) -> int:
-    """Frames of these videos that have a mask."""
-    names = {video.name for video in videos}
-    return sum(entry.num_rows for entry in entries if entry.source in names)
 
 
 def _draw_parts(run: JobRun, videos: list[Source], side_files: SideFiles, *, is_small: bool) -> None:

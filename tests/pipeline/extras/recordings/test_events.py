@@ -27,6 +27,7 @@ from gwm.extras.recordings import check
 from gwm.extras.recordings.report import event_files, section
 from gwm.extras.recordings.report import pages as recordings
 from gwm.formats.model import Model
+from gwm.formats.side_files import StudentRecord
 from gwm.formats.validation import Checks, write_validation
 from gwm.resume.verify import verify
 from gwm_model.images import as_pixels
@@ -176,9 +177,13 @@ def test_an_interrupted_check_goes_on_until_every_video_has_one(monkeypatch):
     monkeypatch.setattr(check, "agreements", calls := Mock(side_effect=[[], KeyboardInterrupt, *[[]] * 8]))
     assert segment() == 130
     assert [*statuses().values()] == ["empty", *["unfinished"] * 8, "events"]
+    students = {
+        name: [StudentRecord(source=name, keys="", student="0" * 32, agreements=[score])]
+        for name, score in {"8.mp4": 0.9, "9.mp4": 0.1}.items()
+    }
     monkeypatch.setattr(
         "gwm.extras.recordings.steps.check_videos",
-        lambda running, images, *_, **__: check.check_videos(running, images, {"8.mp4": 0.9, "9.mp4": 0.1}),
+        lambda running, images, records: check.check_videos(running, images, records | students),
     )
     assert segment() == segment() == DONE
     assert [*statuses().values()] == [*["empty"] * 9, "doubtful"]

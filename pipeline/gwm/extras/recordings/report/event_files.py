@@ -59,7 +59,7 @@ class VideoFiles:
         return f"{self._stem}-{frame}.mp4"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class VideoSummary:
     """All that the pages need of a video's shards; most fields are as in `VideoMasks`."""
 
@@ -99,7 +99,7 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
             name=video.name,
             path=video.path,
             size_px=video.size_px,
-            length_s=video.length_s,
+            length_s=video.clock.length_s,
             clock=video.clock,
             first_row=video.first_row() if is_member else MaskRow(source=video.name, frame_index=0),
             activity=activity_of(video, self._config.events, self._config.decode),
@@ -114,8 +114,7 @@ class Drawings(NamedTuple):
     source: Source
     files: VideoFiles
     frames: Sequence[tuple[int, bool]]
-    """Ascending clearest frames, and whether each needs a clip beside its picture."""
-    has_scene: bool
+    """Ascending clearest frames, and whether each needs a clip beside its picture; none to draw the scene."""
 
 
 class DrawEvents(Stage[Drawings, str]):
@@ -133,7 +132,7 @@ class DrawEvents(Stage[Drawings, str]):
             return
         with closing_video(self._limits), suppress(UnitError):
             video = VideoMasks(self._output, unit.files.entries, self._limits)
-            if unit.has_scene:
+            if not unit.frames:
                 storage.write_bytes(unit.files.scene, encode_jpeg(self._scene(video, frames), JPEG_QUALITY))
                 yield unit.files.scene
             for number, has_clip in unit.frames:
@@ -146,11 +145,10 @@ class DrawEvents(Stage[Drawings, str]):
                 ]
                 if number >= len(frames):  # the file was replaced meanwhile
                     break
-                place = [row.frame_index for row in rows].index(number)
+                numbers = [row.frame_index or 0 for row in rows]
+                place = numbers.index(number)
                 if has_clip:
-                    step_s = index.clock(
-                        [row.frame_index or 0 for row in rows]
-                    ).step_s  # a time-lapse stays one
+                    step_s = index.clock(numbers).step_s  # a time-lapse stays one
                     reach = max(2, round(CLIP_S / 2 / step_s))
                     around = rows[max(0, place - reach) : place + reach]
                     picture = self._clip(unit, index, around, number)

@@ -1,7 +1,7 @@
 """The recordings' section of the report of `gwm segment`."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -9,13 +9,11 @@ from itertools import groupby
 import numpy as np
 
 from gwm.common.errors import UnitError
-from gwm.config import DecodeLimits
 from gwm.engine.job_run import JobRun
 from gwm.extras.recordings.report.pages import with_recordings
 from gwm.extras.recordings.report.timeline import Timelines
 from gwm.extras.recordings.status import Statuses, incomplete_videos
-from gwm.extras.recordings.videos import in_order, shards_by_video
-from gwm.formats.dataset import Dataset
+from gwm.extras.recordings.videos import by_first_frame, shards_by_video
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.validation import Checks
@@ -46,8 +44,28 @@ class _TimelineSection:
         return str((sorted(incomplete.items()), Checks.read(output.url), config.clock, config.events))
 
     def rows_to_show(self, rows: Sequence[MaskRow], inputs: Inputs) -> Sequence[MaskRow]:
-        job = self.running.job
-        return [*at_keyframes(rows, job.output, self.running.entries, inputs, job.config.decode)]
+        """Moves the rows of large videos back to a keyframe: to reach them all would decode much of the video."""
+        videos, shown = shards_by_video(self.running.entries), []
+        for name, own in groupby(rows, lambda row: row.source):
+            shown += self._at_keyframes([*own], videos.get(name, []), inputs)
+        return shown
+
+    def _at_keyframes(self, rows: list[MaskRow], shards: list[ShardEntry], inputs: Inputs) -> list[MaskRow]:
+        job, last = self.running.job, max(rows, key=lambda row: row.frame_index or 0)
+        if (last.frame_index or 0) * (last.height_px or 0) * (last.width_px or 0) < LARGE_VIDEO_PX:
+            return rows
+        try:
+            index = sandboxed(job.config.decode, probe, inputs.video(last))
+        except UnitError:  # the samples will say so
+            return rows
+        keyframes = [0, *np.searchsorted(index.pts, index.keyframe_pts).tolist()]
+        firsts, moved = [*(ordered := by_first_frame(job.output, shards))], {}
+        for row in rows:
+            keyframe = keyframes[bisect_right(keyframes, row.frame_index or 0) - 1]
+            shard = job.output.read_shard(ordered[firsts[max(0, bisect_right(firsts, keyframe) - 1)]].unit)
+            near = next((each for each in mask_rows(shard) if (each.frame_index or 0) >= keyframe), row)
+            moved[near.frame_index] = near
+        return [*moved.values()] if len(index.keyframe_pts) > 1 else rows
 
     def added_to(self, report: Report) -> Report:
         config, output, entries = self.running.job.config, self.running.job.output, self.running.entries
@@ -55,33 +73,3 @@ class _TimelineSection:
             Statuses(output, entries, self.sources), partial(inputs_of, config, output, sources=self.sources)
         )
         return with_recordings(report, timelines, output.url)
-
-
-def at_keyframes(
-    rows: Sequence[MaskRow],
-    dataset: Dataset,
-    entries: Sequence[ShardEntry],
-    inputs: Inputs,
-    limits: DecodeLimits,
-) -> Iterator[MaskRow]:
-    """The rows, those of large videos moved back to a keyframe: to reach them all would decode much of the video."""
-    videos = shards_by_video(entries)
-    for name, group in groupby(rows, lambda row: row.source):
-        own, shards = [*group], videos.get(name, [])
-        last = max(own, key=lambda row: row.frame_index or 0)
-        if (last.frame_index or 0) * (last.height_px or 0) * (last.width_px or 0) < LARGE_VIDEO_PX:
-            yield from own
-            continue
-        try:
-            index = sandboxed(limits, probe, inputs.video(last))
-        except UnitError:  # the samples will say so
-            yield from own
-            continue
-        keyframes = [0, *np.searchsorted(index.pts, index.keyframe_pts).tolist()]
-        firsts, moved = [*(ordered := in_order(dataset, shards))], {}
-        for row in own:
-            keyframe = keyframes[bisect_right(keyframes, row.frame_index or 0) - 1]
-            shard = dataset.read_shard(ordered[firsts[max(0, bisect_right(firsts, keyframe) - 1)]].unit)
-            near = next((each for each in mask_rows(shard) if (each.frame_index or 0) >= keyframe), row)
-            moved[near.frame_index] = near
-        yield from moved.values() if len(index.keyframe_pts) > 1 else own

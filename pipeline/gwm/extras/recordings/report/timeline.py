@@ -2,7 +2,6 @@
 
 import posixpath
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from gwm.common.console import Progress
@@ -23,7 +22,7 @@ from gwm.extras.recordings.time_of_day import StartTime, start_times
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.extras.render.video_writer import LONGEST_PAUSE_S
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import READERS, ShardEntry
+from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import Inputs, MaskRow
 from gwm.formats.names import overlay_url
 from gwm.formats.side_files import CLIPS, HASHED
@@ -94,8 +93,7 @@ class Timelines:
             found = VideoSummary.read(files.summary) if files.summary in self._there else None
             return found if found and found.name == files.entries[0].source else None
 
-        with ThreadPoolExecutor(READERS) as threads:
-            known = dict(zip(self._files, threads.map(read, self._files.values()), strict=True))
+        known = dict(zip(self._files, in_order(read, self._files.values()), strict=True))
         yield from filter(None, known.values())
         if new := [self._files[name] for name in known if known[name] is None]:
             executor = self._executor.local_if(sum(len(each.entries) for each in new) <= FEW_SHARDS)
@@ -141,11 +139,9 @@ class Timelines:
         scene = files.scene if has_region or has_paths else ""
         self._wanted.add(scene)
         if scene and scene not in self._there:
-            self._to_draw.append(Drawings(source, files, (), has_scene=True))
+            self._to_draw.append(Drawings(source, files, ()))
         for at in range(0, len(missing), PICTURES_OF_A_UNIT):
-            self._to_draw.append(
-                Drawings(source, files, missing[at : at + PICTURES_OF_A_UNIT], has_scene=False)
-            )
+            self._to_draw.append(Drawings(source, files, missing[at : at + PICTURES_OF_A_UNIT]))
         return replace(
             line,
             camera=start.camera,
@@ -168,7 +164,7 @@ class Timelines:
 
     def _draw(self) -> None:
         """Writes the missing files, and removes those of these videos that no page shows any more."""
-        if total := sum(len(each.frames) + each.has_scene for each in self._to_draw):
+        if total := sum(len(each.frames) or 1 for each in self._to_draw):
             stage = DrawEvents(self._config, self._output)
             with Progress("events", unit="pictures", total=total) as progress:
                 for url in self._executor.local_if(total <= FEW_PICTURES).run([stage], self._to_draw):

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import compress
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -17,7 +18,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
 from gwm.extras.recordings.students.cameras import cohorts_of, record_url
-from gwm.extras.recordings.students.records import load_student, read_students, section_edges, student_file
+from gwm.extras.recordings.students.records import load_student, section_edges, student_file
 from gwm.extras.recordings.students.stages import Cohort, Segment, TrainingFrame
 from gwm.extras.render.video_writer import small_size
 from gwm.formats.dataset import Dataset
@@ -96,15 +97,10 @@ class CameraTeacher:
             segments, {} if self._job.model is None else _finished_students(self._job.output, videos)
         )
         for place in anchor_positions(len(cohorts), MODEL_COHORTS) if self._examples_folder else ():
-            cohorts[place].examples_url = storage.join(
-                self._examples_folder, f"{cohorts[place].name}.safetensors"
-            )
-            self.example_files.append(cohorts[place].examples_url)
-        return [
-            each
-            for each, is_taught in zip(cohorts, in_order(_is_taught, cohorts), strict=True)
-            if not is_taught
-        ]
+            cohort = cohorts[place]
+            cohort.examples_url = storage.join(self._examples_folder, f"{cohort.name}.safetensors")
+            self.example_files.append(cohort.examples_url)
+        return [*compress(cohorts, in_order(_is_untaught, cohorts))]
 
     def share_weights(self) -> None:
         """Writes the backbone's model, if it is only in memory."""
@@ -233,7 +229,7 @@ def _finished_students(output: Dataset, replaced: Container[str]) -> dict[str, S
     return {each.student: each for each in records if each.view and (each.source, each.keys) in done}
 
 
-def _is_taught(cohort: Cohort) -> bool:
-    records = read_students(each.url for each in cohort.segments)
+def _is_untaught(cohort: Cohort) -> bool:
+    records = [*in_order(Segment.record, cohort.segments)]
     owes_examples = cohort.examples_url and any(each and each.usable for each in records)
-    return all(records) and not (owes_examples and not storage.exists(cohort.examples_url))
+    return not all(records) or bool(owes_examples and not storage.exists(cohort.examples_url))

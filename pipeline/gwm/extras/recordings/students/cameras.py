@@ -7,7 +7,6 @@ is `gwm_model/extras/cameras/teaching.py`.
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import count
 
 import numpy as np
 
@@ -41,14 +40,12 @@ def record_url(job: Job[SegmentConfig], video: InputVideo, segment: int) -> str:
 
 def camera_records(job: Job[SegmentConfig], video: InputVideo) -> list[StudentRecord]:
     """Those of all segments of a video; none while one is missing."""
-    records = []
-    for segment in count():
-        if not (record := read_student(record_url(job, video, segment))):
-            return []
+    records: list[StudentRecord] = []
+    while record := read_student(record_url(job, video, len(records))):
         records.append(record)
         if record.is_last:
-            break
-    return records
+            return records
+    return []
 
 
 def cohorts_of(segments: Sequence[Segment], earlier: Mapping[str, StudentRecord]) -> Iterator[Cohort]:

@@ -6,7 +6,6 @@ serve all inputs. And videos that are found late get their students late, so tha
 
 from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, cast
@@ -23,7 +22,7 @@ from gwm.extras.recordings.students.camera_teacher import CameraTeacher
 from gwm.extras.recordings.students.cameras import camera_records, is_direct, record_url
 from gwm.extras.recordings.students.model_teacher import ModelTeacher
 from gwm.extras.recordings.students.predictors import StudentRouter
-from gwm.extras.recordings.students.records import has_students, read_students
+from gwm.extras.recordings.students.records import has_students
 from gwm.extras.recordings.students.stages import (
     Cohort,
     DistilStudent,
@@ -34,10 +33,10 @@ from gwm.extras.recordings.students.stages import (
 )
 from gwm.extras.render.overlays import MAX_FRAMES
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import READERS
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import InputVideo
@@ -148,15 +147,13 @@ class Students:
         if not videos:
             return True
         segments = self._plan(teacher, videos, running)
-        urls = [each.url for each in segments if each.url not in self._out_of_memory]
-        for url, record in zip(urls, read_students(urls), strict=True):
-            if (
-                record and record.reason == OUT_OF_MEMORY
-            ):  # of an earlier command, and no mask rests on it yet
-                storage.delete(f"{url}.json")
+        untried = [each for each in segments if each.url not in self._out_of_memory]
+        for segment, record in zip(untried, in_order(Segment.record, untried), strict=True):
+            if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask rests on it yet
+                storage.delete(f"{segment.url}.json")
         if cohorts := teacher.cohorts(segments):
             self._distil(teacher, cohorts, running)
-        records = read_students(each.url for each in segments)
+        records = in_order(Segment.record, segments)
         reasons = {each.source: each.reason for each in records if each and each.reason}
         for reason, number in Counter(reasons.values()).items():
             first = printable(next(name for name in reasons if reasons[name] == reason))
@@ -212,5 +209,4 @@ def _records_of(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> list[l
     """The records of per-camera training, for each video."""
     if not is_direct(job):
         return [[] for _ in videos]
-    with ThreadPoolExecutor(READERS) as threads:
-        return [*threads.map(partial(camera_records, job), videos)]
+    return [*in_order(partial(camera_records, job), videos)]

@@ -15,9 +15,10 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
-from gwm.extras.recordings.students.records import read_students, segments_of, student_file, student_inputs
+from gwm.extras.recordings.students.records import segments_of, student_file, student_inputs
 from gwm.extras.recordings.students.stages import Cohort, Segment, TrainingFrame
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.masks.plan_chunks import index_of, input_unit, numbered_unit
 from gwm.media.frames import all_frames
 from gwm.media.video import MissingFramesError
@@ -62,7 +63,7 @@ class ModelTeacher:
 
     def cohorts(self, segments: Sequence[Segment]) -> list[Cohort]:
         """Each segment without a record gets a student of its own."""
-        pairs = zip(segments, read_students(each.url for each in segments), strict=True)
+        pairs = zip(segments, in_order(Segment.record, segments), strict=True)
         return [Cohort(segments=[segment]) for segment, record in pairs if record is None]
 
     def share_weights(self) -> None:

@@ -181,7 +181,7 @@ class StudentRouter(Router):
             return super().route(video, chunks)
         num_frames = sum(len(chunk.frame_index) for chunk in chunks)
         of_camera = camera_records(self.job, video) if is_direct(self.job) else []
-        students = self._camera_students(of_camera) or self._distilled_students(chunks[0].video, num_frames)
+        students = self._students(of_camera, chunks[0].video, num_frames)
         lacks_records = (self.trains_cameras and not of_camera) or not all(record for _, record in students)
         if lacks_records and self.defers:
             return None
@@ -192,18 +192,12 @@ class StudentRouter(Router):
         of_chunks = (by_frame[chunk.start : chunk.start + len(chunk.frame_index)] for chunk in chunks)
         return [own[0] if all(own) else self.default for own in of_chunks]
 
-    def _camera_students(
-        self, records: Sequence[StudentRecord]
+    def _students(
+        self, of_camera: Sequence[StudentRecord], video: str, num_frames: int
     ) -> list[tuple[Predictor, StudentRecord | None]]:
-        folder = storage.join(self.job.output.url, STUDENTS)
-        return [
-            (CameraStudent(storage.join(folder, each.student), self.draws_overlays), each)
-            for each in records
-            if each.usable
-        ]
-
-    def _distilled_students(
-        self, video: str, num_frames: int
-    ) -> list[tuple[Predictor, StudentRecord | None]]:
+        """A video's per-camera students with their records, or else its distilled ones."""
+        if usable := [each for each in of_camera if each.usable]:
+            folder, draws = storage.join(self.job.output.url, STUDENTS), self.draws_overlays
+            return [(CameraStudent(storage.join(folder, each.student), draws), each) for each in usable]
         urls = segments_of(self.job.output, video, num_frames) if has_students(self.job) else {}
         return [(DistilledStudent(url), read_student(url)) for url in urls]

@@ -5,7 +5,6 @@ Their teacher is the labeller (`camera_teacher.py`) or the job's model (`model_t
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,7 @@ from gwm.common.errors import GwmError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.formats.dataset import Dataset, unit_id
-from gwm.formats.manifest import READERS, ShardEntry
+from gwm.formats.manifest import ShardEntry
 from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
 from gwm.io import storage
 from gwm_model.images import InputSize, scaled_size
@@ -52,12 +51,6 @@ def section_edges(num_frames: int, section_frames: int) -> list[list[int]]:
 def read_student(url: str) -> StudentRecord | None:
     """The record of a segment; None until it has been distilled."""
     return StudentRecord.read(f"{url}.json") if storage.exists(f"{url}.json") else None
-
-
-def read_students(urls: Iterable[str]) -> list[StudentRecord | None]:
-    """`read_student` of many segments at once."""
-    with ThreadPoolExecutor(READERS) as threads:
-        return [*threads.map(read_student, urls)]
 
 
 def student_inputs(inputs: InputSize, size_px: tuple[int, int]) -> InputSize:
@@ -105,11 +98,10 @@ def way_of(records: Sequence[StudentRecord]) -> str:
     return "distilled" if any(each.usable for each in records) else "full"
 
 
-def known_agreements(videos: Mapping[str, Sequence[StudentRecord]]) -> dict[str, float]:
-    """Of the videos in which the direct way has found something to check."""
-    direct = {name: own for name, own in videos.items() if way_of(own) == "direct"}
-    scores = {name: [score for each in own for score in each.agreements] for name, own in direct.items()}
-    return {name: float(np.mean(own)) for name, own in scores.items() if own}
+def known_agreement(records: Sequence[StudentRecord]) -> float | None:
+    """The agreement of a video's students, if the direct way has found something to check in it."""
+    scores = [score for each in records for score in each.agreements]
+    return float(np.mean(scores)) if scores and way_of(records) == "direct" else None
 
 
 def fast_path_summary(

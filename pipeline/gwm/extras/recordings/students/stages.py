@@ -45,6 +45,10 @@ class Segment:
         """The number of frames that get a mask."""
         return self.edges[-1] - self.edges[0]
 
+    def record(self) -> StudentRecord | None:
+        """Reads its record; None until it has one."""
+        return read_student(self.url)
+
     def passed(self, agreements: Mapping[int, Sequence[float]], num_taught: int) -> dict[str, Any]:
         """What its record says of a student that has passed its check in these sections."""
         usable = [self.edges[section : section + 2] for section in agreements]
@@ -56,7 +60,7 @@ class Segment:
         if "usable" in found and self.view is not None:
             found["view"] = self.view.clip(0, 255).round().astype(np.uint8).tobytes().hex()
         own = {"source": self.video.source.name, "keys": self.video.keys.hex(), "setup": self.setup}
-        if not read_student(self.url):
+        if not self.record():
             storage.write_json(f"{self.url}.json", asdict(StudentRecord(is_last=self.is_last, **own | found)))
 
 

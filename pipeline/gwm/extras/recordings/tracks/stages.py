@@ -28,7 +28,7 @@ from gwm.extras.recordings.tracks.files import (
     write_detections,
 )
 from gwm.extras.recordings.tracks.head_objects import described, head_objects, with_track_ids
-from gwm.extras.recordings.videos import VideoMasks, in_order
+from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.manifest import ShardEntry, write_part
 from gwm.formats.masks import with_columns, with_objects
@@ -139,7 +139,7 @@ class TeachSeparator(_TrackingStage[Video]):
 
     def _sample(self, video: Video) -> tuple[dict[int, dict[str, Any]], bool]:
         """Rows with foreground by their positions, from evenly spread shards and the fullest; and if they are all."""
-        entries = [*in_order(self._output, video.entries).values()]
+        entries = [*by_first_frame(self._output, video.entries).values()]
         starts = np.cumsum([0, *(entry.num_rows for entry in entries)]).tolist()
         areas = np.array([sum(row["area_fraction"] for row in self._rows(entry)) for entry in entries])
         chosen = shown = np.flatnonzero(areas)
@@ -175,7 +175,7 @@ class PlanDetection(_TrackingStage[Video]):
     def _work(self, unit: Video) -> Iterator[ShardRun]:
         index = sandboxed(self._limits, probe, unit.source)
         frames, shards, spans = all_frames(unit.source, index), [], []
-        for first, entry in in_order(self._output, unit.undetected()).items():
+        for first, entry in by_first_frame(self._output, unit.undetected()).items():
             shards.append((entry, _picked(frames, rows := self._rows(entry)), unit.detections_url(entry)))
             spans.append((min(first, len(frames) - 1), rows[-1]["frame_index"] + 1 if rows else first))
         start = 0
@@ -240,7 +240,7 @@ class TrackObjects(_TrackingStage[Video]):
         from gwm_model.extras.tracks.linking import Limits, link  # scipy is slow to import
 
         masks = VideoMasks(self._output, unit.entries, self._limits, self._config.images)
-        entries, written = [*in_order(self._output, unit.entries).values()], []
+        entries, written = masks.entries, []
         # Each file is read twice, or the masks of a whole window would stay in memory.
         ahead, behind = ((read_detections(unit.detections_url(each)) for each in entries) for _ in range(2))
         frames = (
