@@ -1,6 +1,6 @@
 """`gwm.AddMasks`: gwm as one step of a Ray Data pipeline. It imports no Ray itself."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -9,10 +9,9 @@ import pyarrow as pa
 
 from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
-from gwm.extras.serve.finder import AT_ONCE, UnreadableImageError, downscaled_of, load
-from gwm.formats.masks import BOX, instance_columns, mask_columns, mask_schema
-from gwm_model.images import Image
-from gwm_model.postprocessing.postprocess import Prediction
+from gwm.extras.serve.finder import UnreadableImageError, downscaled_of, load
+from gwm.extras.serve.single_images import Opened, columns_of
+from gwm.formats.masks import BOX, mask_schema
 
 Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
@@ -72,7 +71,8 @@ class AddMasks:
         is_arrow = isinstance(given, pa.Table)
         self._check(given.column_names if is_arrow else [*given])
         images = _values(given[self._column]) if is_arrow else [*given[self._column]]
-        rows = [*self._rows(images)]
+        opened = map(self._opened, images)
+        rows = [*columns_of(self._find.object_finder, opened, objects="objects_rle" in self._fields)]
         result = given if is_arrow else given.copy()
         for name, field in self._fields.items():
             values = [row.get(name) for row in rows]
@@ -91,22 +91,7 @@ class AddMasks:
         if taken := [field.name for field in self._fields.values() if field.name in names]:
             raise GwmError(f"There is a column {taken[0]} already: give AddMasks a prefix=, as 'mask_'.")
 
-    def _rows(self, images: Sequence[Any]) -> Iterator[dict[str, Any]]:
-        """The new values of each row; only a few images are decoded at a time."""
-        finder = self._find.object_finder
-        size = max(AT_ONCE, finder.batch_size)
-        for first in range(0, len(images), size):
-            opened = [*map(self._opened, images[first : first + size])]
-            readable = [each for each in opened if not isinstance(each, str)]
-            predictions = iter(finder.segment([each[0] for each in readable], [each[1] for each in readable]))
-            for each in opened:
-                yield {"error": each} if isinstance(each, str) else self._columns(next(predictions))
-
-    def _columns(self, found: Prediction) -> dict[str, Any]:
-        return mask_columns(found) | (instance_columns(found) if "objects_rle" in self._fields else {})
-
-    def _opened(self, image: Any) -> tuple[Image, tuple[int, int]] | str:
-        """The downscaled image with its original size, or the reason why there is none."""
+    def _opened(self, image: Any) -> Opened:
         if isinstance(image, Mapping):
             image = image.get("bytes") or image.get("path")
         try:

@@ -28,7 +28,7 @@ from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, TrackingConfig
 from gwm.extras.render.cutouts import cutout_file, cutout_picture, read_background
-from gwm.extras.serve.single_images import check_min_confidence, single_image_config
+from gwm.extras.serve.single_images import AT_ONCE, check_min_confidence, single_image_config
 from gwm.formats.model import Model, builtin_segmenter, open_object_finder
 from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
@@ -71,8 +71,6 @@ WANTED = "An image is a path, a URL, bytes, an image of Pillow, an array [H, W, 
 LIMITS = DecodeLimits()
 OPTIONS = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precision", "batch_size", "decode")
 """The options of `gwm segment` that apply to single images."""
-AT_ONCE = 8
-"""Images that are read ahead, or a batch if that is larger."""
 
 
 class UnreadableImageError(GwmError):

@@ -23,7 +23,7 @@ from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.extras.serve.finder import OPTIONS, Finder, Found, load
 from gwm.extras.serve.listening import listen
 from gwm.extras.serve.single_images import described_objects
-from gwm.formats.masks import MaskRow, encode_mask, instance_columns
+from gwm.formats.masks import MaskRow, instance_columns, mask_columns
 from gwm.inputs.kinds import FIRST_BYTES, kind_by_content
 from gwm.media.pictures import encode_mask_png
 from gwm_model.errors import first_line
@@ -103,11 +103,10 @@ async def _upload(request: web.Request, max_bytes: int) -> bytes:
     ) as error:
         reason = printable(first_line(error))[:REASON_SHOWN]
         raise GwmError(f"The upload is malformed: {reason}.") from error
-    files = [part for part in parts if part.is_file or kind_by_content(part.content[:FIRST_BYTES])] or parts[
-        :1
-    ]
-    if not files:
+    if not parts:
         raise GwmError("The form has no part: send the image as its file.")
+    files = [part for part in parts if part.is_file or kind_by_content(part.content[:FIRST_BYTES])]
+    files = files or parts[:1]
     _refuse_options(
         [part.name for part in parts if part not in files and part.name.partition(".")[0] in KEYS]
     )
@@ -152,17 +151,11 @@ def _cutout(found: Found) -> web.Response:
 
 def _object(found: Found) -> web.Response:
     """As in the shards, with the box around the mask (left, top, width and height) and the separate objects."""
-    height_px, width_px = found.mask.shape
-    row = MaskRow(source="", height_px=height_px, width_px=width_px, **instance_columns(found))
-    described = {
-        "height_px": height_px,
-        "width_px": width_px,
-        "quality": found.quality,
-        "object_score": found.object_score,
-        "area_fraction": float(found.mask.mean()),
+    columns = mask_columns(found)
+    described = columns | {
         "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],
-        "mask_rle": encode_mask(found.mask).decode(),
-        "objects": described_objects(row),
+        "mask_rle": columns["mask_rle"].decode(),
+        "objects": described_objects(MaskRow(source="", **columns, **instance_columns(found))),
     }
     return web.json_response(described)
 

@@ -5,7 +5,7 @@ This is the model's loader module: MLflow imports it from the copy of the two pa
 """
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -15,8 +15,14 @@ from gwm.common.errors import UnitError, as_gwm_error
 from gwm.common.fingerprint import Scalar
 from gwm.common.torch_setup import set_up_torch, usable_gpus
 from gwm.config import SegmentConfig
-from gwm.extras.serve.single_images import check_min_confidence, described_objects, single_image_config
-from gwm.formats.masks import MaskRow, decode_mask, instance_columns, mask_columns
+from gwm.extras.serve.single_images import (
+    Opened,
+    check_min_confidence,
+    columns_of,
+    described_objects,
+    single_image_config,
+)
+from gwm.formats.masks import MaskRow, decode_mask
 from gwm.formats.model import Model, open_object_finder
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import downscale_single
@@ -24,8 +30,6 @@ from gwm.media.pictures import encode_mask_png
 from gwm.tracking.mlflow_models import IMAGE, served_values
 
 Answer = dict[str, Any]
-AT_ONCE = 8
-"""Images of a request whose masks are in memory together, or a batch if that is larger."""
 
 
 class ServedModel:
@@ -43,26 +47,16 @@ class ServedModel:
 
         GwmError: the network's output is not finite.
         """
-        encoded, size = [*table[IMAGE]], max(AT_ONCE, self._finder.batch_size)
-        batches = (self._rows(encoded[first : first + size], first) for first in range(0, len(encoded), size))
-        return [answer(row) for rows in batches for row in rows]
-
-    def _rows(self, files: Sequence[bytes], first: int) -> list[MaskRow]:
-        images, sizes_px, columns = {}, {}, dict[str, dict[str, Any]]()
-        names = [f"image {first + number}" for number in range(len(files))]
-        for name, encoded in zip(names, files, strict=True):
-            try:
-                images[name], sizes_px[name] = sandboxed(
-                    self._limits, downscale_single, bytes(encoded), self._finder.downscaler, name
-                )
-            except UnitError as error:
-                columns[name] = {"error": printable(str(error))}
+        opened = (self._opened(encoded, f"image {number}") for number, encoded in enumerate(table[IMAGE]))
         with as_gwm_error(FloatingPointError):
-            predictions = self._finder.segment([*images.values()], [*sizes_px.values()])
-        columns |= zip(
-            images, (mask_columns(each) | instance_columns(each) for each in predictions), strict=True
-        )
-        return [MaskRow(source=name, frame_index=None, **columns[name]) for name in names]
+            rows = columns_of(self._finder, opened, objects=True)
+            return [answer(MaskRow(source="", **columns)) for columns in rows]
+
+    def _opened(self, encoded: bytes, name: str) -> Opened:
+        try:
+            return sandboxed(self._limits, downscale_single, bytes(encoded), self._finder.downscaler, name)
+        except UnitError as error:
+            return printable(str(error))
 
 
 def answer(mask: MaskRow, folder: str = "") -> Answer:

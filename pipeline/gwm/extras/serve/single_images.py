@@ -1,15 +1,24 @@
-"""What `gwm.load`, `gwm serve` and the MLflow model share: their options, and an image's objects as JSON."""
+"""What `gwm.load`, `gwm serve` and the MLflow model share: their options, and an image's columns and objects."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.load_config import as_overrides, load_config
 from gwm.config import SegmentConfig
-from gwm.formats.masks import MaskRow, boxes_of
+from gwm.formats.masks import MaskRow, boxes_of, instance_columns, mask_columns
 from gwm.formats.model import Model
+from gwm.media.images import Size
+from gwm_model import ObjectFinder
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
+from gwm_model.images import Image
+
+AT_ONCE = 8
+"""Images that are read ahead, or a batch if that is larger."""
+Opened = tuple[Image, Size] | str
+"""A downscaled image with its original size, or the reason why there is none."""
 
 
 def single_image_config(options: Mapping[str, Any]) -> SegmentConfig:
@@ -27,6 +36,16 @@ def check_min_confidence(config: SegmentConfig, model: Model) -> None:
     """Tells the user if `min_confidence` cannot apply to the model."""
     if config.min_confidence != MIN_CONFIDENCE and not model.finds_instances:
         say_once("gwm: min_confidence has no effect, because this model has no instance head.")
+
+
+def columns_of(finder: ObjectFinder, images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
+    """Yields each image's values in the columns of a mask shard. Only a few images are opened at a time."""
+    while some := [*islice(images, max(AT_ONCE, finder.batch_size))]:
+        readable = [each for each in some if not isinstance(each, str)]
+        predictions = finder.segment([each[0] for each in readable], [each[1] for each in readable])
+        found = (mask_columns(each) | (instance_columns(each) if objects else {}) for each in predictions)
+        for each in some:
+            yield {"error": each} if isinstance(each, str) else next(found)
 
 
 def described_objects(row: MaskRow) -> list[dict[str, Any]]:
