@@ -101,7 +101,7 @@ class FrameList:
         )
         return frames
 
-    def stream(self, size_px: tuple[int, int], limits: DecodeLimits, at_once: int) -> Iterator[Image]:
+    def stream(self, size_px: tuple[int, int], limits: DecodeLimits, at_once: int = 32) -> Iterator[Image]:
         """Yields the frames as [H, W, 3], decoding a few at a time. Use it within `closing_video`."""
         for start in range(0, len(self), at_once):
             some = self.pick(range(len(self))[start : start + at_once])

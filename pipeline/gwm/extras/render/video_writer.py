@@ -115,11 +115,7 @@ class VideoWriter:
         stated = Fraction(rate or 0).limit_denominator(1001)  # 0 also where frames lie hours apart
         self._has_rate = 0 < stated <= MAX_FPS
         rate = stated if self._has_rate else Fraction(FPS)
-        self._ticks_per_s = (
-            TICKS_PER_S
-            if (TICKS_PER_S / rate).denominator == 1
-            else rate.numerator * -(-TICKS_PER_S // rate.numerator)
-        )
+        self._ticks_per_s = rate.numerator * -(-TICKS_PER_S // rate.numerator)  # whole ticks for each frame
         self._container = av.open(
             path, "w", format=encoding.container, options=_options_of(encoding.container)
         )

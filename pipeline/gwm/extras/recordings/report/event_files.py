@@ -159,7 +159,7 @@ class DrawEvents(Stage[Drawings, str]):
                 yield unit.files.picture(number)
 
     def _frame(self, video: VideoMasks, frames: FrameList, number: int, side_px: int) -> Image:
-        return next(frames.pick([number]).stream(picture_size(*video.size_px, side_px), self._limits, 1))
+        return next(frames.pick([number]).stream(picture_size(*video.size_px, side_px), self._limits))
 
     def _clip(self, unit: Drawings, index: VideoIndex, rows: list[MaskRow], number: int) -> Image:
         """Writes the clip of these rows, and returns one of its frames."""

@@ -47,8 +47,7 @@ SURVEYED_FRAMES, SURVEY_PX = 768, 512
 """About so many masks of a video are surveyed, with at most this longer side."""
 TEACHING_STEPS = 20
 """In which progress counts a video's survey, its cutouts and the tuning."""
-FRAMES_AT_ONCE = 32
-NO_DETECTIONS = np.zeros(0, DETECTION)
+NO_DETECTIONS = np.zeros(0, DETECTION), list[bytes]()
 
 
 @dataclass(slots=True, kw_only=True)
@@ -106,9 +105,6 @@ class _TrackingStage(Stage[Work, Any]):
         )
         return [row for row in table.to_pylist() if row["area_fraction"] is not None]
 
-    def _pixels(self, frames: FrameList, size_px: tuple[int, int]) -> Iterator[np.ndarray]:
-        return frames.stream(size_px, self._limits, FRAMES_AT_ONCE)
-
 
 class TeachSeparator(_TrackingStage[Video]):
     """Writes a video's detector."""
@@ -158,8 +154,8 @@ class TeachSeparator(_TrackingStage[Video]):
 
         training = SelfTraining(found, size_px)
         frames = all_frames(video.source, sandboxed(self._limits, probe, video.source))
-        shown = self._pixels(_picked(frames, [rows[place] for place in training.frames]), training.size_px)
-        for place, pixels in zip(training.frames, shown, strict=True):
+        shown = _picked(frames, [rows[place] for place in training.frames])
+        for place, pixels in zip(training.frames, shown.stream(training.size_px, self._limits), strict=True):
             training.add(place, pixels, _runs(rows[place]).shrunk(*training.size_px))
             if place in training.frames[::24]:
                 yield
@@ -196,14 +192,12 @@ class DetectObjects(_TrackingStage[ShardRun]):
     def _describe(self, unit: ShardRun) -> Iterator[Tracked]:
         for entry, frames, url in unit.shards:
             rows, objects = self._rows(entry), head_objects(self._output.read_shard(entry.unit), self._output)
-            detections = {frame: (NO_DETECTIONS, list[bytes]()) for frame in objects}
+            detections = dict.fromkeys(objects, NO_DETECTIONS)
             if shown := {place: row for place, row in enumerate(rows) if objects[row["frame_index"]]}:
-                pictures = self._pixels(frames.pick([*shown]), downscaled_size(*_size(rows[0])))
+                pictures = frames.pick([*shown]).stream(downscaled_size(*_size(rows[0])), self._limits)
                 for row, pixels in zip(shown.values(), pictures, strict=True):
-                    detections[row["frame_index"]] = (
-                        described(objects[row["frame_index"]], pixels, _size(row)),
-                        [],
-                    )
+                    frame = row["frame_index"]
+                    detections[frame] = described(objects[frame], pixels, _size(row)), []
             write_detections(url, detections)
             yield Tracked(count=entry.num_rows)
 
@@ -215,11 +209,12 @@ class DetectObjects(_TrackingStage[ShardRun]):
             network = Separator.of(detector.weights).votes
         for entry, frames, url in unit.shards:
             rows = self._rows(entry, "mask_rle")
-            detections = {row["frame_index"]: (NO_DETECTIONS, list[bytes]()) for row in rows}
+            detections = {row["frame_index"]: NO_DETECTIONS for row in rows}
             if shown := [place for place, row in enumerate(rows) if row["area_fraction"]]:
                 size_px, zoom = working_size(_size(rows[0]), detector.object_px)
+                pictures = frames.pick(shown).stream(size_px, self._limits)
                 with _one_thread() if network else nullcontext():
-                    for place, pixels in zip(shown, self._pixels(frames.pick(shown), size_px), strict=True):
+                    for place, pixels in zip(shown, pictures, strict=True):
                         runs = _runs(rows[place])
                         labels, found = detect(
                             pixels,
