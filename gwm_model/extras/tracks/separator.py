@@ -15,6 +15,7 @@ from torch.nn import functional as F
 
 from gwm_model.extras.tracks.composites import OBJECT_PX
 from gwm_model.learning.box_votes import vote_losses
+from gwm_model.learning.training import apply_gradients
 from gwm_model.networks.small_unet import SmallUNet
 
 WEIGHTS_FILE = Path(__file__).with_name("separator.safetensors")
@@ -63,17 +64,12 @@ class Separator(nn.Module):
         """Learns from composites; yields the loss of each step."""
         optimizer = torch.optim.AdamW(self.parameters(), rate, betas=(0.9, 0.98), fused=True)
         for step in range(steps):
-            optimizer.param_groups[0]["lr"] = rate * min((step + 1) / 10, 1, 1.5 * (1 - step / steps))
             batch = zip(*(sample() for _ in range(BATCH_SIZE)), strict=True)
             maps, targets = (torch.from_numpy(np.stack(each)) for each in batch)
             inside = targets[..., 4] > 0
-            loss = _loss(self(maps)[inside], targets[inside])
+            distances, weights = targets[inside][:, :4], targets[inside][:, 4]
+            loss = (vote_losses(self(maps)[inside], distances) * weights).sum() / (weights.sum() + 1e-6)
             optimizer.zero_grad()
             loss.backward()  # type: ignore[no-untyped-call]
-            nn.utils.clip_grad_norm_(self.parameters(), 1.0)
-            optimizer.step()
-            yield loss.item()
-
-
-def _loss(votes: Float[Tensor, "N 5"], targets: Float[Tensor, "N 5"]) -> Tensor:
-    return (vote_losses(votes, targets[:, :4]) * targets[:, 4]).sum() / (targets[:, 4].sum() + 1e-6)
+            scheduled = rate * min((step + 1) / 10, 1, 1.5 * (1 - step / steps))
+            yield apply_gradients(optimizer, loss.detach(), scheduled, max_gradient_norm=1.0)["loss"]
