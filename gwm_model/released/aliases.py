@@ -162,7 +162,6 @@ NAMES = {
         "own_objects": "initial_pseudo_labels",
         "without_fringe": "without_halo",
         "PhotoLayer": "LinearProbe",
-        **_moved("gwm_model.released.wrappers", "overlap"),
     },
     "gwm_model.learning.objective": _moved("gwm_model.flow.motion", "NOISE_PX"),
     "gwm_model.networks.backbone": _moved("gwm_model.networks.hub", "HUB_FILE cached_dinov2"),

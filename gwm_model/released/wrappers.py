@@ -11,7 +11,6 @@ from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
 from gwm_model.images import Image, batches_by_key, decode_image
-from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 from gwm_model.postprocessing.upsampling import upsample
 
@@ -70,8 +69,3 @@ def _on(device: torch.device, outputs: Sequence[NetworkOutput]) -> list[NetworkO
     return [
         NetworkOutput(each.regions.to(device), each.features, each.probability.to(device)) for each in outputs
     ]
-
-
-def overlap(mask: Any, other: Any) -> float:
-    """Intersection over union; 0 where both masks are empty."""
-    return iou(mask, other, both_empty=0)

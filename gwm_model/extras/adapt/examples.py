@@ -28,6 +28,7 @@ from torch.nn import functional as F
 from gwm_model.bars import find_content
 from gwm_model.config import InferencePrecision, RefineConfig, RefineStep, SegmenterConfig, Supervision
 from gwm_model.cores import on_all_cores
+from gwm_model.extras.adapt.still_image_probe import mask_of_logits
 from gwm_model.images import Image, digest_of, downscaled_size, resize_image
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.backbone import Backbone
@@ -36,7 +37,6 @@ from gwm_model.networks.heads import LinearProbe, PeakedProbe, joined
 from gwm_model.networks.precision import autocast, inference_precision
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 
 MORE_BLOCKS = (2, 5, 9)
 """Of DINOv2, beside those of the model: shallow blocks know colours and textures. They cost no time."""
@@ -81,9 +81,9 @@ class _Trial(NamedTuple):
     scale: float
     weights: Float[Tensor, " D"]
     bias: Float[Tensor, ""]
-    peak: float | None
     logits: list[Float[Tensor, "h w"]]
-    j: float
+    peak: float | None = None
+    j: float = 0.0
 
 
 def typical_images(features: Sequence[Float[Tensor, "C _ _"]], count: int) -> list[int]:
@@ -182,15 +182,13 @@ class ExampleLearner:
             weights, bias, logits = _fit(
                 [each.maps[scale] for each in examples], [each.mask for each in examples]
             )
-            best = max(
-                (_trial(scale, weights, bias, peak, logits, examples) for peak in peaks),
-                key=lambda each: each.j,
-            )
+            fitted = _Trial(scale, weights, bias, logits)
+            best = max((_scored(fitted, examples, peak) for peak in peaks), key=lambda each: each.j)
             if not trials and self._prior.any():
                 priors = [each.maps[scale][..., -1] + offset for each in examples]
                 both = [(one + other) / 2 for one, other in zip(logits, priors, strict=True)]
                 weights = (weights + F.one_hot(torch.tensor(len(weights) - 1))) / 2
-                trials.append(_trial(scale, weights, (bias + offset) / 2, None, both, examples))
+                trials.append(_scored(_Trial(scale, weights, (bias + offset) / 2, both), examples))
             if scale != 1.0 and best.j < trials[-1].j + WORTH_A_SCALE:
                 break
             trials.append(best)
@@ -294,26 +292,15 @@ def _minimise(loss: Callable[[], Tensor], parameters: list[Tensor]) -> None:
     optimizer.step(evaluated)  # type: ignore[no-untyped-call]
 
 
-def _trial(
-    scale: float,
-    weights: Tensor,
-    bias: Tensor,
-    peak: float | None,
-    logits: list[Tensor],
-    examples: Sequence[_Prepared],
-) -> _Trial:
-    logits = [each if peak is None else each + (peak - each.max()).clamp_min(0) for each in logits]
-    j = fmean(
-        _score(own, example, RefineConfig(method="none"))
-        for own, example in zip(logits, examples, strict=True)
-    )
-    return _Trial(scale, weights, bias, peak, logits, j)
+def _scored(trial: _Trial, examples: Sequence[_Prepared], peak: float | None = None) -> _Trial:
+    """Returns the trial with its logits raised to a peak, and with their J before any postprocessing."""
+    logits = [each if peak is None else each + (peak - each.max()).clamp_min(0) for each in trial.logits]
+    j = fmean(_score(*each, RefineConfig(method="none")) for each in zip(logits, examples, strict=True))
+    return trial._replace(logits=logits, peak=peak, j=j)
 
 
 def _score(logits: Float[Tensor, "h w"], example: _Prepared, refine: RefineConfig) -> float:
-    regions = LinearProbe.regions(logits[None, None]).softmax(1)[0]
-    output = NetworkOutput(regions, torch.empty(0), regions[1])
-    return iou(postprocess(output, example.image.shape[:2], example.image, refine).mask, example.mask)
+    return iou(mask_of_logits(logits, example.image, refine), example.mask)
 
 
 def _best_steps(trial: _Trial, examples: Sequence[_Prepared]) -> tuple[tuple[RefineStep, ...], list[float]]:

@@ -25,6 +25,7 @@ Photographs are seen in their own shapes. So their maps and masks come in lists,
 from collections.abc import Sequence
 from statistics import median
 
+import numpy as np
 import torch
 from jaxtyping import Bool, Float, Shaped
 from torch import Tensor
@@ -112,7 +113,7 @@ def confirmed_by(general: LinearProbe, features: Maps, cuts: Masks) -> Masks:
     """
     masks = (logits > 0 for logits in object_logits(general, features))
     return [
-        mask if mask.any() and iou(mask, cut, both_empty=0) < SAME_OBJECT else cut
+        mask if mask.any() and overlap(mask, cut) < SAME_OBJECT else cut
         for mask, cut in zip(masks, cuts, strict=True)
     ]
 
@@ -135,8 +136,7 @@ def learn_linear_probe(
     trusted = [
         number
         for number, (confirmed, pseudo_label) in enumerate(zip(first, pseudo_labels, strict=True))
-        if iou(confirmed, pseudo_label, both_empty=0) >= AGREEMENT
-        and AREAS[0] < pseudo_label.float().mean() < AREAS[1]
+        if overlap(confirmed, pseudo_label) >= AGREEMENT and AREAS[0] < pseudo_label.float().mean() < AREAS[1]
     ] or [*range(len(pseudo_labels))]
     probe = fit_probe(
         [features[number] for number in trusted], [pseudo_labels[number] for number in trusted], start
@@ -160,10 +160,8 @@ def without_halo(
     """
 
     def covered(number: int) -> Float[Tensor, "_ _"]:
-        picture, own = pictures[number], logits[number]
-        regions = LinearProbe.regions(own[None, None]).softmax(1)[0]
-        output = NetworkOutput(regions, features[number], regions[1])
-        mask = postprocess(output, picture.shape[:2], picture, RefineConfig()).mask
+        own = logits[number]
+        mask = mask_of_logits(own, pictures[number], RefineConfig())
         return F.adaptive_avg_pool2d(torch.from_numpy(mask)[None].to(own), (own.shape[0], own.shape[1]))[0]
 
     logits = object_logits(probe, features)
@@ -173,10 +171,25 @@ def without_halo(
     return fit_probe(features, fractions, start) if lost and median(lost) > HALO else probe
 
 
+def mask_of_logits(
+    logits: Float[Tensor, "h w"], image: Image, refine: RefineConfig
+) -> Bool[np.ndarray, "H W"]:
+    """Postprocesses a probe's patch logits to a mask at the size of their image."""
+    regions = LinearProbe.regions(logits[None, None]).softmax(1)[0]
+    return postprocess(
+        NetworkOutput(regions, torch.empty(0), regions[1]), image.shape[:2], image, refine
+    ).mask
+
+
+def overlap(mask: Tensor, other: Tensor) -> float:
+    """Intersection over union; 0 where both masks are empty."""
+    return iou(mask, other, both_empty=0)
+
+
 def have_halo(masks: Masks, wide: Masks, narrow: Masks) -> bool:
     """Whether most masks are more like those of a probe with its halo than like those without it."""
     nearer = (
-        iou(mask, one, both_empty=0) > iou(mask, other, both_empty=0)
+        overlap(mask, one) > overlap(mask, other)
         for mask, one, other in zip(masks, wide, narrow, strict=True)
     )
     return sum(nearer) > MOST_MASKS * len(masks)
@@ -248,6 +261,4 @@ def agreement(features: Maps, masks: Masks) -> float:
     if len(masks) < 2:
         return 0.0
     votes = votes_of_others(features, masks, range(len(masks)))
-    return sum(iou(voted > 0.5, mask, both_empty=0) for voted, mask in zip(votes, masks, strict=True)) / len(
-        masks
-    )
+    return sum(overlap(voted > 0.5, mask) for voted, mask in zip(votes, masks, strict=True)) / len(masks)
