@@ -87,6 +87,11 @@ def resize_image(image: Image, height_px: int, width_px: int) -> Image:
     return np.asarray(cv2.resize(image, (width_px, height_px), interpolation=method), np.uint8)
 
 
+def resize_map(values: npt.NDArray[Any], size_px: Sequence[int]) -> npt.NDArray[np.float32]:
+    """Resizes a map to a height and width by area averaging; a mask becomes the share that it covers of each pixel."""
+    return np.asarray(cv2.resize(np.asarray(values, np.float32), size_px[::-1], interpolation=cv2.INTER_AREA))
+
+
 def batches_by_key(keys: Mapping[int, Hashable], batch_size: int) -> Iterator[list[int]]:
     """Yields the indices in `keys` in batches of up to `batch_size`, each of which shares one key, such as a shape."""
     by_key = defaultdict[Hashable, list[int]](list)

@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 from gwm_model.images import Downscaled, Image, as_pixels
 from gwm_model.inference.transfer import to_cpu
+from gwm_model.postprocessing.components import around
 
 MARGIN = 0.3
 """Fraction of the object's height and width that is added on each side."""
@@ -55,14 +56,12 @@ def refine_by_crops(
 def surroundings(probability: Float[Tensor, "h w"], largest: float = LARGEST_CROP) -> Box | None:
     """Returns the object's padded box in a probability map; None if empty or above `largest` of the map's area."""
     inside = probability.cpu().numpy() > 0.5
+    if not inside.any():
+        return None
     sides = []
-    for length, occupied in zip(inside.shape, (inside.any(1), inside.any(0)), strict=True):
-        cells = np.flatnonzero(occupied)
-        if not len(cells):
-            return None
-        first, stop = int(cells[0]), int(cells[-1]) + 1
-        margin = round(MARGIN * (stop - first))
-        sides += [max(0, first - margin), min(length, stop + margin)]
+    for length, span in zip(inside.shape, around(inside), strict=True):
+        margin = round(MARGIN * (span.stop - span.start))
+        sides += [max(0, span.start - margin), min(length, span.stop + margin)]
     top, bottom, left, right = sides
     is_small = (bottom - top) * (right - left) <= largest * inside.size
     return (top, bottom, left, right) if is_small else None

@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-import cv2
 import numpy as np
 import torch
 from jaxtyping import Bool, Float, Int64, UInt8
@@ -26,7 +25,7 @@ from torch.nn import functional as F
 from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
-from gwm_model.decoding import decode_file
+from gwm_model.decoding import decode_file, swapped
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
     Downscaled,
@@ -485,7 +484,7 @@ def default_batch_size(device: torch.device | str) -> int:
 def read_image(path: Path | str) -> UInt8[Tensor, "3 H W"]:
     """Reads an image for `ObjectFinder.find`, as RGB rotated by its EXIF data. Raises ValueError if that fails."""
     bgr = decode_file(str(path), Path(path).read_bytes())
-    return torch.from_numpy(cv2.cvtColor(bgr, cv2.COLOR_BGR2RGB)).permute(2, 0, 1)
+    return torch.from_numpy(swapped(bgr)).permute(2, 0, 1)
 
 
 def _pixels(image: UInt8[Tensor, "3 H W"]) -> Image:

@@ -16,7 +16,7 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, Float, Int64
 
-from gwm_model.images import DOWNSCALED_SIDE_PX, Image, downscaled_size, resize_image
+from gwm_model.images import DOWNSCALED_SIDE_PX, Image, downscaled_size, resize_image, resize_map
 
 EDGE_SHARE = 6 / DOWNSCALED_SIDE_PX
 """Reach of a soft edge, as a fraction of the longest side: more suits blur, and less suits sharp edges."""
@@ -56,7 +56,7 @@ class Edge:
         """Finds a mask's edge, and fits opacity to colour there in the downscaled image."""
         height, width = downscaled_size(*mask.shape)
         picture = resize_image(image, height, width).astype(np.float32)
-        fraction = cv2.resize(mask.astype(np.float32), (width, height), interpolation=cv2.INTER_AREA)
+        fraction = resize_map(mask, (height, width))
         hard = (fraction > 0.5).astype(np.float32)
         reach = max(1, round(EDGE_SHARE * max(height, width)))
         functions = _fitted(picture / 255, hard, reach)

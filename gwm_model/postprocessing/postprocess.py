@@ -19,7 +19,7 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA, separate_objects
 from gwm_model.postprocessing.instances import Instance, find_instances
@@ -151,7 +151,7 @@ def postprocess(
             probability[each.place][each.mask & (each.confidence >= MIN_CONFIDENCE)] = 1.0
         refined = probability
     if within is not None:
-        probability, refined = probability * within, refined * _covered(within, refined.shape)
+        probability, refined = probability * within, refined * resize_map(within, refined.shape)
     if with_regions:
         regions = np.stack(
             [_enlarged(each, size_px) for each in upsample(output.regions.cpu(), pixels, config).numpy()]
@@ -172,7 +172,7 @@ def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | No
     """Zeroes the probability far outside the region of interest `within`, so that objects there have no influence."""
     if within is None:
         return coarse
-    near = cv2.dilate(_covered(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
+    near = cv2.dilate(resize_map(within, coarse.shape), np.ones((9, 9), np.uint8)) > 0
     return coarse * torch.from_numpy(near).to(coarse.device)
 
 
@@ -196,10 +196,6 @@ def quality_of(probability: Float[np.ndarray, "H W"]) -> float:
     sure, possible = (int(np.count_nonzero(probability > least)) for least in (SURE, POSSIBLE))
     border = np.concatenate([probability[0], probability[-1], probability[:, 0], probability[:, -1]]) > 0.5
     return sure / max(1, possible) * min(1.0, 2 * float(1 - border.mean()))
-
-
-def _covered(mask: Bool[np.ndarray, "H W"], size: Sequence[int]) -> Float[np.ndarray, "h w"]:
-    return np.asarray(cv2.resize(mask.astype(np.float32), (size[1], size[0]), interpolation=cv2.INTER_AREA))
 
 
 def _enlarged(probability: Float[np.ndarray, "h w"], size_px: tuple[int, int]) -> Float[np.ndarray, "H W"]:

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.images import Image
+from gwm_model.images import Image, downscaled_size
 
 CRF_STEPS = 10
 """Steps of mean-field inference."""
@@ -121,8 +121,7 @@ def crf_upsample(
     unsupervised segmentation by spectral methods (Melas-Kyriazi et al., CVPR 2022). Raises ModuleNotFoundError where
     pydensecrf is not installed.
     """
-    scale = min(1.0, CRF_SIDE_PX / max(images.shape[-2:]))
-    size = [max(1, round(side * scale)) for side in images.shape[-2:]]
+    size = downscaled_size(images.shape[2], images.shape[3], CRF_SIDE_PX)
     grounds = F.interpolate(images, size, mode="bilinear", antialias=True).permute(0, 2, 3, 1)
     colours = (255 * grounds).round().clamp(0, 255).to(torch.uint8).cpu().numpy()
     priors = F.interpolate(masks, size, mode="bilinear").cpu().numpy()

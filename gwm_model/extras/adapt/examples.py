@@ -18,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean, stdev
 from typing import NamedTuple, cast
 
-import cv2
 import numpy as np
 import torch
 from jaxtyping import Bool, Float
@@ -29,7 +28,7 @@ from gwm_model.bars import find_content
 from gwm_model.config import InferencePrecision, RefineConfig, RefineStep, SegmenterConfig, Supervision
 from gwm_model.cores import on_all_cores
 from gwm_model.extras.adapt.still_image_probe import mask_of_logits
-from gwm_model.images import Image, digest_of, downscaled_size, resize_image
+from gwm_model.images import Image, digest_of, downscaled_size, resize_image, resize_map
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.dinov2 import DinoV2
@@ -143,9 +142,7 @@ class ExampleLearner:
                 small = resize_image(
                     picture, *downscaled_size(picture.shape[0], picture.shape[1], SCORED_SIDE_PX)
                 )
-                covered = cv2.resize(
-                    content.crop(mask).astype(np.float32), small.shape[1::-1], interpolation=cv2.INTER_AREA
-                )
+                covered = resize_map(content.crop(mask), small.shape[:2])
                 self._prepared[both] = _Prepared(small, covered >= 0.5, iou(before.mask, mask))
             for scale in scales:
                 if (key, scale) not in self._maps:

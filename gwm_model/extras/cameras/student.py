@@ -15,7 +15,7 @@ from jaxtyping import Bool, Float, UInt8
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.cores import on_all_cores
+from gwm_model.cores import in_lists, on_all_cores
 from gwm_model.extras.cameras.views import Frame, compared, nearest_views, thumbnail
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.components import around
@@ -106,10 +106,8 @@ class Student(nn.Module):
 
     def predict(self, frames: Sequence[Frame]) -> list[NetworkOutput]:
         """As `ObjectFinder.predict`, for frames in their order; on a CPU, each core follows a run of them."""
-        frames = [*map(self._resized, frames)]
         on_cpu = self.backgrounds.device.type == "cpu"
-        size = RUN_FRAMES if on_cpu else GPU_FRAMES
-        runs = [frames[first : first + size] for first in range(0, len(frames), size)]
+        runs = in_lists(map(self._resized, frames), RUN_FRAMES if on_cpu else GPU_FRAMES)
         return [
             NetworkOutput(torch.empty(0), torch.empty(0), torch.from_numpy(own))
             for some in (on_all_cores(self._follow, runs) if on_cpu else map(self.probability, runs))

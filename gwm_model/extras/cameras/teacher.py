@@ -6,6 +6,7 @@ The labeller alone takes in shadows and reflections, misses legs that stand stil
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 import cv2
@@ -14,11 +15,19 @@ import torch
 from jaxtyping import Float
 from torch import Tensor
 
-from gwm_model.cores import Mapper
+from gwm_model.cores import Mapper, in_lists
 from gwm_model.extras.cameras.student import resized
 from gwm_model.extras.cameras.views import Thumbnails, compared, nearest_views, thumbnail
 from gwm_model.flow.estimator import DisFlow
-from gwm_model.images import Image, InputSize, anchor_positions, decode_image, resize_image, scaled_size
+from gwm_model.images import (
+    Image,
+    InputSize,
+    anchor_positions,
+    decode_image,
+    resize_image,
+    resize_map,
+    scaled_size,
+)
 from gwm_model.learning.labeller import PRIOR_RANGE, PRIOR_WEIGHT, SCALE, SHARPNESS, label_logits, prior_of
 from gwm_model.memory import in_halves
 from gwm_model.networks.heads import joined
@@ -97,22 +106,16 @@ class Teacher:
     def rough(self, frames: Sequence[int]) -> list[Map]:
         """The labeller's own logits, on its grid."""
         unseen = [frame for frame in frames if frame not in self.seen]
-        size = 1 if self.device.type == "cpu" else GPU_FRAMES
-        batches = (unseen[first : first + size] for first in range(0, len(unseen), size))
-        self.seen |= zip(
-            unseen, (each for some in self._map(self._see, batches) for each in some), strict=True
-        )
+        batches = in_lists(unseen, 1 if self.device.type == "cpu" else GPU_FRAMES)
+        self.seen |= zip(unseen, chain.from_iterable(self._map(self._see, batches)), strict=True)
         new = [frame for frame in frames if frame not in self._logits]
         self._logits |= zip(new, self._map(self._label, new), strict=True)
         return [self._logits[frame][0] for frame in frames]
 
     def fit_probe(self, frames: Sequence[int]) -> None:
         """Ridge regression from the features of these frames to the labeller's masks."""
-        masks, grid = self.rough(frames), self.seen[frames[0]].maps[0].shape[:1:-1]
-        covered = [
-            cv2.resize(_sigmoid(sure_pieces(each, SURE_PEAK)), grid, interpolation=cv2.INTER_AREA)
-            for each in masks
-        ]
+        masks, grid = self.rough(frames), self.seen[frames[0]].maps[0].shape[2:]
+        covered = [resize_map(_sigmoid(sure_pieces(each, SURE_PEAK)), grid) for each in masks]
         y = torch.from_numpy(np.stack(covered)).flatten().to(self.device)
         x = torch.cat([self._patches(frame).flatten(0, 1) for frame in frames])
         centre = x.mean(0)
@@ -156,10 +159,8 @@ class Teacher:
         median = (
             np.rint(background.median).astype(np.uint8) if earlier is None else background.renewing(earlier)
         )
-        maps = median.astype(np.float32), background.spread, temporal_variation(np.stack(pictures))
-        small, spread, variation = (
-            cv2.resize(each, self._cues_px[::-1], interpolation=cv2.INTER_AREA) for each in maps
-        )
+        maps = median, background.spread, temporal_variation(np.stack(pictures))
+        small, spread, variation = (resize_map(each, self._cues_px) for each in maps)
         self._tick()
         return median, Background(small, spread, np.ones(self._cues_px, np.bool_)), variation
 
