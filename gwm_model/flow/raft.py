@@ -5,7 +5,6 @@ the last update; until then everything stays at 1/8 of the size.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -78,13 +77,13 @@ class Raft:
                 torch.stack([context[first] for first, _ in batch]),
             )
 
-        for _, flows in self._in_batches(pairs, frames, refined):
-            yield from flows[..., :height, :width]
+        for flow in self._in_batches(pairs, frames, refined):
+            yield flow[:, :height, :width]
 
     def _in_batches(
         self, elements: Sequence[T], frames: UInt8[Tensor, "T 3 H W"], compute: Callable[[list[T]], Tensor]
-    ) -> Iterator[tuple[list[T], Tensor]]:
-        """Yields batches with their results; after running out of memory, halves the batch size from then on."""
+    ) -> Iterator[Tensor]:
+        """Yields the result of each element; after running out of memory, halves the batch size from then on."""
         done = 0
         while done < len(elements):
             batch = list(elements[done : done + self._batch_size(frames)])
@@ -99,7 +98,7 @@ class Raft:
                 torch.cuda.empty_cache()
                 continue
             done += len(batch)
-            yield batch, result
+            yield from result
 
     def _batch_size(self, frames: UInt8[Tensor, "T 3 H W"]) -> int:
         height, width = (_padded(side) // STRIDE_PX for side in frames.shape[-2:])
@@ -116,15 +115,11 @@ class Raft:
 
         def encoded(batch: list[int]) -> Tensor:
             images = frames[batch].to(self.device).float() / 127.5 - 1
-            with self._autocast():
+            with autocast(self.device, self.precision):
                 maps: Tensor = encoder(F.pad(images, margin, mode="replicate"))
             return maps
 
-        return {
-            frame: map_of_frame
-            for batch, maps in self._in_batches(indices, frames, encoded)
-            for frame, map_of_frame in zip(batch, maps, strict=True)
-        }
+        return dict(zip(indices, self._in_batches(indices, frames, encoded), strict=True))
 
     @torch.no_grad()
     def _refine(
@@ -137,7 +132,7 @@ class Raft:
         network = self.network
         num_hidden = network.update_block.hidden_state_size
         hidden = _channels_last(torch.tanh(context[:, :num_hidden]))
-        with self._autocast():
+        with autocast(self.device, self.precision):
             shares = [unit.context_shares(F.relu(context[:, num_hidden:])) for unit in self.recurrent_units]
         network.corr_block.build_pyramid(first.float(), second.float())
         rows, columns = torch.meshgrid(*(torch.arange(side) for side in first.shape[2:]), indexing="ij")
@@ -146,18 +141,15 @@ class Raft:
         windows = _windows(network.corr_block, self.device)
         for _ in range(self.iterations):
             correlation = _looked_up(network.corr_block.corr_pyramid, windows, coordinates + flow)
-            with self._autocast():
+            with autocast(self.device, self.precision):
                 motion = network.update_block.motion_encoder(_channels_last(flow), correlation)
                 for unit, share in zip(self.recurrent_units, shares, strict=True):
                     hidden = unit(hidden, motion, share)
                 flow = flow + network.update_block.flow_head(hidden).float()
         network.corr_block.corr_pyramid = []
-        with self._autocast():
+        with autocast(self.device, self.precision):
             mask = None if network.mask_predictor is None else network.mask_predictor(hidden)
         return _upsampled(flow, None if mask is None else mask.float().contiguous())
-
-    def _autocast(self) -> AbstractContextManager[object]:
-        return autocast(self.device, self.precision)
 
 
 class RecurrentUnit:

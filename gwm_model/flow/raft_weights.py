@@ -7,7 +7,6 @@ and as `downsample.1`.
 
 import hashlib
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
@@ -18,7 +17,7 @@ from torchvision.models import get_model, get_model_weights
 
 from gwm_model.config import RAFT_VARIABLE
 from gwm_model.errors import first_line
-from gwm_model.networks.weights import REMOTE, WeightsError, download, fetched, read_weights
+from gwm_model.networks.weights import REMOTE, WeightsError, download, fetched, read_weights, renamed
 
 RaftName = Literal["raft_large", "raft_small"]
 
@@ -60,26 +59,24 @@ def load_raft_network(name: RaftName, weights: str) -> nn.Module:
 
 def network_of(weights: str) -> RaftName:
     """Returns the name of the RAFT variant that a checkpoint fits. Raises WeightsError if it fits neither."""
-    state = _torchvision_names(_read_state("raft_large", weights))
+    state = renamed(_read_state("raft_large", weights), _PRINCETON_NAMES)
     name = _fitting(state)
     if name is None:
-        raise WeightsError(f"weights {weights!r} do not fit: {_looks_like(state)}")
+        raise WeightsError(f"weights {weights!r} do not fit: {_looks_like(state, None)}")
     return name
 
 
 def _loaded(name: RaftName, weights: str) -> nn.Module:
     network: nn.Module = get_model(name, weights=None)
-    state = _torchvision_names(_read_state(name, weights))
+    state = renamed(_read_state(name, weights), _PRINCETON_NAMES)
     problem = _mismatch(state, network.state_dict())
     if problem:
         fits = _fitting(state)
         details = "" if fits else f" ({problem})"
-        error = WeightsError(f"weights {weights!r} do not fit {name}: {_looks_like(state)}{details}")
+        error = WeightsError(f"weights {weights!r} do not fit {name}: {_looks_like(state, fits)}{details}")
         error.fits = fits
         raise error
-    network.load_state_dict(
-        {key: value.float() if value.is_floating_point() else value for key, value in state.items()}
-    )
+    network.load_state_dict(state)
     return network
 
 
@@ -126,15 +123,6 @@ def _read_state(name: RaftName, weights: str) -> dict[str, Tensor]:
         ) from error
 
 
-def _torchvision_names(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    renamed = {}
-    for name, value in state.items():
-        for pattern, replacement in _PRINCETON_NAMES:
-            name = re.sub(pattern, replacement, name)
-        renamed[name] = value
-    return renamed
-
-
 def _mismatch(state: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> str:
     """Describes how the tensor names and shapes of two checkpoints differ; returns an empty string if they match."""
     missing = [key for key in expected if key not in state]
@@ -149,11 +137,10 @@ def _fitting(state: Mapping[str, Tensor]) -> RaftName | None:
     return next((name for name in names if not _mismatch(state, get_model(name).state_dict())), None)
 
 
-def _looks_like(state: Mapping[str, Tensor]) -> str:
+def _looks_like(state: Mapping[str, Tensor], fits: RaftName | None) -> str:
     if "feature_encoder.convnormrelu.0.weight" not in state:
         return "the file does not look like a RAFT checkpoint"
-    name = _fitting(state)
-    return f"the file looks like {name or 'a changed or incomplete RAFT checkpoint'}"
+    return f"the file looks like {fits or 'a changed or incomplete RAFT checkpoint'}"
 
 
 def weights_sha256(network: nn.Module) -> str:

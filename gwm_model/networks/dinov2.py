@@ -4,7 +4,6 @@ It is the network of nearly every model, and to import timm for it takes longer 
 reference in the tests.
 """
 
-import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.networks.int8 import QuantizableLinear, is_mixed, version_of
+from gwm_model.networks.weights import renamed
 
 PATCH_PX = 14
 TRAINED_GRID = 37
@@ -158,6 +158,4 @@ def with_names_of_timm(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
             named[name.replace("attention.attention.query", "attn.qkv")] = torch.cat(parts)
         elif ".attention.attention." not in name:
             named[name] = tensor
-    for makers, timms in MAKERS_NAMES.items():
-        named = {re.sub(makers, timms, name): tensor for name, tensor in named.items()}
-    return named
+    return renamed(named, MAKERS_NAMES.items())

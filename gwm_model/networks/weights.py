@@ -1,9 +1,10 @@
 """Downloads and reads third-party weights (safetensors and torch checkpoints) without running any of their code."""
 
 import hashlib
+import re
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http.client import HTTPException
 from pathlib import Path
@@ -79,6 +80,13 @@ def read_weights(weights: str) -> dict[str, Tensor]:
     except WeightsError:
         path.unlink()
         raise
+
+
+def renamed(weights: Mapping[str, Tensor], substitutions: Iterable[tuple[str, str]]) -> dict[str, Tensor]:
+    """Applies regex substitutions to the names of weights, one after another."""
+    for pattern, replacement in substitutions:
+        weights = {re.sub(pattern, replacement, name): tensor for name, tensor in weights.items()}
+    return dict(weights)
 
 
 def _read_file(path: Path) -> dict[str, Tensor]:
