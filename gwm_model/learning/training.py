@@ -19,10 +19,10 @@ from gwm_model.learning.objective import training_loss
 from gwm_model.learning.pseudo_labels import label_losses, patch_label_losses, pseudo_label_loss
 from gwm_model.learning.self_training import self_training_loss
 from gwm_model.networks.appearance import appearance_cut
-from gwm_model.networks.heads import joined
+from gwm_model.networks.heads import as_regions, joined
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.precision import autocast
-from gwm_model.networks.residual_head import ResidualHead, as_regions, enlarged
+from gwm_model.networks.residual_head import ResidualHead, enlarged
 from gwm_model.networks.segmenter import Segmenter
 
 SELF_TRAINING_FROM = 0.5

@@ -53,11 +53,8 @@ class PixelDecoder(nn.Module):
         self.tower = nn.ModuleList(convolution(hidden, hidden, 3) for _ in range(UPSAMPLINGS))
         self.image_skip = nn.ModuleList(
             nn.Sequential(convolution(3, IMAGE_CHANNELS, 3), convolution(IMAGE_CHANNELS, hidden, 3))
-            if image_skip
-            else nn.Identity()
-            for _ in range(UPSAMPLINGS)
+            for _ in range(UPSAMPLINGS if image_skip else 0)
         )
-        self.uses_image = image_skip
         self.output = nn.Conv2d(hidden, hidden, 1)
 
     def forward(self, features: list[Tensor], images: Float[Tensor, "B 3 H W"]) -> Float[Tensor, "B C h w"]:
@@ -65,10 +62,12 @@ class PixelDecoder(nn.Module):
         x = self.deepest(features[-1])
         for lateral, smooth, feature in zip(self.lateral, self.smooth, features[-2::-1], strict=True):
             x = smooth(lateral(feature) + F.interpolate(x, size=feature.shape[2:], mode="nearest"))
-        for tower, skip in zip(self.tower, self.image_skip, strict=True):
+        for level, tower in enumerate(self.tower):
             x = F.interpolate(x, scale_factor=2.0, mode="bilinear", align_corners=False)
-            if self.uses_image:
-                x = x + skip(F.interpolate(images, x.shape[2:], mode="bilinear", antialias=True))
+            if self.image_skip:
+                x = x + self.image_skip[level](
+                    F.interpolate(images, x.shape[2:], mode="bilinear", antialias=True)
+                )
             x = tower(x)
         embeddings: Tensor = self.output(x)
         return embeddings
@@ -184,8 +183,7 @@ class LinearProbe(nn.Module):
     @staticmethod
     def regions(patches: Float[Tensor, "B 1 i j"]) -> Float[Tensor, "B 2 h w"]:
         """Turns object logits per patch into two-region logits at twice the size; bicubic keeps thin parts."""
-        enlarged = F.interpolate(patches, scale_factor=2.0, mode="bicubic")
-        return torch.cat([torch.zeros_like(enlarged), enlarged], 1)
+        return as_regions(F.interpolate(patches, scale_factor=2.0, mode="bicubic"))
 
 
 class PeakedProbe(LinearProbe):
@@ -199,6 +197,11 @@ class PeakedProbe(LinearProbe):
         """Returns background and object logits, with the object's shifted up to peak at `least_peak` or more."""
         patches = self.linear(joined(features)).float()
         return self.regions(patches + (self.least_peak - patches.amax((2, 3), keepdim=True)).clamp_min(0))
+
+
+def as_regions(logits: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 2 h w"]:
+    """Turns object logits into two-region logits, by prepending a background logit of 0."""
+    return torch.cat([torch.zeros_like(logits), logits], 1)
 
 
 def joined(features: list[Tensor]) -> Float[Tensor, "B C h w"]:

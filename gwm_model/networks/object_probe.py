@@ -81,16 +81,6 @@ class ObjectProbes(nn.Module):
         """Returns how much each image's most similar patches resemble the trained objects, from 0 to 1."""
         return score_of(_similarity(unit_patches(deepest), self.prototypes))
 
-    def in_new_scenes(
-        self, change: Float[Tensor, "B P h w"], deepest: Float[Tensor, "B C h w"]
-    ) -> Float[Tensor, "B P h w"]:
-        """Limits the probes' `change` to the logits in unseen scenes, by how much patches resemble the trained objects.
-
-        A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
-        that resemble a trained object more than they resemble the scenery.
-        """
-        return self.gated(change, *self.similarities(deepest))
-
     def similarities(
         self, deepest: Float[Tensor, "B C h w"]
     ) -> tuple[Float[Tensor, "B P N"], Float[Tensor, "B P N"]]:
@@ -104,7 +94,11 @@ class ObjectProbes(nn.Module):
         similarity: Float[Tensor, "B P N"],
         to_scenery: Float[Tensor, "B P N"],
     ) -> Float[Tensor, "B P h w"]:
-        """Returns `in_new_scenes` for images whose `similarities` are known."""
+        """Limits the probes' `change` to the logits in unseen scenes, by the `similarities` of their patches.
+
+        A probe knows only the training scenery, and may take other scenery for objects. So it raises only patches
+        that resemble a trained object more than they resemble the scenery.
+        """
         contrast = (similarity - to_scenery).reshape(change.shape)
         change = change + CONTRAST_GAIN * contrast.clamp(-MAX_CONTRAST, MAX_CONTRAST)
         may_rise = _ramp(similarity, *PATCH_GATE).reshape(change.shape) * _ramp(contrast, *CONTRAST_GATE)

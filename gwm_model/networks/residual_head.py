@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.networks.appearance import unit_patches
-from gwm_model.networks.heads import IMAGE_CHANNELS, LinearProbe, joined
+from gwm_model.networks.heads import IMAGE_CHANNELS, LinearProbe, as_regions, joined
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.prototypes import NUM_PROTOTYPES, fit_prototypes
 
@@ -123,8 +123,9 @@ class ResidualHead(nn.Module):
             in_scene = self.gate(features[-1], self._fade())[:, None, None, None]
             correction = correction * in_scene
             if self.probe is not None and change is not None:
+                in_new_scenes = self.probe.gated(change, *self.probe.similarities(features[-1]))
                 # An empty training scene shows no object, and needs all of the probe to stay empty.
-                change = in_scene * change + (1 - in_scene) * self.probe.in_new_scenes(change, features[-1])
+                change = in_scene * change + (1 - in_scene) * in_new_scenes
         if change is not None:
             base = base + enlarged(change)
         return as_regions(base + correction)
@@ -145,8 +146,3 @@ class ResidualHead(nn.Module):
 def enlarged(patches: Float[Tensor, "B P i j"]) -> Float[Tensor, "B P h w"]:
     """Upsamples logits from the backbone's patch grid by 4, to the resolution of the predicted masks."""
     return F.interpolate(patches.float(), scale_factor=4.0, mode="bicubic")
-
-
-def as_regions(logits: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 2 h w"]:
-    """Turns object logits into two-region logits, by prepending a background logit of 0."""
-    return torch.cat([torch.zeros_like(logits), logits], 1)

@@ -5,9 +5,9 @@ the configuration. Nothing is pickled, so that no file can run code.
 """
 
 import copy
-import dataclasses
 import json
 from collections.abc import Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import torch
@@ -66,9 +66,7 @@ class Segmenter(nn.Module):
         prior = general_probe(self.backbone) if config.uses_general_model else None
         if config.architecture == "auto":
             fits = prior is not None and config.suits_residual_head
-            self.config = config = dataclasses.replace(
-                config, architecture="residual" if fits else "maskformer"
-            )
+            self.config = config = replace(config, architecture="residual" if fits else "maskformer")
         if config.architecture == "linear":
             self.head = LinearProbe(sum(self.backbone.channels))
         elif config.architecture == "residual":
@@ -248,7 +246,7 @@ class Segmenter(nn.Module):
             other.head = layer
         else:
             other.photo_layer = layer
-            other.config = dataclasses.replace(self.config, photo_layer=True)
+            other.config = replace(self.config, photo_layer=True)
         return other.eval()
 
 
@@ -279,11 +277,11 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     weights = {name: tensor.detach().cpu().contiguous() for name, tensor in segmenter.state_dict().items()}
     save_file(weights, folder / WEIGHTS_FILE)
-    description = {"format_version": FORMAT_VERSION, "segmenter": dataclasses.asdict(segmenter.config)}
+    description = {"format_version": FORMAT_VERSION, "segmenter": asdict(segmenter.config)}
     if segmenter.supervision is not None:
-        description["examples"] = dataclasses.asdict(segmenter.supervision)
+        description["examples"] = asdict(segmenter.supervision)
     if segmenter.calibration != Calibration():
-        description["calibration"] = dataclasses.asdict(segmenter.calibration)
+        description["calibration"] = asdict(segmenter.calibration)
     if segmenter.class_name:
         description["class_name"] = segmenter.class_name
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
@@ -332,11 +330,10 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     """
     survive_fork()
     config = read_segmenter_config(path)
-    unloaded = dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
     try:
         weights = load_file(Path(path) / WEIGHTS_FILE)
         with torch.device("meta"):  # a size that the weights do not have claims no memory
-            segmenter = _segmenter_for(weights, unloaded)
+            segmenter = _segmenter_for(weights, config)
         expected = segmenter.state_dict()
         weights = {
             name: weight.to(expected[name].dtype, copy=True) if name in expected else weight
@@ -346,13 +343,12 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
         segmenter.load_state_dict(weights, assign=True)
         if torch.device(device).type != "meta" and any(buffer.is_meta for buffer in segmenter.buffers()):
             # Some networks compute buffers at their construction, and no file has these.
-            segmenter = _segmenter_for(weights, unloaded)
+            segmenter = _segmenter_for(weights, config)
             segmenter.load_state_dict(weights)
     except (RuntimeError, SafetensorError, OSError) as error:
         raise ValueError(
             f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
         ) from error
-    segmenter.config = config
     description = json.loads((Path(path) / CONFIG_FILE).read_text())
     segmenter.supervision, segmenter.class_name = Supervision.of(description), description.get("class_name")
     if segmenter.instance_head is not None:
@@ -363,14 +359,12 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
 def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
     """Returns a segmenter with the same weights and another config. Raises ValueError if the weights do not fit it."""
     weights = segmenter.state_dict()
-    other = _segmenter_for(
-        weights, dataclasses.replace(config, backbone=dataclasses.replace(config.backbone, weights="none"))
-    )
+    other = _segmenter_for(weights, config)
     try:
         other.load_state_dict(weights)
     except RuntimeError as error:
         raise ValueError(first_line(error)) from error
-    other.config, other.supervision, other.class_name = config, segmenter.supervision, segmenter.class_name
+    other.supervision, other.class_name = segmenter.supervision, segmenter.class_name
     if other.instance_head is not None:
         other.instance_head.calibration = segmenter.calibration
     return other.eval()
@@ -378,7 +372,8 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
 
 def _segmenter_for(weights: dict[str, Tensor], config: SegmenterConfig) -> Segmenter:
     """Builds a segmenter with the optional modules that these weights have; older files lack whitening and probe."""
-    segmenter = Segmenter(config)
+    segmenter = Segmenter(replace(config, backbone=replace(config.backbone, weights="none")))
+    segmenter.config = config
     if "appearance.mean" not in weights:
         segmenter.appearance = None
     if "head.probe.weight" in weights and segmenter.residual_head is not None:

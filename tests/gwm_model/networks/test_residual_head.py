@@ -100,9 +100,8 @@ def test_scenery_that_is_part_of_the_patches_of_small_objects_is_not_raised_in_a
     small_car = torch.nn.functional.normalize(car + road, dim=0)
     probe = ResidualHead([64], 8, LinearProbe(64)).add_probe()
     probe.learn_prototypes(0, small_car[None], road[None], num_videos=3)
-    change = probe.in_new_scenes(
-        torch.full((1, 1, 2, 4), 3.0), torch.stack([small_car, road] * 4).T.reshape(1, 64, 2, 4)
-    )
+    features = torch.stack([small_car, road] * 4).T.reshape(1, 64, 2, 4)
+    change = probe.gated(torch.full((1, 1, 2, 4), 3.0), *probe.similarities(features))
     assert (change[..., ::2] > 3).all()
     assert not change[..., 1::2].any()
 
@@ -112,7 +111,7 @@ def test_an_object_that_the_built_in_model_is_sure_of_survives_beside_a_trained_
     probe = ResidualHead([64], 8, LinearProbe(64)).add_probe()
     probe.learn_prototypes(0, person[None], wall[None], num_videos=30)
     features = torch.stack([person, dog] * 4).T.reshape(1, 64, 2, 4)
-    change = probe.in_new_scenes(torch.full((1, 1, 2, 4), -9.0), features)
+    change = probe.gated(torch.full((1, 1, 2, 4), -9.0), *probe.similarities(features))
     assert (change < 0).all()
     assert (3 + change > 0).all()
 
