@@ -46,7 +46,6 @@ def divide_component(
     nearest: Labels,
     colours: Colours,
     models: dict[int, Float64[np.ndarray, " N"]],
-    min_area: float = MIN_AREA,
 ) -> Labels:
     """The object at each pixel of the component `inside`, by optical flow and by the colours around the pixel.
 
@@ -55,7 +54,6 @@ def divide_component(
         nearest: the object that the flow carried to each pixel, or to the nearest pixel with one.
         colours: each pixel's cell of colour space.
         models: each object's fraction of pixels in every cell.
-        min_area: the smallest part, as a fraction of the image.
     """
     size = 2 * round(inside.shape[0] * WINDOW / 2) + 1
     weight = _blurred(inside.astype(np.float32), size).clip(1e-6)
@@ -70,7 +68,7 @@ def divide_component(
         owner = np.where(inside, numbers[np.argmax(list(scores.values()), axis=0)], 0).astype(np.int32)
         area = {number: np.count_nonzero(owner == number) for number in scores}
         smallest = min(area, key=area.__getitem__)
-        if len(scores) == 1 or area[smallest] >= min_area * inside.size:
+        if len(scores) == 1 or area[smallest] >= MIN_AREA * inside.size:
             return owner
         del scores[smallest]
 

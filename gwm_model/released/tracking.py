@@ -8,7 +8,7 @@ instead of proposals.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 import cv2
 import numpy as np
@@ -16,6 +16,7 @@ import torch
 from jaxtyping import Bool, Float, Float64, UInt8
 
 from gwm_model.flow.estimator import FlowEstimator
+from gwm_model.images import resize_map
 from gwm_model.postprocessing.components import MIN_AREA, Labels, around, nearest_label, split_components
 from gwm_model.released.labels import Colours, carry_labels, colour_cells, colour_histogram, divide_component
 
@@ -41,12 +42,9 @@ MEMORY = 0.9
 
 
 @dataclass(slots=True)
-class _Track:
-    """An object, as it was in the frames so far."""
+class _State:
+    """The appearance, place and motion of an object, or of a piece of foreground."""
 
-    number: int
-    parent: int
-    """The object of which it was a part when it was first seen; 0 for none."""
     look: Float64[np.ndarray, " D"]
     colours: Float64[np.ndarray, " N"]
     """Fraction of its pixels in each cell of colour space."""
@@ -54,6 +52,15 @@ class _Track:
     """x and y in px."""
     velocity: Float64[np.ndarray, " 2"]
     area: float
+
+
+@dataclass(slots=True)
+class _Track(_State):
+    """An object, as it was in the frames so far."""
+
+    number: int
+    parent: int
+    """The object of which it was a part when it was first seen; 0 for none."""
     num_seen: int = 0
     num_hidden: int = 0
     """Frames since it was seen last."""
@@ -72,16 +79,10 @@ class _Track:
 
 
 @dataclass(slots=True)
-class _Piece:
+class _Piece(_State):
     """A part of the foreground that belongs to one object."""
 
     mask: Bool[np.ndarray, "h w"]
-    look: Float64[np.ndarray, " D"]
-    colours: Float64[np.ndarray, " N"]
-    """Fraction of its pixels in each cell of colour space."""
-    centre: Float64[np.ndarray, " 2"]
-    velocity: Float64[np.ndarray, " 2"]
-    area: float
     carried: dict[int, int]
     """Pixels of each object that the flow carried here."""
     claim: int
@@ -116,7 +117,7 @@ class ObjectTracker:
         """
         flow, carried = self._carried(frame, mask)
         colours = colour_cells(frame)
-        labels, claims = self._cut(split_components(mask, MIN_AREA), carried, colours)
+        labels, claims = self._cut(split_components(mask), carried, colours)
         pieces = _pieces(labels, claims, carried, colours, features, flow)
         owners = self._continue(pieces, carried)
         owners |= self._recover(pieces, owners)
@@ -199,7 +200,7 @@ class ObjectTracker:
                 continue
             nearest = nearest_label(np.where(np.isin(seeds, heirs), seeds, 0))
             owner = divide_component(
-                inside, nearest, colours, {n: self._tracks[n].colours for n in candidates}, MIN_AREA
+                inside, nearest, colours, {n: self._tracks[n].colours for n in candidates}
             )
             first, *others = np.unique(owner[inside]).tolist()
             claims[component] = first
@@ -283,15 +284,8 @@ class ObjectTracker:
         origin = self._origin(piece)
         self._parents.append(0 if origin is None else origin.number)
         self._numbers.append(0)
-        track = _Track(
-            number=self._num_tracks,
-            parent=self._parents[-1],
-            look=piece.look,
-            colours=piece.colours,
-            centre=piece.centre,
-            velocity=piece.velocity,
-            area=piece.area,
-        )
+        state = {field.name: getattr(piece, field.name) for field in fields(_State)}
+        track = _Track(**state, number=self._num_tracks, parent=self._parents[-1])
         self._tracks[track.number] = track
         return track
 
@@ -349,7 +343,7 @@ def _look(
     histogram = np.sqrt(colour_histogram(colours[mask]))
     if features is None:
         return _unit(histogram)
-    weights = cv2.resize(mask.astype(np.float32), features.shape[:0:-1], interpolation=cv2.INTER_AREA)
+    weights = resize_map(mask, features.shape[1:])
     mean = features.reshape(len(features), -1) @ weights.ravel()
     return _unit(np.concatenate([_unit(histogram), _unit(mean)]))
 
