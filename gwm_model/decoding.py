@@ -138,12 +138,12 @@ def _read_heif(name: str, encoded: bytes, flags: int, max_pixels: int) -> Image 
     """Decodes a HEIC or AVIF file, which OpenCV cannot read or does not rotate; returns None if it is damaged."""
     import pillow_heif  # noqa: F401  if it is missing, that is not the file's fault
 
-    if (header := open_header(encoded)) is None:
+    if (picture := open_header(encoded)) is None:
         return None
+    if picture.width * picture.height > max_pixels:
+        raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows")
     try:
-        with header as picture:
-            if picture.width * picture.height > max_pixels:
-                raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows")
+        with picture:
             upright = exif_transpose(picture)  # of HEIC, libheif has turned it, and the plugin says so
             if flags == cv2.IMREAD_GRAYSCALE:
                 return np.asarray(upright.convert("L"))
