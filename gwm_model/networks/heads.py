@@ -65,9 +65,8 @@ class PixelDecoder(nn.Module):
         for level, tower in enumerate(self.tower):
             x = F.interpolate(x, scale_factor=2.0, mode="bilinear", align_corners=False)
             if self.image_skip:
-                x = x + self.image_skip[level](
-                    F.interpolate(images, x.shape[2:], mode="bilinear", antialias=True)
-                )
+                small = F.interpolate(images, x.shape[2:], mode="bilinear", antialias=True)
+                x = x + self.image_skip[level](small)
             x = tower(x)
         embeddings: Tensor = self.output(x)
         return embeddings

@@ -176,9 +176,8 @@ def mask_of_logits(
 ) -> Bool[np.ndarray, "H W"]:
     """Postprocesses a probe's patch logits to a mask at the size of their image."""
     regions = LinearProbe.regions(logits[None, None]).softmax(1)[0]
-    return postprocess(
-        NetworkOutput(regions, torch.empty(0), regions[1]), image.shape[:2], image, refine
-    ).mask
+    output = NetworkOutput(regions, torch.empty(0), regions[1])
+    return postprocess(output, image.shape[:2], image, refine).mask
 
 
 def overlap(mask: Tensor, other: Tensor) -> float:
