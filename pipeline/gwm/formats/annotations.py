@@ -1,4 +1,8 @@
-"""Reads foreground masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons."""
+"""Reads foreground masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons.
+
+`truth/` reads the same files as objects, but fills LabelMe's shapes differently and drops its points and lines. Outputs
+store these masks or their digest, so a rerun must draw the same pixels.
+"""
 
 import base64
 import io
@@ -22,7 +26,7 @@ from pycocotools import mask as coco
 from gwm.common.errors import UnitError
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.io import storage
-from gwm.media.images import Mask
+from gwm.media.images import Mask, Size
 from gwm_model.errors import first_line
 
 MOST_EXAMPLES = 200
@@ -40,7 +44,6 @@ LINE_WIDTH_PX, POINT_RADIUS_PX = 10, 5
 """The sizes at which LabelMe's own export draws lines and points."""
 ONLY_A_BOX = "has a box without a mask: draw polygons or masks"
 
-Size = tuple[int, int]
 Fit = Literal["same", "label_studio", "stretch", "corner"]
 """How a mask aligns with its image. `same`: pixel for pixel, with the image as displayed or as stored. `label_studio`:
 as displayed, but resized to the stored size. `stretch`: resized from any size. `corner`: anchored at the top left."""
@@ -97,9 +100,8 @@ def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
         names = {each["id"]: label_name(each["name"]) for each in parsed.get("categories", ())}
         shapes = [(names.get(each.get("category_id"), ""), each) for each in parsed["annotations"]]
         for label in dict(shapes):
-            masks[label] = _from_coco(
-                parsed | {"annotations": [s for name, s in shapes if name == label]}, path
-            )
+            own = [shape for name, shape in shapes if name == label]
+            masks[label] = _from_coco(parsed | {"annotations": own}, path)
         return masks
 
 
@@ -184,11 +186,7 @@ def mask_of_runs(shape: Mapping[str, Any], size: Size, name: str) -> Mask:
 def mask_of_png(png: bytes, corner: Sequence[float], size: Size) -> Mask:
     """Returns a mask of this size with LabelMe's PNG of an object at its top left corner."""
     canvas = PIL.Image.new("1", size[::-1])
-    _draw(
-        PIL.ImageDraw.Draw(canvas),
-        {"shape_type": "mask", "points": [corner], "mask": base64.b64encode(png)},
-        1,
-    )
+    _draw_png(PIL.ImageDraw.Draw(canvas), png, corner, colour=1)
     return np.array(canvas, np.uint8) > 0
 
 
@@ -216,10 +214,7 @@ def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) 
     check_finite(points)
     match shape.get("shape_type") or "polygon":
         case "mask":
-            with PIL.Image.open(io.BytesIO(base64.b64decode(shape["mask"]))) as picture:
-                inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
-            left, top = np.min(points, axis=0).astype(int).tolist()
-            draw.bitmap((left, top), PIL.Image.fromarray(inside), colour)
+            _draw_png(draw, base64.b64decode(shape["mask"]), np.min(points, axis=0), colour)
         case "rectangle":
             draw.rectangle([*np.min(points, axis=0), *np.max(points, axis=0)], colour)
         case "circle":
@@ -232,6 +227,12 @@ def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) 
                 draw.ellipse([*np.subtract(point, POINT_RADIUS_PX), *np.add(point, POINT_RADIUS_PX)], colour)
         case _ if len(points) > 2:  # a polygon, or the corners of a turned rectangle
             draw.polygon(points, colour, colour)
+
+
+def _draw_png(draw: PIL.ImageDraw.ImageDraw, png: bytes, corner: Sequence[float], colour: int) -> None:
+    with PIL.Image.open(io.BytesIO(png)) as picture:
+        inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
+    draw.bitmap((int(corner[0]), int(corner[1])), PIL.Image.fromarray(inside), colour)
 
 
 def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:

@@ -1,18 +1,17 @@
 """Reads regions of interest from polygons as text, mask images, LabelMe and COCO files, and folders of these."""
 
-import json
 import posixpath
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 
 import numpy as np
 
 from gwm.common.console import printable, say_once
-from gwm.common.errors import GwmError, UnitError
+from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.annotations import ExampleMask, read_annotations, read_by_label
+from gwm.formats.annotations import ExampleMask, read_annotations, read_by_label, text_of
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.inputs.sandbox import sandboxed
@@ -31,13 +30,9 @@ MOST_GREY = 0.2
 """A mask image gets a warning if a larger share of its non-black pixels is grey. Soft edges and JPEG cause less."""
 
 
-@contextmanager
-def errors_of(option: str, spec: str) -> Iterator[None]:
+def errors_of(option: str, spec: str) -> AbstractContextManager[None]:
     """Returns a context that turns a failure to read a region file into a GwmError that names the option."""
-    try:
-        yield
-    except UnitError as error:
-        raise GwmError(f"{option}={spec}: {printable(str(error))}.") from error
+    return as_gwm_error(UnitError, f"{option}={spec}")
 
 
 def files_of(spec: str) -> dict[str, str]:
@@ -132,9 +127,7 @@ def read_regions(url: str, limits: DecodeLimits, *, by_label: bool = False) -> d
     if suffix_of(url) == ".json":
         return sandboxed(limits, _of_outlines, url, by_label)
     if suffix_of(url) == ".txt":
-        content = storage.read_bytes(url)
-        text = content.decode(json.detect_encoding(content), "replace")
-        return {stem_of(url): parse_polygons(text, posixpath.basename(url))}
+        return {stem_of(url): parse_polygons(text_of(storage.read_bytes(url)), posixpath.basename(url))}
     region, is_grey = sandboxed(limits, _of_image, url)
     if is_grey:
         say_once(f"gwm: {printable(url)} is not black and white: only its bright parts are the region.")
@@ -158,7 +151,7 @@ def _outlined(masks: Sequence[ExampleMask], name: str) -> Roi:
     pixels = decode_mask(mask.rle, *mask.size_px)
     if not (pixels[2:].any() or pixels[:, 2:].any()):  # fractions would mark the first pixel
         raise UnitError(f"{name} marks nothing: its corners must be in pixels, and within its image")
-    region = {"size": [*pixels.shape], "counts": encode_mask(pixels).decode()}
+    region = {"size": [*mask.size_px], "counts": mask.rle.decode()}
     return region | ({"units": "pixels"} if mask.fit == "corner" else {})
 
 
@@ -170,9 +163,8 @@ def _of_image(url: str) -> tuple[Roi, bool]:
     lit, mask, white = (levels > levels.max() * share for share in (0.15, 0.5, 0.85))
     if not mask.any():
         raise UnitError(f"{url} marks nothing: a region is white, or opaque where the rest is transparent")
-    return {"size": [*mask.shape], "counts": encode_mask(mask).decode()}, bool(
-        (~white[lit]).mean() > MOST_GREY
-    )
+    is_grey = bool((~white[lit]).mean() > MOST_GREY)
+    return {"size": [*mask.shape], "counts": encode_mask(mask).decode()}, is_grey
 
 
 def parse_polygons(text: str, name: str) -> Roi:

@@ -11,14 +11,14 @@ from typing import NamedTuple
 import numpy as np
 from pycocotools import mask as coco
 
-from gwm.common.console import printable, say_once
+from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
 from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, errors_of, read_annotations
 from gwm.formats.mask_files import read_mask_file
 from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
-from gwm.formats.truth.datasets import TO_TRAIN, files_below, read_object_truth
+from gwm.formats.truth.datasets import TO_TRAIN, files_below, images_among, read_object_truth
 from gwm.formats.truth.files import LABELME, VOC
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
 from gwm.formats.truth.pictures import bare_name
@@ -64,11 +64,8 @@ def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
         prefers_objects = digest.startswith(OF_OBJECTS)
     else:
         prefers_objects = _has_only_rectangles(spec) if isinstance(config, AdaptConfig) else takes_boxes
-    truth = (
-        read_object_truth(spec, config.classes, splits=TO_TRAIN)
-        if prefers_objects or config.classes
-        else None
-    )
+    needs_objects = prefers_objects or config.classes
+    truth = read_object_truth(spec, config.classes, splits=TO_TRAIN) if needs_objects else None
     if truth is None:
         try:
             masks = read_example_masks(spec, config.decode)
@@ -131,11 +128,9 @@ def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
         raise GwmError(f"examples={spec}: there is no such folder or file.")
     url = storage.absolute(spec)
     is_folder = storage.is_folder(url)
-    try:
+    with as_gwm_error(UnitError, "examples"):
         masks = _of_folder(url, limits) if is_folder else sandboxed(limits, read_annotations, url)
         masks = _with_copies(masks, url if is_folder else posixpath.dirname(url))
-    except UnitError as error:
-        raise GwmError(f"examples: {printable(str(error))}.") from error
     if not masks:
         raise GwmError(
             f"examples={spec} has no mask{', only photographs' * (is_folder and bool(mask_paths(url)))}: it takes "
@@ -148,7 +143,7 @@ def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
 
 def mask_paths(folder: str) -> list[str]:
     """The paths of the images below a folder."""
-    return [path for path in _paths(folder) if suffix_of(path) in IMAGE_SUFFIXES]
+    return images_among(_paths(folder))
 
 
 def read_example_mask(folder: str, path: str) -> ExampleMask:
@@ -177,10 +172,8 @@ def has_only_masks(spec: str, limits: DecodeLimits) -> bool:
     """Whether examples may be written into a folder, and deleted there: it has no photographs and no annotations."""
     if not storage.is_folder(spec):
         return False
-    try:
+    with as_gwm_error(UnitError, "examples"):
         masks = _of_folder(storage.absolute(spec), limits)
-    except UnitError as error:
-        raise GwmError(f"examples: {printable(str(error))}.") from error
     are_files = not any(mask.is_annotation or mask.may_be_photograph for mask in masks)
     return are_files and len(masks) == len(mask_paths(spec))
 
@@ -202,7 +195,7 @@ def _paths(folder: str) -> list[str]:
 def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
     """Its annotations, if it has any and its images are not their masks; else those of its images that are masks."""
     paths = _paths(folder)
-    images = [path for path in paths if suffix_of(path) in IMAGE_SUFFIXES]
+    images = images_among(paths)
     texts = [storage.join(folder, path) for path in paths if suffix_of(path) in (".json", ".txt")]
     if texts and not _are_masks(folder, images[:IMAGES_TRIED], texts, limits):
         masks = _limited(mask for url in texts for mask in sandboxed(limits, read_annotations, url, folder))

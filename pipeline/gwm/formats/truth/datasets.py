@@ -123,11 +123,9 @@ class _Reader:
             words = [*path.parent.parts, *(re.split(r"[_.-]", path.stem) if by_name else ())]
             by_split[next(filter(split_named, words), "all")].append(url)
         split = None if "all" in by_split else self._choose(by_split)
-        return (
-            (split, by_split[split])
-            if split
-            else (self._choose([posixpath.basename(self._root)]) or "all", [*files])
-        )
+        if split:
+            return split, by_split[split]
+        return self._choose([posixpath.basename(self._root)]) or "all", [*files]
 
     def _file(self, url: str, suffixes: Iterable[str] = IMAGE_SUFFIXES) -> str:
         """Returns this file if it exists, or else the only one with this stem and such a suffix, or else nothing."""
@@ -220,21 +218,14 @@ class _Reader:
         if not isinstance(content.get("names"), list | dict):
             content["names"] = self._description_near().get("names")
         split = self._choose(key for key in content if content[key])
-        keys = (
-            [split]
-            if split
-            else [key for key in content if str(content[key]).endswith(".txt") and key != "names"]
-        )
+        of_lists = [key for key in content if str(content[key]).endswith(".txt") and key != "names"]
+        keys = [split] if split else of_lists
         if not keys:
             return self._yolo_folder(files_below(self._root), content)
-        named = [
-            each
-            for key in keys
-            for each in (content[key] if isinstance(content[key], list) else [content[key]])
-        ]
-        files = [
-            url for name in named for url in self._named(file, str(content.get("path") or ""), str(name))
-        ]
+        root, files = str(content.get("path") or ""), list[str]()
+        for key in keys:
+            for name in content[key] if isinstance(content[key], list) else [content[key]]:
+                files += self._named(file, root, str(name))
         return self._yolo(files, content, " and ".join(keys))
 
     def _named(self, file: str, root: str, name: str) -> Iterator[str]:

@@ -14,10 +14,11 @@ import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
-from gwm.formats.annotations import YOLO_LINE, Size, check_finite, coco_name, errors_of, label_name, text_of
+from gwm.formats.annotations import YOLO_LINE, check_finite, coco_name, errors_of, label_name, text_of
 from gwm.formats.masks import run_lengths
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
 from gwm.io import storage
+from gwm.media.images import Size
 
 COCO, YOLO, VOC, LABELME = FORMATS = "coco", "yolo", "voc", "labelme"
 UNNAMED = "object"

@@ -12,10 +12,10 @@ from pycocotools import mask as coco
 
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
-from gwm.formats.annotations import Fit, Size, label_name, mask_of_png, mask_of_runs
+from gwm.formats.annotations import Fit, label_name, mask_of_png, mask_of_runs
 from gwm.formats.masks import encode_mask
 from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
-from gwm.media.images import Mask
+from gwm.media.images import Mask, Size
 from gwm_model.images import downscaled_size
 from gwm_model.originals import TURNED
 
@@ -188,9 +188,8 @@ def object_mask(found: TrueObject, size: Size) -> Mask:
     """Returns an object's mask, or else its filled box."""
     if isinstance(found.shape, bytes):
         return mask_of_png(found.shape, found.box[:2], size)
-    return mask_of_runs(
-        found.shape if isinstance(found.shape, Mapping) else object_runs(found, size), size, "an object"
-    )
+    runs = found.shape if isinstance(found.shape, Mapping) else object_runs(found, size)
+    return mask_of_runs(runs, size, "an object")
 
 
 def cropped_objects(image: ImageObjects, size: Size) -> tuple[np.ndarray, list[Mask | None]]:
@@ -201,10 +200,8 @@ def cropped_objects(image: ImageObjects, size: Size) -> tuple[np.ndarray, list[M
         first, last = np.clip([each.box[:2], np.add(each.box[:2], each.box[2:])], 0, size[::-1])
         if (first >= last).any():
             raise UnitError(f"an object at {each.box[0]:.0f}, {each.box[1]:.0f} lies outside the image")
-        (left, top), (right, bottom) = (
-            np.floor(first).astype(int).tolist(),
-            np.ceil(last).astype(int).tolist(),
-        )
+        left, top = np.floor(first).astype(int).tolist()
+        right, bottom = np.ceil(last).astype(int).tolist()
         small, mask = downscaled_size(bottom - top, right - left, side_px), None
         if isinstance(each.shape, list):
             parts = (

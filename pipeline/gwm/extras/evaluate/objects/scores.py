@@ -15,12 +15,12 @@ from pycocotools.cocoeval import COCOeval
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.annotations import Size
 from gwm.formats.masks import MaskRow, decode_mask, encode_mask
 from gwm.formats.truth.files import checked_runs
 from gwm.formats.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList
+from gwm.media.images import Size
 from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.postprocessing.components import separate_objects
