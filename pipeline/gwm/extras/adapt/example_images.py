@@ -37,20 +37,18 @@ VIDEOS_SEARCHED = 32
 """The same for videos."""
 
 
-def some_pictures(
-    photographs: Sequence[Source], videos: Sequence[Source], count: int, limits: DecodeLimits
-) -> list[Picture]:
+def some_pictures(inputs: Sequence[Source], count: int, limits: DecodeLimits) -> list[Picture]:
     """About so many pictures, spread over all photographs and over the frames of all videos."""
-    frames = []
+    every = [Picture(each) for each in inputs if each.kind == "image"]
+    videos = [each for each in inputs if each.kind != "image"]
     for video in videos:
         try:
             kept = sandboxed(limits, probe, video).selected(FrameSelection.of(limits)).tolist()
         except UnitError:
             continue
-        frames += [
+        every += [
             Picture(video, kept[place]) for place in anchor_positions(len(kept), -(-count // len(videos)))
         ]
-    every = [*map(Picture, photographs), *frames]
     return [every[place] for place in anchor_positions(len(every), count)]
 
 

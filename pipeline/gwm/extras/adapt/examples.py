@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from PIL import UnidentifiedImageError
 
-from gwm.common.console import Progress, inform, printable, say
+from gwm.common.console import Progress, counted, inform, printable, say
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits
@@ -72,39 +72,27 @@ def without_examples(model: Model) -> Segmenter:
 
 
 def example_learner(
-    start: Segmenter,
-    photographs: Sequence[Source],
-    videos: Sequence[Source],
-    limits: DecodeLimits,
-    *,
-    device: str,
-    precision: InferencePrecision,
+    start: Segmenter, inputs: Sequence[Source], limits: DecodeLimits, precision: InferencePrecision
 ) -> ExampleLearner:
     """A learner that has seen some of the unlabelled inputs; GwmError if no backbone can be had."""
     unlabelled = []
-    for picture in some_pictures(photographs, videos, NUM_UNLABELLED, limits):
+    for picture in some_pictures(inputs, NUM_UNLABELLED, limits):
         with suppress(UnitError):
             unlabelled.append(picture.read(limits)[0])
     if not unlabelled:
         raise GwmError("None of the images and videos can be read.")
     with as_gwm_error(ValueError):
-        return ExampleLearner(start.to(device), unlabelled, precision)
+        return ExampleLearner(start, unlabelled, precision)
 
 
 def fit_to_examples(
-    job: Job[AdaptConfig],
-    start: Segmenter,
-    examples: Mapping[Picture, Example],
-    photographs: Sequence[Source],
-    videos: Sequence[Source],
+    job: Job[AdaptConfig], start: Segmenter, examples: Mapping[Picture, Example], inputs: Sequence[Source]
 ) -> Segmenter:
     """The model that the examples make of `start`; the output gets what must lie beside it."""
     config, url = job.config, job.output.url
-    inform(f"gwm: fitting the model to {len(examples)} example{'s' * (len(examples) > 1)}.")
+    inform(f"gwm: fitting the model to {counted(len(examples), 'example')}.")
     device = _begin_fit(job, start)
-    learner = example_learner(
-        start, photographs, videos, config.decode, device=device, precision=config.precision
-    )
+    learner = example_learner(start.to(device), inputs, config.decode, config.precision)
     fitted = learner.learn([*examples.values()]).cpu()
     record = asdict(cast("Supervision", fitted.supervision))
     earlier = {} if record["is_fitted"] else read_validation(url)
@@ -140,13 +128,8 @@ def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfi
 
 
 def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits) -> BoxedImage:
-    kinds = np.array(
-        [
-            *("crowd" if each.is_crowd else "object" for each in labels.objects),
-            *["other"] * len(labels.others),
-        ],
-        str,
-    )
+    of_objects = ["crowd" if each.is_crowd else "object" for each in labels.objects]
+    kinds = np.array(of_objects + ["other"] * len(labels.others), str)
     subject = printable(f"The example {labels.path} cannot be used with {picture.title}")
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), subject):
         image, size_px = picture.read(limits, SIDE_PX)

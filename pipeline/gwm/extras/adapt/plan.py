@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, islice
 
-from gwm.common.console import say_once
+from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
 from gwm.config import AdaptConfig, EstimateFlowConfig
@@ -176,10 +176,8 @@ def chosen_inputs(config: AdaptConfig, sources: Iterable[Source]) -> tuple[list[
 
     Further clips of a file get only the places that other videos leave.
     """
-    num_videos, begun = (
-        max(1, config.max_frames // CLIP_FRAMES),
-        read_record(config.output) or DatasetRecord(),
-    )
+    num_videos = max(1, config.max_frames // CLIP_FRAMES)
+    begun = read_record(config.output) or DatasetRecord()
     photographs, videos = Spread[Source](config.max_photographs), Spread[Source](num_videos)
     archives, further, cut = Spread[Source](ARCHIVES_OPENED), Spread[Source](num_videos), set[int]()
     for source in sources:
@@ -237,14 +235,10 @@ def forecast(config: AdaptConfig, num_photographs: int, num_videos: int) -> str:
     photograph_s, frame_s, step_s = SECONDS_ON_GPU if on_gpu else SECONDS_ON_CPU
     if num_videos and flow_estimator(config).estimator == "raft_large" and not on_gpu:
         frame_s *= 3
-    num_frames, parts = min(num_videos, 1) * config.max_frames, []
-    seconds = (
-        num_photographs * photograph_s + num_frames * frame_s + min(num_videos, 1) * config.num_steps * step_s
-    )
-    if num_photographs:
-        parts.append(f"{num_photographs:,} image{'s' * (num_photographs > 1)}")
-    if num_videos:
-        parts.append(f"{num_videos:,} video{'s' * (num_videos > 1)}")
+    videos_s = config.max_frames * frame_s + config.num_steps * step_s if num_videos else 0
+    seconds = num_photographs * photograph_s + videos_s
+    inputs = {"image": num_photographs, "video": num_videos}
+    parts = [counted(number, name) for name, number in inputs.items() if number]
     minutes = 1 + round(seconds / (60 * (1 if on_gpu else num_cpus_at(config.placement))))
     takes = f"{minutes} minutes" if minutes > 1 else "a minute"
     at_most = "up to" if num_videos else "about"

@@ -8,22 +8,22 @@ import torch
 from gwm.common.errors import UnitError
 from gwm.config import AdaptConfig, DecodeLimits, FrameSelection
 from gwm.engine.job import Job
+from gwm.formats.truth.pictures import Picture
 from gwm.formats.validation import read_validation, what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.frames import all_frames
-from gwm.media.images import read_downscaled
 from gwm.media.pictures import encode_jpeg, overlay, picture_size
 from gwm.media.video import probe
 from gwm.report.curves import read_losses
+from gwm.report.draw import SIDE_PX
 from gwm.report.page import NAME, Report, Sample, write_report
 from gwm_model import ObjectFinder, Segmenter
-from gwm_model.images import Image, anchor_positions, decode_image
+from gwm_model.images import Image, anchor_positions
 
 FRAMES_OF_A_VIDEO = 4
 """At least: they decide together what its object is."""
-SIDE_PX = 480
 
 
 def write_adaptation_report(
@@ -87,20 +87,16 @@ def _samples(
         for title, finder in finders.items()
     }
     for place, number in enumerate(numbers):
-        drawn = {
-            title: overlay(images[place], each[place].astype(np.float32)) for title, each in masks.items()
-        }
-        pictures = {
-            title: encode_jpeg(picture) for title, picture in {"image": images[place], **drawn}.items()
-        }
+        pictures = {"image": encode_jpeg(images[place])}
+        for title, each in masks.items():
+            pictures[title] = encode_jpeg(overlay(images[place], each[place].astype(np.float32)))
         yield Sample(name=source.name, frame_index=number, pictures=pictures)
 
 
 def _images(source: Source, num_frames: int, limits: DecodeLimits) -> tuple[Image, list[int | None]]:
     """RGB [N, H, W, 3] at a report's size, and the number of each frame; a photograph has none."""
     if source.kind == "image":
-        picture, _ = sandboxed(limits, read_downscaled, source.url)
-        return np.ascontiguousarray(decode_image(picture))[None], [None]
+        return np.ascontiguousarray(Picture(source).read(limits)[0])[None], [None]
     index = sandboxed(limits, probe, source)
     frames = all_frames(source, index)
     if not (kept := index.selected(FrameSelection.of(limits)).tolist()):

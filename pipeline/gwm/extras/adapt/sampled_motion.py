@@ -105,10 +105,8 @@ def sample_motion(
     small = {
         at: NumberedFrame(resize_image(images[at], SCALE * grid[0], SCALE * grid[1]), at) for at in positions
     }
-    variation, general = (
-        temporal_variation(np.stack([small[at].picture for at in spread])),
-        segmenter.general_probe(),
-    )
+    variation = temporal_variation(np.stack([small[at].picture for at in spread]))
+    general = segmenter.general_probe()
     for at in chosen:
         if any(find_cuts([images[at], images[at + 1]])):
             continue

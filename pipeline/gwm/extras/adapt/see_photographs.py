@@ -1,7 +1,7 @@
 """Extracts the features and pseudo-labels of photographs, to which `gwm adapt` fits a linear probe."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -81,23 +81,19 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
         """Features and pseudo-labels of the readable photographs; `gwm segment` reports the others."""
         files = FrameList(kind="files", urls=tuple(unit.urls))
         # As `gwm segment` prepares them by default, so that it recognises their cached logits.
-        downscaler, resize = (
-            Downscaler.of(self._finder.inputs, RefineConfig()),
-            partial(self._finder.resize, still=True),
-        )
+        downscaler = Downscaler.of(self._finder.inputs, RefineConfig())
+        resize = partial(self._finder.resize, still=True)
         loaded = load_stills(files, self._config.decode, downscaler, torch.get_num_threads())
         images = [
             find_content(resize(each).transpose(1, 2, 0)).crop(as_pixels(each)) for each in loaded.pictures
         ]
         resized = [*map(resize, images)]
         outputs = self._finder.predict(images, resized, features="all")
-        described = zip(
-            map(self._described, outputs, images, resized), loaded.readable(unit.urls), strict=True
-        )
-        yield SeenPhotographs(photographs=unit, readable=[replace(each, url=url) for each, url in described])
+        described = map(self._described, outputs, images, resized, loaded.readable(unit.urls))
+        yield SeenPhotographs(photographs=unit, readable=[*described])
 
     @torch.inference_mode()
-    def _described(self, output: NetworkOutput, image: Image, resized: Resized) -> SeenPhotograph:
+    def _described(self, output: NetworkOutput, image: Image, resized: Resized, url: str) -> SeenPhotograph:
         maps = [each[None] for each in output.maps]
         grid = maps[0].shape[2], maps[0].shape[3]
         if self._has_learned:
@@ -109,4 +105,5 @@ class SeePhotographs(Stage[Photographs, SeenPhotographs]):
             pseudo_labels=[each[0].cpu().numpy() > 0.5 for each in labels],
             picture=resize_image(image, *(PICTURE_PATCH_PX * side for side in grid)),
             digest=digest_of(resized),
+            url=url,
         )

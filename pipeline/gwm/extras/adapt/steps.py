@@ -132,5 +132,5 @@ def from_examples(_run: Run, plan: LearningPlan, before: Learned) -> Learned:
     """Fits the model to the example masks, or its instance head to the example boxes."""
     if plan.boxes:
         return Learned(model=Model.of(fit_instance_head(plan.job, before.segmenter, plan.boxes), "", ""))
-    segmenter = fit_to_examples(plan.job, before.segmenter, plan.examples, plan.photographs, plan.videos)
+    segmenter = fit_to_examples(plan.job, before.segmenter, plan.examples, [*plan.photographs, *plan.videos])
     return Learned(model=Model.of(segmenter, "", ""), measured=before.measured)

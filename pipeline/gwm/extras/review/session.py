@@ -73,17 +73,13 @@ class ReviewSession:
 
     def see(self, search: ExampleSearch, photographs: Sequence[Source], videos: Sequence[Source]) -> None:
         """Takes the search that has watched all inputs, and those to learn from."""
-        self._photographs, self._videos = photographs, videos
-        labelled = {
-            _name(picture): (picture, mask) for picture, mask in search.pictures(self._images).items()
-        }
+        self._inputs = [*photographs, *videos]
+        labelled = search.pictures(self._images)
         inputs = Inputs(self._images, self._limits, self._masks.root_for(self._images))
         rows = rows_to_label(self._masks, self._model.url, NUM_SHOWN)
         suggested = [_picture(row, inputs) for row in rows]
-        self.pictures = {
-            _name(picture): picture for picture in (*suggested, *(each for each, _ in labelled.values()))
-        }
-        self.examples = {name: mask for name, (_, mask) in labelled.items()}
+        self.pictures = {_name(picture): picture for picture in (*suggested, *labelled)}
+        self.examples = {_name(picture): mask for picture, mask in labelled.items()}
         self.listed = [*self.pictures]
         others = [
             Picture(each) for each in photographs if _name(Picture(each)) not in self.pictures
@@ -137,16 +133,9 @@ class ReviewSession:
         """Computes the features that learning needs; what was computed before is kept."""
         with self._learning:
             if self._learner is None:
-                start = without_examples(self._model)
+                start = without_examples(self._model).to(self._device)
                 precision: Any = self._masks.record.text("precision") or "auto"
-                self._learner = example_learner(
-                    start,
-                    self._photographs,
-                    self._videos,
-                    self._limits,
-                    device=self._device,
-                    precision=precision,
-                )
+                self._learner = example_learner(start, self._inputs, self._limits, precision)
             saved = sorted(self.examples.copy().items(), key=lambda each: each[1])
             examples = [self._example(name, mask) for name, mask in saved]
             self._learner.prepare(examples)
@@ -162,19 +151,13 @@ class ReviewSession:
         compared = sorted(self._compared, key=self.examples.__contains__)[:NUM_COMPARED]
         outputs = (f"{self._masks.url}-{number}" for number in count(2))
         output = next(url for url in outputs if not storage.exists(url))
-        words = [
-            "gwm",
-            "segment",
-            self._images,
-            output,
-            f"model={self._model.url}",
-            f"examples={self.folder}",
-        ]
-        words += ["frames=false"] * (not self._videos)  # numbered photographs stay so
+        options = [f"model={self._model.url}", f"examples={self.folder}"]
+        if all(each.kind == "image" for each in self._inputs):
+            options.append("frames=false")  # numbered photographs stay so
         return {
             "expectation": what_to_expect(asdict(segmenter.supervision) if segmenter.supervision else {}),
             "compared": [{"id": name, "title": self.pictures[name].title} for name in compared],
-            "command": shlex.join(words),
+            "command": shlex.join(["gwm", "segment", self._images, output, *options]),
         }
 
 
