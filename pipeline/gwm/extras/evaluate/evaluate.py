@@ -22,12 +22,12 @@ from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
 from gwm.extras.evaluate.table import (
     doubts,
-    parquet_bytes,
     protocol_means,
     quality_correlation,
     score_metrics,
     score_summary,
     score_table,
+    write_scores,
 )
 from gwm.formats.dataset import kind_of
 from gwm.io import storage
@@ -72,11 +72,10 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
                 del left[some.frames.sequence, some.frames.names[0]]
                 running.progress.advance(len(some.frames.names), sequence=some.frames.sequence)
             table = score_table(scored, config.protocol)
-            storage.write_bytes(storage.join(job.output.url, "scores.parquet"), parquet_bytes(table))
             for doubt in doubts(table):
                 say(f"gwm: {doubt}")
             means = protocol_means(table, truth, config.protocol)
-            run.logger.log_metrics(score_metrics(means), are_scores=True)
+            write_scores(running, table, score_metrics(means))
             num_resized = sum(some.num_resized for some in scored)
             scores = score_summary(means, truth) | quality_correlation(table)
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
@@ -86,12 +85,8 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
 
 def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     """Scores an output's tracks, or MOTChallenge files, against such files: a row for each sequence."""
-    from gwm.extras.evaluate.mot_files import (  # scipy is slow to import
-        counted,
-        find_mot_files,
-        paired,
-        parse_mot,
-    )
+    # These need scipy, which is slow to import.
+    from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
 
     if config.masks is None:
@@ -115,11 +110,8 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         say(
             f"gwm: {len(missing):,} of {len(truth):,} sequences have no tracks to score, as {printable(missing[0])}."
         )
-    job, workload, rows = (
-        resolve("evaluate", config, None, has_network=False),
-        Workload.of_images(0),
-        list[dict[str, Any]](),
-    )
+    job = resolve("evaluate", config, None, has_network=False)
+    workload, rows = Workload.of_images(0), list[dict[str, Any]]()
     with (
         open_run(job, SharedOptions.of(config), workload) as run,
         run.start(job, workload, unit="videos", total=len(pairs)) as running,
@@ -128,16 +120,12 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
         for name, other in pairs.items():
             true = parse_mot(storage.read_bytes(truth[name]), truth[name])
             text = storage.read_bytes(files[other]) if files else b"".join(lines[other])
-            rows.append(
-                {"sequence": name, **track_scores(*counted(true, parse_mot(text, files.get(other, other))))}
-            )
+            found = parse_mot(text, files.get(other, other))
+            rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
-        storage.write_bytes(
-            storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
-        )
         storage.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
-        run.logger.log_metrics(means, are_scores=True)
+        write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}
         return running.write_summary(
             {"done": len(rows)}, dataset=MOT, **means, sequences=sequences, missing_sequences=missing

@@ -94,8 +94,7 @@ def image_scores(found: Map, truth: Mask, void: Mask | None = None) -> Scores:
     found = _without(void, found)
     mask, counted = found > 0.5, slice(None) if void is None else ~void
     return {
-        "j": jaccard(mask, truth),
-        "f": boundary_f(mask, truth),
+        **mask_scores(found, truth),
         "accuracy": pixel_accuracy(mask[counted], truth[counted]),
         "f_beta": f_beta(mask, truth),
         "f_beta_curve": f_beta_curve(found, truth),

@@ -62,9 +62,8 @@ def parse_mot(content: bytes, name: str) -> np.ndarray:
         frame, track, left, top, width, height, flag, *_ = *values, 1.0
         if (frame, track) in rows:
             raise GwmError(f"{printable(name)} has object {track:g} twice in frame {frame:g}.")
-        kind = (
-            values[7] if len(values) == 9 else 1.0
-        )  # of ten columns, the last three are a place in the world
+        # Of ten columns, the last three are a place in the world.
+        kind = values[7] if len(values) == 9 else 1.0
         rows[frame, track] = [frame, track, left, top, left + width, top + height, flag, kind]
     return np.reshape([*rows.values()], (-1, 8))
 

@@ -30,7 +30,6 @@ from gwm.inputs.kinds import KINDS, Source, is_web, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.io import storage
-from gwm.media.images import Mask
 from gwm.resume.moves import with_inputs_nearby
 
 MAX_PNG_BYTES = 64 * 2**20
@@ -89,9 +88,8 @@ class Predictions:
         for (_, frame), places in self.places.items():
             for place in places:
                 index = frame if isinstance(frame, int) else None
-                by_picture[Picture(videos.get(place.source) or self._source(place, index), index)][place] = (
-                    None
-                )
+                source = videos.get(place.source) or self._source(place, index)
+                by_picture[Picture(source, index)][place] = None
         changed = self.changes.by_unit.values() if self.changes else ()
         gone = {name for own in changed for name in own if own[name] in ("moved", "deleted", "unlisted")}
         sources = dict.fromkeys(each.source for each in by_picture)
@@ -174,7 +172,10 @@ def read_predictions(
     With `soft`, PNGs may be probabilities.
     """
     if kind == "shards":
-        yield from _read_rows(places, limits)
+        for row in shard_rows(places, limits):
+            with readable_mask(_where(row)):
+                mask = sandboxed(limits, decode_mask, row["mask_rle"], row["height_px"], row["width_px"])
+            yield mask
     elif kind == "folder":
         for place in places:
             with as_gwm_error(UnitError):
@@ -253,10 +254,8 @@ def shard_rows(
     opened, columns = "", dict[str, list[Any]]()
     for place in places:
         if place.file != opened:
-            opened, columns = (
-                place.file,
-                read_columns(place.file, (*ROW_COLUMNS, *more), limits, optional=more),
-            )
+            opened = place.file
+            columns = read_columns(opened, (*ROW_COLUMNS, *more), limits, optional=more)
         row = {name: column[place.row] for name, column in columns.items()}
         if row["mask_rle"] is None:
             raise GwmError(f"{_where(row)} has no mask: {row['error']}.")
@@ -265,10 +264,3 @@ def shard_rows(
 
 def _where(row: dict[str, Any]) -> str:
     return f"{row['source']}, frame {row['frame_index']},"
-
-
-def _read_rows(places: Iterable[Place], limits: DecodeLimits) -> Iterator[Mask]:
-    for row in shard_rows(places, limits):
-        with readable_mask(_where(row)):
-            mask = sandboxed(limits, decode_mask, row["mask_rle"], row["height_px"], row["width_px"])
-        yield mask

@@ -1,6 +1,5 @@
 """The scores of a data set: a row for each frame, and means by sequence and protocol."""
 
-import io
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -11,11 +10,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.parquet as pq
 
+from gwm.engine.job_run import JobRun
 from gwm.extras.evaluate.layouts import GroundTruth, dataset_mean
 from gwm.extras.evaluate.metrics import decay, recall
 from gwm.extras.evaluate.plan import MODEL_PROTOCOLS, ScoredFrames
+from gwm.formats import manifest
+from gwm.io import storage
 
 CURVE = "f_beta_curve"
 FIGURES = {
@@ -135,11 +136,15 @@ def _ranks(values: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
     return (np.cumsum(counts) - counts / 2)[places]
 
 
+def write_scores(running: JobRun, table: pa.Table, metrics: Mapping[str, float]) -> None:
+    """Writes scores.parquet into the job's output, and logs the means in MLflow."""
+    storage.write_bytes(storage.join(running.job.output.url, "scores.parquet"), parquet_bytes(table))
+    running.logger.log_metrics(metrics, are_scores=True)
+
+
 def parquet_bytes(table: pa.Table) -> bytes:
     """The table as a Parquet file."""
-    sink = io.BytesIO()
-    pq.write_table(table, sink, compression="zstd")
-    return sink.getvalue()
+    return manifest.parquet_bytes(table, compression="zstd")
 
 
 def _means(scores: pa.Table, truth: GroundTruth, suffix: str) -> ProtocolScores:

@@ -2,8 +2,9 @@
 
 import posixpath
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ from gwm.extras.evaluate.layouts import (
     read_layout,
 )
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare, object_scores
-from gwm.extras.evaluate.objects.stages import AT_ONCE, segmented
+from gwm.extras.evaluate.objects.stages import segmented
 from gwm.extras.evaluate.objects.truth import find_object_truth, with_images
 from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
@@ -88,18 +89,15 @@ class ValidationImages:
             "builtin": ObjectFinder(segmenter=self.builtin),
             "trained": ObjectFinder(segmenter=trained),
         }
-        truth = self.truth
-        total = (
-            len(truth.images)
-            if isinstance(truth, ObjectTruth)
-            else sum(len(each.names) for each in self.planned)
-        )
+        if isinstance(self.truth, ObjectTruth):
+            total = len(self.truth.images)
+            score = partial(_score_objects, self.truth, finders, self.config.decode)
+        else:
+            total = sum(len(each.names) for each in self.planned)
+            score = partial(self._score_masks, self.truth, finders)
         try:
             with Progress("validation", unit="images", total=total) as progress:
-                if isinstance(truth, ObjectTruth):
-                    scores, samples = _score_objects(truth, finders, self.config.decode, progress)
-                else:
-                    scores, samples = self._score_masks(truth, finders, progress)
+                scores, samples = score(progress)
         except (UnitError, GwmError) as error:
             raise GwmError(
                 f"The model is written, but a validation image cannot be read: {str(error).rstrip('.')}. Correct it, "
@@ -165,13 +163,16 @@ def _score_objects(
 ) -> Validated:
     compared: dict[str, list[ComparedImage]] = {name: [] for name in finders}
     urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
-    for part in _batches(len(urls), progress):
-        for name, finder in finders.items():
-            tiled = replace(finder, min_confidence=0.0, tiles=finder.segmenter.calibration.learned_tiles)
-            rows = segmented(tiled, urls[part], limits)
-            for image, row in zip(truth.images[part], rows, strict=True):
-                compared[name].append(compare(image, row, limits, with_masks=with_masks))
-                likeness += [row.object_score] if image.objects else []
+    tiled = (
+        replace(finder, min_confidence=0.0, tiles=finder.segmenter.calibration.learned_tiles)
+        for finder in finders.values()
+    )
+    rows = [segmented(finder, urls, limits) for finder in tiled]
+    for image, *of_models in zip(truth.images, *rows, strict=True):
+        for name, row in zip(finders, of_models, strict=True):
+            compared[name].append(compare(image, row, limits, with_masks=with_masks))
+            likeness += [row.object_score] if image.objects else []
+        progress.advance()
     scored = {name: object_scores(images, with_masks=with_masks) for name, images in compared.items()}
     means = {name: {key: round(value, 4) for key, value in own.means.items()} for name, own in scored.items()}
     scores: dict[str, Any] = {name: own["ap50"] for name, own in means.items()}
@@ -181,9 +182,3 @@ def _score_objects(
         {**scores, "objects": means, "min_object_score": suggested_threshold(likeness)},
         [image.sample(name, counts["f1"]) for image, name, counts in shown],
     )
-
-
-def _batches(num_images: int, progress: Progress) -> Iterator[slice]:
-    for start in range(0, num_images, AT_ONCE):
-        yield slice(start, start + AT_ONCE)
-        progress.advance(min(AT_ONCE, num_images - start))

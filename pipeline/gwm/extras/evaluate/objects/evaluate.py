@@ -14,13 +14,13 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import for_workers
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
-from gwm.extras.evaluate.objects.scores import ComparedImage, object_scores
+from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
 from gwm.extras.evaluate.predictions import Place, Predictions, find_predictions
 from gwm.extras.evaluate.report import extreme_frames
-from gwm.extras.evaluate.table import parquet_bytes
+from gwm.extras.evaluate.table import write_scores
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
 from gwm.formats.truth.objects import ObjectTruth
@@ -34,7 +34,6 @@ from gwm_model.config import MIN_CONFIDENCE
 
 HARMLESS_CONFIDENCE = 0.05
 """Leaving out the objects below this confidence hardly lowers AP."""
-COUNTS = ("true_objects", "found_objects", "matched_objects")
 
 
 def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, Any]:
@@ -54,25 +53,23 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     with open_run(job, SharedOptions.of(config), workload) as run:
         with run.start(job, workload, unit="images", total=len(urls)) as running:
             link_scored(run.logger, job)
-            for some in running.executor.run([stage], lambda: [*left.values()]):
-                done[left.pop(some.first).first] = some.images
-                running.progress.advance(len(some.images))
+            for first, images in running.executor.run([stage], lambda: [*left.values()]):
+                del left[first]
+                done[first] = images
+                running.progress.advance(len(images))
             compared = [image for first in sorted(done) for image in done[first]]
             scores = object_scores(compared, with_masks=truth.has_masks)
             rows = [
                 {"image": name, **row} for name, row in zip(truth.short_names(), scores.images, strict=True)
             ]
-            storage.write_bytes(
-                storage.join(job.output.url, "scores.parquet"), parquet_bytes(pa.Table.from_pylist(rows))
-            )
-            run.logger.log_metrics(scores.means, are_scores=True)
+            write_scores(running, pa.Table.from_pylist(rows), scores.means)
             values = {"dataset": truth.dataset, **scores.means, **truth.summary(), "classes": scores.classes}
             values |= {name: sum(row[name] for row in rows) for name in COUNTS}
-            values |= _about_confidences(config, compared)
-            if "warning" in values:
-                say(f"gwm: {values['warning']}")
-            if doubt:
-                values["warning"] = f"{doubt} {values.get('warning', '')}".strip()
+            values["f1_confidence"], warning = _about_confidences(config, compared)
+            if warning:
+                say(f"gwm: {warning}")
+            if doubt or warning:
+                values["warning"] = f"{doubt} {warning}".strip()
             summary = running.write_summary({"done": len(done)}, **values)
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, running.executor)
@@ -102,27 +99,24 @@ def _planned(truth: ObjectTruth, places: Sequence[Place]) -> list[ImagesToCompar
     ]
 
 
-def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]) -> dict[str, Any]:
+def _about_confidences(config: EvaluateConfig, compared: Sequence[ComparedImage]) -> tuple[float | None, str]:
     """The summary's `f1_confidence`, which is None without confidences, and its `warning` if AP is too low."""
     record = (
         None if config.masks is None or config.masks.lower().endswith(".zip") else read_record(config.masks)
     )
     if not any(image.has_confidences for image in compared):
         if record is None or record.number("write_objects"):
-            return {"f1_confidence": None}
-        return {
-            "f1_confidence": None,
-            "warning": f"{config.masks} was written by gwm segment without write_objects=true, so the connected "
-            "components of its masks were scored, and not the objects of an instance head.",
-        }
+            return None, ""
+        return None, (
+            f"{config.masks} was written by gwm segment without write_objects=true, so the connected "
+            "components of its masks were scored, and not the objects of an instance head."
+        )
     written = 0.0 if record is None else written_min_confidence(record)
     warning = (
         f"{config.masks} has no objects below min_confidence={written:g}, which cuts AP short: for the full AP, score "
         "the model instead, or run gwm segment with min_confidence=0."
     )
-    return {"f1_confidence": max(written, MIN_CONFIDENCE)} | (
-        {"warning": warning} if written > HARMLESS_CONFIDENCE else {}
-    )
+    return max(written, MIN_CONFIDENCE), warning if written > HARMLESS_CONFIDENCE else ""
 
 
 def _write_report(

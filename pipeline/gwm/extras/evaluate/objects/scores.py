@@ -25,6 +25,7 @@ from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.postprocessing.components import separate_objects
 
+COUNTS = ("true_objects", "found_objects", "matched_objects")
 MAX_DETECTIONS = 100
 """AP counts this many objects of an image, as COCO does, unless some image has more true ones."""
 
@@ -107,10 +108,8 @@ def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> Objec
     """Scores all images together. Objects that are found in a crowd count neither as right nor as wrong."""
     rows, wanted, recalled = [], Counter[str](), Counter[str]()
     for image in images:
-        own, (num_found, matches) = (
-            [each["class"] for each in image.true if not each["iscrowd"]],
-            _matches(image),
-        )
+        own = [each["class"] for each in image.true if not each["iscrowd"]]
+        num_found, matches = _matches(image)
         rows.append((len(own), num_found, len(matches)))
         wanted.update(own)
         recalled.update(matches)
@@ -124,10 +123,9 @@ def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> Objec
     }
     if with_masks:
         means |= {f"mask_{name}": ap for name, ap in _average_precisions(_evaluated(images, "segm")).items()}
-    names = "true_objects", "found_objects", "matched_objects"
     classes = {name: {"true_objects": n, "recall": recalled[name] / n} for name, n in wanted.most_common()}
     return ObjectScores(
-        means, [{**dict(zip(names, row, strict=True)), "f1": _f1(*row)} for row in rows], classes
+        means, [{**dict(zip(COUNTS, row, strict=True)), "f1": _f1(*row)} for row in rows], classes
     )
 
 
@@ -151,14 +149,8 @@ def _indexed(images: Sequence[ComparedImage], side: str) -> COCO:
             {"id": number, "height": image.size_px[0], "width": image.size_px[1]}
             for number, image in enumerate(images)
         ],
-        "annotations": [
-            {
-                "id": own,
-                "image_id": number,
-                "category_id": 1,
-                "area": 1,
-                **each,
-            }  # no score depends on the area
+        "annotations": [  # no score depends on the area
+            {"id": own, "image_id": number, "category_id": 1, "area": 1, **each}
             for own, (number, each) in enumerate(objects, 1)
         ],
     }

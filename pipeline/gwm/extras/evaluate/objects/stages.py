@@ -39,15 +39,7 @@ class ImagesToCompare:
     """Where the masks to score lie; none where a model makes them."""
 
 
-@dataclass(frozen=True, slots=True)
-class ComparedImages:
-    """The result for one `ImagesToCompare`."""
-
-    first: int
-    images: Sequence[ComparedImage]
-
-
-class CompareObjects(Stage[ImagesToCompare, ComparedImages]):
+class CompareObjects(Stage[ImagesToCompare, tuple[int, list[ComparedImage]]]):
     """The stage of `gwm evaluate` for true objects."""
 
     def __init__(self, job: Job[EvaluateConfig]) -> None:
@@ -58,11 +50,11 @@ class CompareObjects(Stage[ImagesToCompare, ComparedImages]):
         """It has the placement of the stage that scores masks."""
         return ScoreSequence.name()
 
-    def work(self, unit: ImagesToCompare) -> Iterator[ComparedImages]:
-        """Yields the true and the found objects of the images."""
+    def work(self, unit: ImagesToCompare) -> Iterator[tuple[int, list[ComparedImage]]]:
+        """Yields the position of the first image, and the true and the found objects of each."""
         pairs = zip(unit.images, self._rows(unit), strict=True)
         compared = [compare(*pair, self._config.decode, with_masks=unit.with_masks) for pair in pairs]
-        yield ComparedImages(unit.first, compared)
+        yield unit.first, compared
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
         raise NotImplementedError
