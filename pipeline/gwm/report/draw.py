@@ -10,7 +10,6 @@ from gwm.common.console import Progress
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
 from gwm.engine.executor import Executor
-from gwm.engine.failures import unwrap
 from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.mask_files import read_truth
@@ -44,15 +43,10 @@ def draw_samples(
         return drawn
     # Where keyframes are rare, to decode on from the last sample is far quicker than to begin anew.
     samples = sorted(samples, key=_place)
-    try:
-        with Progress("report", unit="pictures", total=len(samples)) as progress:
-            for sample in executor.run([DrawSample(limits, flow, keep_open=not executor.on_ray)], samples):
-                drawn.append(sample)
-                progress.advance()
-    except Exception as error:
-        if (known := unwrap(error)) is error:
-            raise
-        raise known from error
+    with Progress("report", unit="pictures", total=len(samples)) as progress:
+        for sample in executor.run([DrawSample(limits, flow, keep_open=not executor.on_ray)], samples):
+            drawn.append(sample)
+            progress.advance()
     if not executor.on_ray:
         sandboxed(limits, close_video)
     return sorted(drawn, key=_place)

@@ -1,7 +1,8 @@
 """Writes report.html for `gwm segment`, with example masks, failed inputs and links to overlay videos."""
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from heapq import nsmallest
 from typing import Any, Protocol
 
@@ -79,13 +80,9 @@ def write_segment_report(
         "sections": str([section.state() for section in sections]),
     }
     state = digest({**shown, "num_samples": config.report.num_samples, "version": version()})
-
-    def content() -> Report:
-        report = _segment_report(job, summary, links, entries, sources, sections, executor or Executor())
-        for section in sections:
-            report = section.added_to(report)
-        return report
-
+    content = partial(
+        _segment_report, job, summary, links, entries, sources, sections, executor or Executor()
+    )
     update_report(storage.join(output.url, NAME), state, content)
 
 
@@ -107,7 +104,7 @@ def _segment_report(
     samples = [mask_to_draw(row, inputs) for row in rows]
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
-    return Report(
+    report = Report(
         title="Masks",
         lead=(
             "Each mask is predicted from a single image or frame. If there are more masks than samples, half of the "
@@ -136,6 +133,9 @@ def _segment_report(
         review=shlex.join(["gwm", "review", dataset.url]),
         export=_export_command(dataset.url, to_label) if config.write_objects else "",
     )
+    for section in sections:
+        report = section.added_to(report)
+    return report
 
 
 def _to_label(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> list[MaskRow]:
@@ -164,14 +164,9 @@ def inputs_of(
 ) -> Inputs:
     """Returns a reader for the input images of these rows. `sources` are the job's inputs, if already listed."""
     names = {name for row in rows for name in (row.archive or row.source, name_today(row.source))}
-    return Inputs(
-        config.images, config.decode, dataset.root, None if sources is None else _needed(sources, names)
-    )
-
-
-def _needed(sources: Iterable[Source], names: set[str]) -> Iterator[Source]:
-    """Yields the inputs with these names, and the first input, which shows whether they come from list files."""
-    return (source for number, source in enumerate(sources) if not number or source.name in names)
+    if sources is not None:  # the first input shows whether they come from list files
+        sources = (source for number, source in enumerate(sources) if not number or source.name in names)
+    return Inputs(config.images, config.decode, dataset.root, sources)
 
 
 def overlay_links(masks: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[str]:

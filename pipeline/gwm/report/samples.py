@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain, islice
 
@@ -14,6 +13,7 @@ from gwm.formats.manifest import READERS, ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.model import read_typical
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.report.page import Failure, Sample
 from gwm_model.images import anchor_positions
 
@@ -42,10 +42,8 @@ def chosen_masks(
         before = int(stops[shard]) - entries[shard].num_rows
         first, stop = (edge * num_rows // num_parts - before for edge in (part, part + 1))
         chosen.setdefault(shard, []).append((middle - before, slice(max(first, 0), stop)))
-    shards = [entries[shard] for shard in chosen]
-    with ThreadPoolExecutor(READERS) as threads:
-        rows = chain(*threads.map(lambda *parts: _read_rows(dataset, *parts), shards, chosen.values()))
-        return list(islice(rows, num_samples))
+    rows = in_order(lambda shard: _read_rows(dataset, entries[shard], chosen[shard]), chosen, READERS)
+    return list(islice(chain.from_iterable(rows), num_samples))
 
 
 def rows_to_label(
@@ -92,11 +90,8 @@ def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, s
 
 def _quality(row: MaskRow) -> float:
     """Returns a mask's confidence as a sort key; 1 for empty video frames and failed rows, so that they come last."""
-    return (
-        1.0
-        if row.quality is None or (row.frame_index is not None and row.area_fraction == 0)
-        else row.quality
-    )
+    is_empty_frame = row.frame_index is not None and row.area_fraction == 0
+    return 1.0 if row.quality is None or is_empty_frame else row.quality
 
 
 def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
@@ -119,8 +114,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
 def quarantined_units(dataset: Dataset) -> list[Failure]:
     """Returns the first MAX_LISTED failed units of work, each with its reason, for the report."""
     urls = islice(storage.list_files(storage.join(dataset.url, "quarantine")), MAX_LISTED)
-    with ThreadPoolExecutor(READERS) as threads:
-        return list(threads.map(_read_record, urls))
+    return list(in_order(_read_record, urls, READERS))
 
 
 def _read_record(url: str) -> Failure:
@@ -134,9 +128,8 @@ def _read_record(url: str) -> Failure:
 def images_without_mask(dataset: Dataset, entries: Sequence[ShardEntry] | None = None) -> list[Failure]:
     """Returns the first MAX_LISTED images and frames that have an error instead of a mask."""
     units = (entry.unit for entry in entries or dataset.entries() if entry.num_errors)
-    with ThreadPoolExecutor(READERS) as threads:
-        found = threads.map(partial(_errors_of, dataset), islice(units, MAX_LISTED))
-        return list(islice(chain.from_iterable(found), MAX_LISTED))
+    found = in_order(partial(_errors_of, dataset), islice(units, MAX_LISTED), READERS)
+    return list(islice(chain.from_iterable(found), MAX_LISTED))
 
 
 def _errors_of(dataset: Dataset, unit: str) -> list[Failure]:

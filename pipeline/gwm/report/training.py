@@ -70,20 +70,11 @@ def write_training_report(
     """
     if config.report.num_samples == 0:
         return
-    validation = summary.get("validation")
-    shown = json.dumps(
-        [
-            validation,
-            summary.get("held_out"),
-            summary.get("loss"),
-            summary.get("warning"),
-            config.flow,
-            version(),
-        ]
-    )
+    results = [summary.get(key) for key in ("validation", "held_out", "loss", "warning")]
+    shown = json.dumps([*results, config.flow, version()])
 
     def content() -> Report:
-        gain = (validation or summary.get("held_out")) or {}
+        gain = summary.get("validation") or summary.get("held_out")
         return Report(
             title="Training",
             lead="The model was trained on the motion in videos, without labels. This page compares it with the "
