@@ -19,12 +19,7 @@ from gwm.commands.train import train
 from gwm.common.console import inform, say, version
 from gwm.common.errors import GwmError
 from gwm.common.load_config import load_config
-from gwm.config import (
-    DecodeLimits,
-    EvaluateConfig,
-    ExportConfig,
-    SegmentConfig,
-)
+from gwm.config import DecodeLimits, EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig
 from gwm.extras.demo.networks import SEGMENTERS, VALUES, prepare_config, train_config
 from gwm.extras.demo.report import RECORDING, demo_report, demo_summary, held_out_blocks, in_words
 from gwm.extras.demo.scenes import (
@@ -35,7 +30,7 @@ from gwm.extras.demo.scenes import (
     render_recording,
     render_scene,
     write_scenes,
-    write_whole_video,
+    write_video,
 )
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.export.times import arrow_table
@@ -111,19 +106,14 @@ def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Bl
         name = f"scene-{NUM_SCENES + number:02d}"
         storage.write_bytes(f"{folder}/masks/{name}.png", encode_mask_png(scene.masks[0]))
         storage.write_bytes(f"{images}/{name}.jpg", encode_jpeg(scene.frames[0], quality=95))
+    no_report = ReportConfig(num_samples=0)
+    segmenting = SegmentConfig(images=images, output="", frames=False, write_objects=True, report=no_report)
     j, samples = {}, dict[str, Sample]()
     for name, used, title in (("builtin", "builtin", "built-in model"), ("trained", model, "trained model")):
         output = f"{folder}/{name}"
-        words = [
-            f"images={images}",
-            f"model={used}",
-            f"output={output}",
-            "frames=false",
-            "write_objects=true",
-        ]
-        segment(load_config(SegmentConfig, None, [*words, "report.num_samples=0"]))
-        words = [f"data={folder}", f"masks={output}", f"output={output}-scores", "report.num_samples=0"]
-        j[name] = evaluate(load_config(EvaluateConfig, None, words))["j_mean"]
+        segment(replace(segmenting, model=used, output=output))
+        scoring = EvaluateConfig(data=folder, masks=output, output=f"{output}-scores", report=no_report)
+        j[name] = evaluate(scoring)["j_mean"]
         for row in chosen_masks(Dataset.read(output, kind="masks"), NUM_NEW_SCENES):
             drawn = mask_to_draw(row, Inputs(images, DecodeLimits()))
             earlier = samples[drawn.name].masks if drawn.name in samples else {}
@@ -146,7 +136,7 @@ def demo_recording(folder: str) -> dict[str, float]:
     if not video.exists():
         scene = render_recording()
         storage.write_bytes(str(truth), mot_text(scene.object_ids).encode())
-        write_whole_video(video, scene.frames, RECORDING_FPS)
+        write_video(video, scene.frames, RECORDING_FPS)
     segment(SegmentConfig(images=str(video), output=str(found), write_objects=True))
     scores = evaluate(EvaluateConfig(masks=str(found), data=str(truth), output=f"{folder}/scores"))
     events = arrow_table(ExportConfig(format="events", masks=str(found), output="")).to_pylist()

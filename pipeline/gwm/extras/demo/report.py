@@ -11,7 +11,6 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs
 from gwm.formats.names import sequence_name
 from gwm.io import storage
-from gwm.io.storage import write_json
 from gwm.report.curves import read_losses
 from gwm.report.draw import draw_samples
 from gwm.report.masks import RANKED_BY, overlay_links
@@ -99,5 +98,5 @@ def demo_summary(
         **({RECORDING: recording} if recording else {}),
         **({"new_scenes": new_scenes} if new_scenes else {}),
     }
-    write_json(below("summary.json"), summary)
+    storage.write_json(below("summary.json"), summary)
     return summary

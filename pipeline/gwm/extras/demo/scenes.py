@@ -22,6 +22,7 @@ TEXTURE_SIZE = 512
 REFERENCE_HEIGHT_PX = 120
 """Frame height at which one texture element covers one pixel; other heights show the scene magnified."""
 OUTLINE_ANGLES = 720
+ANGLES = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
 SUPERSAMPLING = 3
 """Samples of a pixel along each axis; odd, so that the middle one is the pixel's centre."""
 RECORDING_FPS, RECORDING_S = 10, 22
@@ -109,26 +110,25 @@ def _render(layers: list[Layer], height_px: int, width_px: int) -> Scene:
 
 
 def write_video(path: str | Path, frames: UInt8[np.ndarray, "T H W 3"], fps: int = 24) -> None:
-    """Writes an H.264 mp4 of high quality; height and width must be even."""
-    with av.open(str(path), "w") as container:
+    """Writes an H.264 mp4 of high quality; height and width must be even. A kill leaves no part of it at `path`."""
+    temporary = Path(path).with_name(storage.TEMPORARY_PREFIX + Path(path).name)
+    with av.open(str(temporary), "w") as container:
         stream = container.add_stream("libx264", rate=Fraction(fps), options={"crf": "12"})
         stream.height, stream.width = frames.shape[1:3]
         stream.pix_fmt = "yuv420p"
         for frame in frames:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
         container.mux(stream.encode(None))
+    temporary.replace(path)
 
 
 def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
     """Writes frames and masks {0, 255} in the folders of DAVIS 2016, for `gwm evaluate dataset=davis2016`."""
     for name, scene in scenes.items():
-        frames_folder = Path(root, "JPEGImages", "480p", name)
-        masks_folder = Path(root, "Annotations", "480p", name)
-        frames_folder.mkdir(parents=True, exist_ok=True)
-        masks_folder.mkdir(parents=True, exist_ok=True)
         for index, (frame, mask) in enumerate(zip(scene.frames, scene.masks, strict=True)):
-            (frames_folder / f"{index:05d}.jpg").write_bytes(encode_jpeg(frame, quality=95))
-            (masks_folder / f"{index:05d}.png").write_bytes(encode_mask_png(mask))
+            stem = f"480p/{name}/{index:05d}"
+            storage.write_bytes(f"{root}/JPEGImages/{stem}.jpg", encode_jpeg(frame, quality=95))
+            storage.write_bytes(f"{root}/Annotations/{stem}.png", encode_mask_png(mask))
 
 
 def _draw_layers(
@@ -190,9 +190,8 @@ def _draw_rock(rng: np.random.Generator, scenery: Layer, height_px: int, width_p
 
 def _as_fish(layer: Layer) -> Layer:
     """The object at its place, as a small fish with dark stripes."""
-    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
-    body = 1 / np.hypot(np.cos(angles), np.sin(angles) / 0.5)
-    tail = np.where(abs(angles - np.pi) < 0.35, 1.25 / np.maximum(-np.cos(angles), 0.1), 0)
+    body = 1 / np.hypot(np.cos(ANGLES), np.sin(ANGLES) / 0.5)
+    tail = np.where(abs(ANGLES - np.pi) < 0.35, 1.25 / np.maximum(-np.cos(ANGLES), 0.1), 0)
     stripes = 0.5 + 0.5 * np.tanh(3 * np.sin(np.arange(TEXTURE_SIZE) * (2 * np.pi * 64 / TEXTURE_SIZE)))
     colours = np.outer(stripes, (150, 140, 110)) + np.outer(1 - stripes, (70, 65, 55))
     size_px = float(np.mean(layer.outline_px if layer.outline_px is not None else 1))
@@ -210,18 +209,17 @@ def _draw_direction(rng: np.random.Generator) -> Float64[np.ndarray, " 2"]:
 
 def _draw_outline(rng: np.random.Generator) -> Float64[np.ndarray, " A"]:
     """A closed curve of about unit radius, by angle: a blob, an ellipse or a polygon with rounded corners."""
-    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
     kind = rng.integers(3)
     if kind == 0:
         waves = np.arange(2, 6)
         amplitudes, phases = rng.uniform(0, 0.35, 4) / waves, rng.uniform(0, 2 * np.pi, 4)
-        radius = 1 + (amplitudes * np.cos(angles[:, None] * waves + phases)).sum(1)
+        radius = 1 + (amplitudes * np.cos(ANGLES[:, None] * waves + phases)).sum(1)
     elif kind == 1:
         longer = rng.uniform(1.1, 1.4)
-        radius = 1 / np.hypot(np.cos(angles) / longer, np.sin(angles) * longer)
+        radius = 1 / np.hypot(np.cos(ANGLES) / longer, np.sin(ANGLES) * longer)
     else:
         corner = 2 * np.pi / rng.integers(3, 7)
-        radius = np.cos(corner / 2) / np.cos(angles % corner - corner / 2)
+        radius = np.cos(corner / 2) / np.cos(ANGLES % corner - corner / 2)
         radius = cv2.blur(np.pad(radius, 30, mode="wrap")[None], (31, 1))[0, 30:-30]
     return np.asarray(radius / np.sqrt(np.mean(radius**2)), np.float64)
 
@@ -294,7 +292,6 @@ def _render_frame(
     y, x = (y - offset) / SUPERSAMPLING, (x - offset) / SUPERSAMPLING
     ids = np.zeros((y.size, x.size), np.uint8)
     image = np.zeros((*ids.shape, 3), np.float32)
-    angles = np.arange(OUTLINE_ANGLES) * (2 * np.pi / OUTLINE_ANGLES)
     texture_scale = REFERENCE_HEIGHT_PX / height_px
     for number, layer in enumerate(layers):
         u, v = (row[0] * x + row[1] * y + row[2] for row in np.linalg.inv(layer.poses[t])[:2])
@@ -302,7 +299,7 @@ def _render_frame(
         if layer.outline_px is not None:
             covered = u * u + v * v <= layer.outline_px.max() ** 2
             near = v[covered], u[covered]
-            radius = np.interp(np.arctan2(*near), angles, layer.outline_px, period=2 * np.pi)
+            radius = np.interp(np.arctan2(*near), ANGLES, layer.outline_px, period=2 * np.pi)
             covered[covered.copy()] = np.hypot(*near) < radius
         if not covered.any():
             continue
@@ -340,11 +337,4 @@ def write_scenes(videos: str, truth: str) -> None:
             continue
         scene = render_scene(seed, num_frames=NUM_FRAMES, num_objects=NUM_FISH, fish=True)
         write_davis_layout(truth, {path.stem: scene})
-        write_whole_video(path, scene.frames)
-
-
-def write_whole_video(path: Path, frames: np.ndarray, fps: int = 24) -> None:
-    """As `write_video`, but a kill leaves no part of it under its name."""
-    temporary = path.with_name(storage.TEMPORARY_PREFIX + path.name)
-    write_video(temporary, frames, fps)
-    temporary.replace(path)
+        write_video(path, scene.frames)
