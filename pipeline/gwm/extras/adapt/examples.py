@@ -67,7 +67,7 @@ def without_examples(model: Model) -> Segmenter:
     if storage.exists(storage.join(earlier, CONFIG_FILE)):
         inform(f"gwm: the fit starts from {earlier}, so earlier examples count only if they are given again.")
         return Model.open(earlier).segmenter()
-    has_seen_labels = read_supervision(model.url) is not None or model.segmenter().calibration.voted_share > 0
+    has_seen_labels = read_supervision(model.url) is not None or model.segmenter().calibration.is_of_examples
     return builtin_segmenter() if has_seen_labels else model.segmenter()
 
 
@@ -151,7 +151,10 @@ def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedEx
     device = _begin_fit(job, start)
     with as_gwm_error(ValueError), Progress("examples", unit="per cent", total=100) as progress:
         fitted, expected = fit_to_boxes(
-            start.to(device), examples.images, lambda done: progress.reach(round(100 * done))
+            start.to(device),
+            examples.images,
+            lambda done: progress.reach(round(100 * done)),
+            job.config.precision,
         )
     start.cpu()
     name, *more = examples.truth.counts
