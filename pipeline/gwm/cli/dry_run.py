@@ -202,15 +202,12 @@ def _shards(inputs: _Inputs) -> dict[str, Any]:
     earlier = read_progress(dataset.url)
     to_do, left = _left(inputs, dataset, earlier)
     found = {"sources": dict(sorted(inputs.counts.items())), "bytes": inputs.num_bytes, "output": dataset.url}
-    if not earlier.get("inputs"):
-        return {**found, "inputs": to_do, "units": units}
-    new, seconds = earlier["units_done"], earlier["seconds"]
-    return {
-        **found,
-        "inputs": to_do,
-        "units": {**units, "left": left},
-        **({"seconds": round(left * seconds / new)} if new else {}),
-    }
+    time_left = {}
+    if earlier.get("inputs"):
+        units["left"] = left
+        if earlier["units_done"]:
+            time_left["seconds"] = round(left * earlier["seconds"] / earlier["units_done"])
+    return {**found, "inputs": to_do, "units": units, **time_left}
 
 
 def _left(inputs: JobInputs, dataset: Dataset, earlier: Mapping[str, Any]) -> tuple[dict[str, int], int]:

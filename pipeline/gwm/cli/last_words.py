@@ -108,14 +108,10 @@ def _what_was_done(summary: Summary, source: str) -> str:
             f"The tracks have HOTA {100 * summary['hota']:.1f} and IDF1 {100 * summary['idf1']:.1f}: {videos}"
         )
     if "ap50" in summary:
-        masks = (
-            f" (mask AP50 {100 * summary['mask_ap50']:.1f}, AP {100 * summary['mask_ap']:.1f})"
-            if "mask_ap" in summary
-            else ""
-        )
-        return (
-            f"The objects have box {_object_figures(summary)}{masks}: {counted(summary['images'], 'image')}"
-        )
+        figures = _object_figures(summary)
+        if "mask_ap" in summary:
+            figures += f" (mask AP50 {100 * summary['mask_ap50']:.1f}, AP {100 * summary['mask_ap']:.1f})"
+        return f"The objects have box {figures}: {counted(summary['images'], 'image')}"
     if "j_mean" not in summary:
         return f"Masks of {source}"
     is_photographs = IMAGES in summary["sequences"]
@@ -180,15 +176,12 @@ def _failures(summary: Summary, output: str) -> str:
             f"the column error in {storage.join(output, 'shards')}": summary.get("errors"),
         }
         reasons = " or ".join(place for place, count in places.items() if count)
-        reasons = (
-            report if reasons and storage.exists(report) else reasons or storage.join(output, "summary.json")
-        )
-        noai = (
-            f", {summary['noai']:,} of them skipped as their servers ask (decode.skip_noai)"
-            if "noai" in summary
-            else ""
-        )
-        return f"{counted(failed, 'failure')}{noai}: {reasons} says why."
+        if reasons and storage.exists(report):
+            reasons = report
+        count = counted(failed, "failure")
+        if "noai" in summary:
+            count += f", {summary['noai']:,} of them skipped as their servers ask (decode.skip_noai)"
+        return f"{count}: {reasons or storage.join(output, 'summary.json')} says why."
     return ""
 
 

@@ -3,7 +3,9 @@
 Heavy libraries are imported by the command that needs them, so that help and usage errors appear at once.
 Exit codes: 0 all done; 1 an error, with a message on stderr; 2 done, but something is in quarantine; 130 interrupted.
 """
+# ruff: noqa: ARG001  every handler declares `debug`, which `_register` reads
 
+import inspect
 import logging
 import os
 import signal
@@ -12,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
-from functools import partial
+from functools import wraps
 from importlib import import_module
 from types import FrameType
 from typing import Annotated, Any
@@ -21,11 +23,14 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from gwm.cli import help_pages
-from gwm.cli.schema import CONFIGS, complete_command, complete_word, see_equals_sign
+from gwm.cli.schema import CONFIGS, complete_command, complete_word, schema_json, see_equals_sign
 from gwm.common.console import end_waiting, getting_ready, print_result, say, version
 from gwm.common.errors import DONE, FAILED, INTERRUPTED, PARTIAL, GwmError, causes_of
+from gwm.common.load_config import config_yaml, load_config
 from gwm.common.local_ray import keep_ray_to_this_machine
 from gwm.common.torch_setup import collect_garbage_rarely, shorten_spin_waits
+from gwm.config import ServeConfig
+from gwm.engine.failures import unwrap
 from gwm_model.errors import first_line
 
 JOBS = ("prepare", "train", "segment")
@@ -89,6 +94,25 @@ def options(
     return DONE
 
 
+def _register(handler: Callable[..., int], name: str = "") -> Callable[..., int]:
+    """Adds a command with its help page, by default under its handler's name. Its errors become exit codes."""
+
+    @wraps(handler)
+    def guarded(*arguments: Any, **keywords: Any) -> int:
+        given = inspect.signature(handler).bind(*arguments, **keywords).arguments
+        try:
+            return handler(**given)
+        except KeyboardInterrupt:
+            say(GOES_ON)
+            return INTERRUPTED
+        except Exception as error:
+            _say_error(error, given.get("debug", False))
+            return FAILED
+
+    name = name or handler.__name__
+    return app.command(name, cls=_Command, help=getattr(help_pages, name.upper()))(guarded)
+
+
 def _config_command(name: str) -> Callable[..., int]:
     """Returns the handler of `gwm NAME`, which reads a config and calls the function of that name."""
 
@@ -99,63 +123,48 @@ def _config_command(name: str) -> Callable[..., int]:
         dry_run: DryRun = False,
         debug: Debug = False,
     ) -> int:
-        return _guarded(partial(_run_command, name, words or [], config, print_config, dry_run), debug)
+        return _run_command(name, words or [], config, print_config, dry_run)
 
     return command
 
 
 for _name in ("segment", "adapt", "prepare", "train", "evaluate"):
-    app.command(_name, cls=_Command, help=getattr(help_pages, _name.upper()))(_config_command(_name))
+    _register(_config_command(_name), _name)
 
 
-@app.command(cls=_Command, help=help_pages.EXPORT)
+@_register
 def export(words: Words = None, debug: Debug = False) -> int:
     """Converts masks, flow or a model into the format of another tool."""
-    return _guarded(partial(_run_command, "export", words or [], None, False, False), debug)
+    return _run_command("export", words or [], None, print_config=False, dry_run=False)
 
 
-@app.command(cls=_Command, help=help_pages.SERVE)
+@_register
 def serve(values: Words = None, debug: Debug = False) -> int:
     """Serves a model over HTTP."""
-
-    def run() -> int:
-        from gwm.common.load_config import load_config
-        from gwm.config import ServeConfig
-
-        named = [word if "=" in word else f"model={word}" for word in values or []]
-        config = load_config(ServeConfig, None, named)
-        with getting_ready():
-            run_server = import_command("serve")
-        run_server(config)
-        return DONE
-
-    return _guarded(run, debug)
+    named = [word if "=" in word else f"model={word}" for word in values or []]
+    config = load_config(ServeConfig, None, named)
+    with getting_ready():
+        run_server = import_command("serve")
+    run_server(config)
+    return DONE
 
 
-@app.command(cls=_Command, help=help_pages.REVIEW)
+@_register
 def review(values: Words = None, debug: Debug = False) -> int:
     """Serves a page on which the user corrects masks and saves them as training examples."""
-
-    def run() -> int:
-        from gwm.common.load_config import load_config
-
-        if not values:
-            raise GwmError(
-                "MASKS is missing: the usage is gwm review MASKS, where MASKS is an output of gwm segment."
-            )
-        with getting_ready():
-            run_server = import_command("review")
-        from gwm.extras.review.review import ReviewConfig
-
-        run_server(
-            load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values])
+    if not values:
+        raise GwmError(
+            "MASKS is missing: the usage is gwm review MASKS, where MASKS is an output of gwm segment."
         )
-        return DONE
+    with getting_ready():
+        run_server = import_command("review")
+    from gwm.extras.review.review import ReviewConfig
 
-    return _guarded(run, debug)
+    run_server(load_config(ReviewConfig, None, [word if "=" in word else f"masks={word}" for word in values]))
+    return DONE
 
 
-@app.command(cls=_Command, help=help_pages.DEMO)
+@_register
 def demo(
     output: Annotated[
         str, typer.Option("--output", metavar="DIR", help="Where everything goes.")
@@ -166,37 +175,29 @@ def demo(
     debug: Debug = False,
 ) -> int:
     """Runs the whole pipeline on rendered videos, or on the user's."""
-
-    def run() -> int:
-        keep_ray_to_this_machine(None)
-        return _run_and_show(
-            lambda: import_command("demo")(output=output, videos=videos), videos or "rendered videos", output
-        )
-
-    return _guarded(run, debug)
+    keep_ray_to_this_machine(None)
+    return _run_and_show(
+        lambda: import_command("demo")(output=output, videos=videos), videos or "rendered videos", output
+    )
 
 
-@app.command(cls=_Command, help=help_pages.STATUS)
+@_register
 def status(
     outputs: Annotated[list[str] | None, typer.Argument(hidden=True)] = None,
     address: Address = None,
     debug: Debug = False,
 ) -> int:
     """Shows the progress of outputs, or the jobs of a cluster."""
+    from gwm.cli.status import show_jobs, show_outputs
 
-    def run() -> int:
-        from gwm.cli.status import show_jobs, show_outputs
-
-        if outputs:
-            show_outputs(outputs)
-        else:
-            show_jobs(address)
-        return DONE
-
-    return _guarded(run, debug)
+    if outputs:
+        show_outputs(outputs)
+    else:
+        show_jobs(address)
+    return DONE
 
 
-@app.command(cls=_Command, help=help_pages.SUBMIT)
+@_register
 def submit(
     command: Command,
     words: Words = None,
@@ -212,16 +213,12 @@ def submit(
     debug: Debug = False,
 ) -> int:
     """Runs a command as a job on a Ray cluster."""
+    from gwm.cli.jobs import submit as send
 
-    def run() -> int:
-        from gwm.cli.jobs import submit as send
-
-        return send(command, config, words or [], address=address, env=env or [], wait=follow)
-
-    return _guarded(run, debug)
+    return send(command, config, words or [], address=address, env=env or [], wait=follow)
 
 
-@app.command(cls=_Command, help=help_pages.VERIFY)
+@_register
 def verify(
     dataset: Annotated[str, typer.Argument(metavar="DATASET", hidden=True)],
     repair: Annotated[
@@ -230,26 +227,16 @@ def verify(
     debug: Debug = False,
 ) -> int:
     """Checks an output's Parquet shards against its index; if all is well, or with --repair, rebuilds the index."""
+    from gwm.resume.verify import verify as check
 
-    def run() -> int:
-        from gwm.resume.verify import verify as check
-
-        return FAILED if check(dataset, repair=repair) else DONE
-
-    return _guarded(run, debug)
+    return FAILED if check(dataset, repair=repair) else DONE
 
 
-@app.command(cls=_Command, help=help_pages.SCHEMA)
+@_register
 def schema(command: Command, debug: Debug = False) -> int:
     """Prints the JSON Schema of a command's config."""
-
-    def run() -> int:
-        from gwm.cli.schema import schema_json
-
-        print_result(schema_json(command))
-        return DONE
-
-    return _guarded(run, debug)
+    print_result(schema_json(command))
+    return DONE
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -260,10 +247,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         collect_garbage_rarely()
     before = signal.signal(signal.SIGTERM, _on_terminate)
     try:
-        return int(
-            app(args=None if arguments is None else list(arguments), prog_name="gwm", standalone_mode=False)
-            or DONE
-        )
+        return int(app(args=arguments, prog_name="gwm", standalone_mode=False) or DONE)
     except Exception as error:
         # Typer's own complaints about options are the only ones that know how to show themselves.
         message = getattr(error, "format_message", None)
@@ -288,7 +272,6 @@ def _run_command(name: str, words: list[str], path: str | None, print_config: bo
     from gwm.cli.effects import warn_of_idle_options
     from gwm.cli.last_words import show_plan
     from gwm.cli.places import input_of, with_keys
-    from gwm.common.load_config import config_yaml
 
     if print_config:
         print_result(config_yaml(CONFIGS[name], path, with_keys(name, words)))
@@ -339,36 +322,20 @@ def import_command(name: str) -> Callable[..., Mapping[str, Any]]:
     return command
 
 
-def _guarded(command: Callable[[], int], debug: bool) -> int:
-    """Runs a command and returns its exit code. Prints an error as one line, with a traceback only under --debug."""
-    try:
-        return command()
-    except KeyboardInterrupt:
-        say(GOES_ON)
-        return INTERRUPTED
-    except Exception as error:
-        if debug:
-            for line in "".join(traceback.format_exception(error)).splitlines():
-                say(line)
-        known = _unwrap(error)
-        if isinstance(known, GwmError):
-            say(f"gwm: {known}", logging.ERROR)
-        else:
-            # Ray wraps a worker's error in its own, as the attribute `cause`.
-            wrapped = (getattr(each, "cause", None) for each in causes_of(known))
-            known = [known, *(each for each in wrapped if isinstance(each, Exception))][-1]
-            hint = "" if debug else "; run again with --debug for the traceback"
-            say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
-        return FAILED
-
-
-def _unwrap(error: Exception) -> BaseException:
-    """Returns the GwmError that explains an exception, which may be wrapped in others; or else the exception."""
-    if isinstance(error, GwmError):
-        return error
-    from gwm.engine.failures import unwrap
-
-    return unwrap(error)
+def _say_error(error: Exception, debug: bool) -> None:
+    """Prints an error as one line, with a traceback only under --debug."""
+    if debug:
+        for line in "".join(traceback.format_exception(error)).splitlines():
+            say(line)
+    known = error if isinstance(error, GwmError) else unwrap(error)
+    if isinstance(known, GwmError):
+        say(f"gwm: {known}", logging.ERROR)
+    else:
+        # Ray wraps a worker's error in its own, as the attribute `cause`.
+        wrapped = (getattr(each, "cause", None) for each in causes_of(known))
+        known = [known, *(each for each in wrapped if isinstance(each, Exception))][-1]
+        hint = "" if debug else "; run again with --debug for the traceback"
+        say(f"gwm: unexpected {type(known).__name__}: {first_line(known)}{hint}.", logging.ERROR)
 
 
 def _leave(_number: int, _frame: FrameType | None) -> None:
