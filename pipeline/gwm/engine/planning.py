@@ -7,11 +7,13 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from gwm.common.console import counted
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.engine.stage import failed
 from gwm.formats.dataset import Dataset
-from gwm.formats.manifest import ShardEntry, checked_url
+from gwm.formats.manifest import ShardEntry, checked_url, input_key, input_versions
+from gwm.inputs.checksums import checksum
 from gwm.inputs.files import Contents, read_contents
 from gwm.inputs.kinds import Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
@@ -31,6 +33,18 @@ Plan = tuple[list[U], list[Failure], Numbers | None]
 Without keyframes, all the units go to one worker."""
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 STATUSES: tuple[Status, ...] = ("skipped", "quarantined")
+
+
+def whole_unit(name: str, source: Source) -> Unit:
+    """Returns the unit that stands for a whole video or archive, with the key and the version of its file."""
+    keys, versions = input_key(source.name, source.size_bytes), input_versions([checksum(source)], [source])
+    return Unit(unit=name, source=source.name, keys=keys, versions=versions)
+
+
+def all_units(plans: Sequence[Plan[U]]) -> list[Unit]:
+    """Returns the units of work of all plans, followed by those that failed in planning."""
+    failed_units = (failure.unit for _, failures, _ in plans for failure in failures)
+    return [*(unit for units, _, _ in plans for unit in units), *failed_units]
 
 
 def index_as_begun(
@@ -59,7 +73,7 @@ def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> 
         return 0
     is_revised = {unit.source: unit.is_revised for units, _, _ in plans for unit in units}
     failures = [failure for _, own, _ in plans for failure in own]
-    planned = {unit.unit for units, _, _ in plans for unit in units} | {each.unit.unit for each in failures}
+    planned = {unit.unit for unit in all_units(plans)}
     others = [entry for entry in video.begun if entry.unit not in planned]
     outdated = [
         each for each in others if each.source in is_revised and (is_revised[each.source] or not each.is_done)
@@ -79,9 +93,7 @@ def missing_end(stage: str, end: Unit, index: VideoIndex) -> list[Failure]:
     listed, readable, lost = index.declared_frames, len(index.pts), index.num_undecodable
     losses = [f"is cut off: it lists {listed} frames and only {readable} can be read"] * (listed > readable)
     if lost > 0:
-        losses.append(
-            f"has {lost} frame{'s' * (lost > 1)} that cannot be decoded, beside {readable} that can"
-        )
+        losses.append(f"has {counted(lost, 'frame')} that cannot be decoded, beside {readable} that can")
     return [failed(end, stage, UnitError(f"{end.source} {', and '.join(losses)}"))] if losses else []
 
 
@@ -109,24 +121,16 @@ def opened(
     frames: bool | None = False,
 ) -> tuple[Contents, list[Plan[Any]]]:
     """Lists an archive's members in a sandbox. Returns them, and a failure to report if it cannot be fully read."""
-    contents, failures = Contents([], "", 1), []
+    slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
+    contents, patient = Contents([], "", 1), replace(limits, timeout_s=limits.timeout_s + slow_s)
     try:
-        slow_s = (archive.size_bytes or 0) / SLOWEST_BYTES_PER_S  # a tar is read as a whole
-        contents = sandboxed(
-            replace(limits, timeout_s=limits.timeout_s + slow_s),
-            read_contents,
-            archive,
-            keep_columns,
-            None,
-            limits,
-            frames,
-        )
+        contents = sandboxed(patient, read_contents, archive, keep_columns, None, limits, frames)
         whole.notes = contents.notes
         if contents.damage:
             raise UnitError(contents.damage)  # noqa: TRY301
     except UnitError as error:
-        failures = [failed(whole, stage, error)]
-    return contents, [([], failures, None)] if failures else []
+        return contents, [([], [failed(whole, stage, error)], None)]
+    return contents, []
 
 
 def frames_as_begun(begun: Sequence[ShardEntry], frames: bool | None) -> bool | None:
@@ -160,11 +164,7 @@ def in_runs(
     plans = plans or [
         ([], [failed(whole, stage, NothingToDoError("it contains no file that this command reads"))], None)
     ]
-    failures: list[Failure] = [failure for _, own, _ in plans for failure in own]
-    every: list[Unit] = [
-        *(unit for units, _, _ in plans for unit in units),
-        *(each.unit for each in failures),
-    ]
+    every = all_units(plans)
     for unit in every:
         unit.keys, unit.versions, unit.video_units = whole.keys, whole.versions, len(every)
     by_turns: Iterator[tuple[Unit | None, ...]] = zip_longest(
@@ -173,7 +173,7 @@ def in_runs(
     wanted: set[str] = {
         *[unit.unit for turn in by_turns for unit in turn if unit and unit.unit not in settled][:max_units]
     }
-    failures = [failure for failure in failures if failure.unit.unit not in settled]
+    failures = [failure for _, own, _ in plans for failure in own if failure.unit.unit not in settled]
     known: list[tuple[Status, int]] = [settled[unit.unit] for unit in every if unit.unit in settled]
     counts: list[Outcome] = [*_counts(whole.source, known)]
     own: list[Unit] = [

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import islice, repeat
 from typing import Any
 
+from gwm.common.console import counted
 from gwm.common.errors import UnitError
 from gwm.config import DecodeConfig, PrepareConfig
 from gwm.engine.job import Job
@@ -22,13 +23,12 @@ from gwm.engine.planning import (
     remove_outdated,
     revision,
     spread,
+    whole_unit,
 )
 from gwm.engine.stage import Stage
 from gwm.flow.bundles import Planned, VideoGroup, in_bundles
 from gwm.flow.keyframes import Gops
 from gwm.formats.dataset import unit_id
-from gwm.formats.manifest import input_key, input_versions
-from gwm.inputs.checksums import checksum
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
 from gwm.media.ffmpeg.index import VideoIndex
@@ -71,12 +71,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
     def work(self, unit: Input) -> Iterator[UnitGroup[Clip]]:
         """Yields the clips of a video, or of an archive's videos, in groups of consecutive clips."""
         source = with_size(unit.sources[0])
-        whole = Unit(
-            unit=self._unit(source, "video"),
-            source=source.name,
-            keys=input_key(source.name, source.size_bytes),
-            versions=input_versions([checksum(source)], [source]),
-        )
+        whole = whole_unit(self._unit(source, "video"), source)
         if source.kind != "archive":
             plans = [attempted(self.name(), whole, partial(self._plan, source))]
         else:
@@ -88,14 +83,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
                     plans.append(attempted(self.name(), video, partial(self._plan, member)))
         num_removed = remove_outdated(self._output, unit, plans)
         max_units = None if unit.max_units is None else unit.max_units + num_removed
-        return in_runs(
-            self.name(),
-            whole,
-            plans,
-            unit.settled,
-            max_units,
-            is_ordered=self._config.decode.spread_frames is not None,
-        )
+        is_sampled = self._config.decode.spread_frames is not None
+        return in_runs(self.name(), whole, plans, unit.settled, max_units, is_ordered=is_sampled)
 
     def _unit(self, source: Source, *part: str | int) -> str:
         return unit_id(source.name, source.size_bytes or 0, self._fingerprint, *part)
@@ -118,7 +107,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         decode, gaps = self._config.decode, self._config.estimate_flow.gaps
         kept = index.selected(decode)
         if len(kept) <= min(abs(gap) for gap in gaps):
-            count = "1 frame" if len(kept) == 1 else f"{len(kept)} frames"
+            count = counted(len(kept), "frame")
             raise UnitError(
                 f"{source.name} has {count} to use, so there is no pair of frames to estimate flow for"
             )
@@ -163,10 +152,8 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
         """Yields, for each clip of single frames, their positions and those of its background frames."""
         decode, gaps = self._config.decode, self._config.estimate_flow.gaps
         clips = (own for some in passes(len(kept), decode) for own in spread(some))
-        record, num_pixels = (
-            self._output.record,
-            int(kept[-1] - kept[0] + 1) * index.height_px * index.width_px,
-        )
+        record = self._output.record
+        num_pixels = int(kept[-1] - kept[0] + 1) * index.height_px * index.width_px
         if not record.samples_keyframes or num_pixels <= record.even_sampling_px:
             return zip(clips, repeat(anchor_positions(len(kept), BACKGROUND_FRAMES)))
         gops = Gops(keyframes_before(index)[kept])

@@ -12,6 +12,7 @@ from gwm.engine.job import Job
 from gwm.engine.planning import (
     Plan,
     UnitGroup,
+    all_units,
     attempted,
     check_size,
     clip_spans,
@@ -22,12 +23,13 @@ from gwm.engine.planning import (
     opened,
     remove_outdated,
     revision,
+    whole_unit,
 )
 from gwm.engine.stage import Stage
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, overlay_url
-from gwm.inputs.checksums import UNKNOWN, checksum
+from gwm.inputs.checksums import UNKNOWN
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, suffix_of
 from gwm.inputs.layouts import frames_by_video
@@ -57,7 +59,6 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
         self._job, self._router = job, router or Router()
-        self._default = self._router.default
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
@@ -66,12 +67,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             yield self._of_files(unit)
             return
         source = with_size(unit.sources[0])
-        whole = Unit(
-            unit=input_unit([source], self._fingerprint),
-            source=source.name,
-            keys=input_key(source.name, source.size_bytes),
-            versions=input_versions([checksum(source)], [source]),
-        )
+        whole = whole_unit(input_unit([source], self._fingerprint), source)
         plans = self._plans_as_begun(source, whole, unit.begun)
         remove_outdated(self._output, unit, plans)
         if source.kind == "archive" and self._output.record.kept_types:
@@ -123,9 +119,8 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             if source.kind == "archive":
                 plans = self._of_archive(source, whole, config)
             else:
-                plans = [attempted(self.name(), whole, partial(self._plan, source, whole.unit, config))]
-            units = {each.unit for chunks, _, _ in plans for each in chunks}
-            units |= {each.unit.unit for _, failures, _ in plans for each in failures}
+                plans = [attempted(self.name(), whole, partial(self._plan, source, config))]
+            units = {each.unit for each in all_units(plans)}
             fit = sum(entry.unit in units for entry in begun), all(e.video_units == len(units) for e in begun)
             if fit == (len(begun), True):
                 return plans
@@ -149,7 +144,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             source=name,
             names=[source.name for source in sources],
             files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
-            predictor=self._default,
+            predictor=self._router.default,
             inputs=sources,
             archive=archive,
         )
@@ -180,21 +175,16 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         for member in members:
             if member.kind != "image":
                 video = Unit(unit=input_unit([member], self._fingerprint), source=member.name)
-                plans.append(
-                    attempted(
-                        self.name(), video, partial(self._plan, member, video.unit, config, archive.name)
-                    )
-                )
+                plans.append(attempted(self.name(), video, partial(self._plan, member, config, archive.name)))
         return plans
 
-    def _plan(
-        self, source: Source, video: str, config: SegmentConfig, archive: str | None = None
-    ) -> Plan[Chunk]:
+    def _plan(self, source: Source, config: SegmentConfig, archive: str | None = None) -> Plan[Chunk]:
         index = index_of(self._job, source)
         check_size(source, index.height_px, index.width_px, config.decode)
         if not len(kept := index.selected(config.decode)):
             raise NothingToDoError(f"{source.name} has no frame between decode.start_s and decode.end_s")
-        files, video = all_frames(source, index).pick(kept.tolist()), numbered_unit(video, index)
+        files = all_frames(source, index).pick(kept.tolist())
+        video = numbered_unit(input_unit([source], self._fingerprint), index)
         of_window = {
             start: files.pick(range(start, stop)) for start, stop in window_spans(len(files), config)
         }
@@ -207,7 +197,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     source=source.name,
                     names=[source.name],
                     files=of_window[window],
-                    predictor=self._default,
+                    predictor=self._router.default,
                     frame_index=kept[start:stop].tolist(),
                     pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
