@@ -35,14 +35,17 @@ class Stage(Generic[In, Out]):
     """Whether several threads may process the stage's units at once, in a process that has all cores for itself."""
     placed_as: ClassVar[str] = ""
     """The name of the stage whose placement this stage uses, if it has none of its own."""
+    num_threads = 1
+    """The threads that a stage without a model may use, once it is loaded."""
 
     @classmethod
     def name(cls) -> str:
         """Returns the class name in snake case, as configs and reports show it: `decode_clip` for DecodeClip."""
         return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", cls.__name__).lower()
 
-    def load(self, device: str, num_threads: int) -> None:
+    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
         """Loads the stage's model, if it has one. The executor calls this in every worker, before its first unit."""
+        self.num_threads = num_threads
 
     def works_ahead(self, unit: In) -> bool:  # noqa: ARG002
         """Whether, without Ray, a thread may process this unit of work while later stages handle the previous one."""

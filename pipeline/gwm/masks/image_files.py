@@ -45,11 +45,7 @@ class WriteLostFiles(Stage[LostFiles, str]):
     """The stage that restores missing per-image files, such as PNG masks, from masks already stored in Parquet."""
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter]) -> None:
-        self._job, self._writers, self._num_threads = job, writers, 1
-
-    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Stores the number of threads for writing image files; there is no model to load."""
-        self._num_threads = num_threads
+        self._job, self._writers = job, writers
 
     @cached_property
     def _inputs(self) -> Inputs:
@@ -61,5 +57,5 @@ class WriteLostFiles(Stage[LostFiles, str]):
         rows = mask_rows(self._job.output.read_shard(unit.unit))
         lost = [row for row in rows if name_hash(row.source) in unit.names and not row.error]
         urls = [self._inputs.frame_list([row]).urls[0] for row in lost]
-        write_image_files(self._writers, zip(lost, urls, strict=True), self._num_threads)
+        write_image_files(self._writers, zip(lost, urls, strict=True), self.num_threads)
         yield from (row.source for row in lost)

@@ -13,6 +13,7 @@ from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
+from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
 from gwm.formats.model import open_object_finder, read_cached_logits
 from gwm.io import storage
@@ -124,20 +125,15 @@ class ModelNetwork:
         if loaded.frames and not self._finder.needs_anchors:
             yield slice(None), VideoDecision.second_region(self._finder.device)
             return
-        stop = 0
-        for shot, frames in groupby(loaded.shots):
-            start, stop = stop, stop + len([*frames])
-            yield slice(start, stop), self._decision(chunk, loaded, shot)
-
-    def _decision(self, chunk: VideoChunk, loaded: LoadedImages, shot: int) -> VideoDecision:
-        window = chunk.video, chunk.window_start
-        if self._decided[0] != window:
+        if self._decided[0] != (window := (chunk.video, chunk.window_start)):
             self._decided = window, {}
-        decisions = self._decided[1]
-        if shot not in decisions and loaded.anchors is not None:
-            anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
-            decisions[shot] = self._finder.decide_by_anchors(torch.from_numpy(anchors))
-        return decisions[shot]
+        decisions, stop = self._decided[1], 0
+        for shot, frames in groupby(loaded.shots):
+            if shot not in decisions and loaded.anchors is not None:
+                anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
+                decisions[shot] = self._finder.decide_by_anchors(torch.from_numpy(anchors))
+            start, stop = stop, stop + len([*frames])
+            yield slice(start, stop), decisions[shot]
 
 
 def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) -> Regions:
@@ -205,7 +201,6 @@ def object_masks(
     `images` may be empty if no step needs them. Each mask is confined to its region of interest in `watched`. Soft
     edges follow the images in `for_alpha`, or else those in `images`.
     """
-    device = "cuda" if config.placement.segment_images.num_gpus else "cpu"
 
     def columns_of(index: int) -> dict[str, Any]:
         image = as_pixels(images[index]) if images and config.loads_pictures else None
@@ -215,7 +210,7 @@ def object_masks(
             image,
             config.refine,
             with_regions=config.write_segments,
-            device=device,
+            device=torch_device(config.placement.segment_images),
             within=watched[index] if watched else None,
             min_confidence=config.min_confidence,
         )

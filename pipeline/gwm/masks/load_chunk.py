@@ -56,9 +56,8 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
         """Decodes a chunk's images or video frames, and yields the chunk with their pixels."""
         loaded = self._loader.load(unit)
         is_cropped = not unit.as_stills and self._config.refine.runs("crop_refinement")
-        if (
-            is_cropped and self._config.placement.segment_images.num_gpus
-        ):  # its worker would take 3 ms a frame
+        if is_cropped and self._config.placement.segment_images.num_gpus:
+            # The GPU's worker would take 3 ms a frame.
             loaded = replace(loaded, decoded=[*map(as_pixels, loaded.pictures)])
         yield LoadedChunk(unit, loaded)
 
@@ -124,11 +123,8 @@ class ChunkLoader:
 
     def _still_options(self, files: FrameList) -> dict[str, Any]:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
-        config, as_frames, tiles = (
-            self._config,
-            self._job.output.record.stills_as_frames,
-            int(self._config.tiles or 1),
-        )
+        config, as_frames = self._config, self._job.output.record.stills_as_frames
+        tiles = int(config.tiles or 1)
         downscaler = Downscaler.of(self._model.inputs, config.refine, tiles, as_frames=as_frames)
         return {
             "limits": config.decode,
@@ -208,11 +204,8 @@ def load_stills(
         num_ahead=num_ahead,
     )
     loaded, found = _collected(read)
-    return replace(
-        loaded,
-        pictures=[each[0] for (each,) in found],
-        for_alpha=[each[1] for (each,) in found if with_alpha],
-    )
+    for_alpha = [images[1] for images, _ in found if with_alpha]
+    return replace(loaded, pictures=[images[0] for images, _ in found], for_alpha=for_alpha)
 
 
 def _on_web(urls: Sequence[str]) -> list[str]:
@@ -274,7 +267,7 @@ def load_frames(
             limits, read_downscaled_and_resized, files.urls, *input_px, num_threads=num_threads
         )
         loaded, found = _collected(read)
-        images = np.stack([each[1] for each in found]) if found else np.empty((0, 3, *input_px), np.uint8)
+        images = np.stack([each[2] for each in found]) if found else np.empty((0, 3, *input_px), np.uint8)
         return replace(loaded, images=images, pictures=[each[0] for each in found])
     sizes_px = (input_px, downscaled_size(*size_px))[: 1 + with_pictures]
     errors = [""] * len(files)
@@ -300,7 +293,7 @@ def load_frames(
 def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedImages, list[tuple[Any, ...]]]:
     """Gathers the sizes and errors of files that were read; the size is the second value of each file's result.
 
-    It also returns the other values of each readable file.
+    It also returns the result of each readable file.
     """
     sizes, errors, found = list[tuple[int, int]](), list[str](), list[tuple[Any, ...]]()
     for result in results:
@@ -310,7 +303,7 @@ def _collected(results: Iterable[tuple[Any, ...] | UnitError]) -> tuple[LoadedIm
         else:
             sizes.append(result[1])
             errors.append("")
-            found.append((result[0], *result[2:]))
+            found.append(result)
     return LoadedImages(sizes_px=sizes, errors=errors), found
 
 

@@ -15,11 +15,8 @@ FOLDER = "object-limit"
 
 def object_limit_file(output: str, unit: str, names: Sequence[str]) -> dict[str, bytes]:
     """Returns, by its URL, the file UNIT.COUNT.json that names a shard's images at the limit; none without any."""
-    return (
-        {storage.join(output, FOLDER, f"{unit}.{len(names)}.json"): json.dumps(names).encode()}
-        if names
-        else {}
-    )
+    url = storage.join(output, FOLDER, f"{unit}.{len(names)}.json")
+    return {url: json.dumps(names).encode()} if names else {}
 
 
 def object_limit_summary(output: Dataset, entries: Iterable[ShardEntry]) -> dict[str, Any]:

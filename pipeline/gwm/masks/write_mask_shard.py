@@ -25,19 +25,15 @@ class WriteMaskShard(LastStage[MaskedChunk]):
 
     def __init__(self, job: Job[SegmentConfig], writers: Sequence[FileWriter] = ()) -> None:
         super().__init__(job.output)
-        self._config, self._writers, self._num_threads = job.config, writers, 1
+        self._config, self._writers = job.config, writers
         self._model = job.model
-
-    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Stores the number of threads for writing image files; there is no model to load."""
-        self._num_threads = num_threads
 
     def work(self, unit: MaskedChunk) -> Iterator[Outcome]:
         """Writes one chunk's per-image files, such as PNG masks, and then its Parquet file of masks."""
         chunk, masks, config = unit.chunk, unit.masks, self._config
         video = chunk if isinstance(chunk, VideoChunk) else None
         if video is None:
-            write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self._num_threads)
+            write_image_files(self._writers, zip(masks, chunk.files.urls, strict=True), self.num_threads)
         columns = {
             "objects": config.write_objects,
             "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
@@ -50,10 +46,8 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         table = with_input_columns(
             table, [*inputs] * (len(masks) if video else 1), chunk.archive, self.output
         )
-        chunk.notes = [
-            *chunk.notes,
-            *misfit_notes([each.columns for each in inputs], self.output.record.kept_types),
-        ]
+        misfits = misfit_notes([each.columns for each in inputs], self.output.record.kept_types)
+        chunk.notes = [*chunk.notes, *misfits]
         table = with_times_and_boxes(table, video.pts_s if video else (), self.output, masks)
         keys = chunk.keys if video or chunk.archive else with_errors(chunk.keys, list(map(bool, errors)))
         metadata = {**table.schema.metadata, **shard_metadata(keys, chunk.video_units, chunk.versions)}
