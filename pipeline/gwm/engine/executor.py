@@ -24,7 +24,7 @@ from gwm.engine.stage import Stage, kept_together
 from gwm.resume.units import Ended, Outcome, Postponed, unbundled
 
 Stages = Sequence[Stage[Any, Any]] | Callable[[], Sequence[Stage[Any, Any]]]
-"""The units to process, or a function that lists the remaining ones. Only a function allows retries."""
+"""A job's stages, or a function that builds them once there is work."""
 Pending = Iterable[Any] | Callable[[], Iterable[Any]]
 """The units to do, or a function that lists those that are still to do. Only a function allows retries."""
 

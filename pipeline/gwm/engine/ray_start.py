@@ -116,17 +116,16 @@ def silence(name: str) -> None:
     logger.propagate = False
 
 
+def _init(**options: Any) -> None:
+    ray.init(job_config=_Job(), log_to_driver=False, logging_level=logging.WARNING, **options)
+
+
 def _join(cluster: str) -> None:
     _check_answers(cluster)
     variables = _spin_waits() | ({} if JOB_VARIABLE in os.environ else _weights_for_workers())
     try:
-        ray.init(
-            address=cluster,
-            job_config=_Job(),
-            runtime_env={"env_vars": variables} if variables else None,  # its machines do not inherit them
-            log_to_driver=False,
-            logging_level=logging.WARNING,
-        )
+        # The cluster's machines do not inherit the variables.
+        _init(address=cluster, runtime_env={"env_vars": variables} if variables else None)
     except (RayError, ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
         raise GwmError(f"Cannot join the Ray cluster at {cluster}: {first_line(error)}.") from error
 
@@ -169,15 +168,8 @@ def _start_local() -> None:
         lambda record: not isinstance(record.msg, OverflowError)
     )
     try:
-        ray.init(
-            address="local",
-            job_config=_Job(),
-            num_gpus=usable_gpus(),  # Ray would count those, too, that torch cannot use
-            **NO_DASHBOARD,
-            **_short_folder(),
-            log_to_driver=False,
-            logging_level=logging.WARNING,
-        )
+        # Ray would also count the GPUs that torch cannot use.
+        _init(address="local", num_gpus=usable_gpus(), **NO_DASHBOARD, **_short_folder())
     except Exception as error:
         if "AF_UNIX" in str(error):
             raise GwmError(

@@ -66,8 +66,7 @@ def with_devices(config: Config) -> Config:
         _refuse_to_fill(place, machines)
     if is_alone and isinstance(config, TrainConfig):
         _refuse_too_many(config.num_workers, place, machines)
-    changed: dict[str, Any] = {name: place}
-    result: Config = replace(command, placement=replace(command.placement, **changed))
+    result: Config = replace(command, placement=replace(command.placement, **{name: place}))
     return result
 
 
@@ -221,12 +220,9 @@ def fitted_to_machine(stages: Sequence[tuple[T, Any]]) -> Sequence[tuple[T, Any]
             free -= count * num_cpus
         elif isinstance(place, StagePlacement):
             free = free - place.num_actors * cpus_of(place) if place.num_actors else max(1.0, free // 8)
-    fitted = [
-        replace(each, num_cpus=min(each.num_cpus, max(1.0, free)))
-        if isinstance(each, TaskPlacement)
-        else each
-        for each in fitted
-    ]
+    for number, place in enumerate(fitted):
+        if isinstance(place, TaskPlacement):
+            fitted[number] = replace(place, num_cpus=min(place.num_cpus, max(1.0, free)))
     if fitted != [place for _, place in stages]:
         say_once("gwm: placement asks for more CPUs or GPUs than this machine has, so the workers get fewer.")
     return [(stage, place) for (stage, _), place in zip(stages, fitted, strict=True)]
@@ -237,7 +233,7 @@ def torch_device(place: WorkerPlacement) -> Literal["cuda", "cpu"]:
     return "cuda" if place.num_gpus else "cpu"
 
 
-def torch_threads(place: WorkerPlacement) -> int:
+def torch_threads(place: TaskPlacement | WorkerPlacement) -> int:
     """Returns a worker's number of torch threads: its reserved CPUs, so that workers do not compete for cores."""
     return max(1, int(cpus_of(place)))
 

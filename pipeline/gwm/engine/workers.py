@@ -11,10 +11,9 @@ import socket
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import wraps
-from threading import Event
 from typing import Any, ClassVar
 
 import ray
@@ -69,7 +68,7 @@ def run_on_ray(
             datasets = feed.datasets()
         stack.enter_context(_without_iteration_metrics())
         receive = stack.enter_context(relay.receiving())
-        has_begun = stack.enter_context(_saying_what_is_missing(stages, relay))
+        has_begun = stack.enter_context(saying_what_is_missing(lambda: _needs(stages, relay)))
         for first in datasets:
             dataset = first
             for stage, place in stages:
@@ -101,20 +100,14 @@ def _without_iteration_metrics() -> Iterator[None]:
         yield
 
 
-def _saying_what_is_missing(
-    stages: Sequence[tuple[Stage[Any, Any], Place]], relay: ProgressRelay
-) -> AbstractContextManager[Event]:
-    """Returns a context that logs which stage the cluster has no room for, until the first result."""
-
-    def needs() -> list[Need]:
-        has_worker = relay.has_worker()
-        return [
-            Need(stage.name(), 1, cpus_of(place), getattr(place, "num_gpus", 0) or 0, stage.has_network)
-            for stage, place in stages
-            if not (stage.has_network and has_worker)
-        ]
-
-    return saying_what_is_missing(needs)
+def _needs(stages: Iterable[tuple[Stage[Any, Any], Place]], relay: ProgressRelay) -> list[Need]:
+    """Returns what one worker of each stage needs, except for a stage with a network that has one already."""
+    has_worker = relay.has_worker()
+    return [
+        Need(stage.name(), 1, cpus_of(place), getattr(place, "num_gpus", 0) or 0, stage.has_network)
+        for stage, place in stages
+        if not (stage.has_network and has_worker)
+    ]
 
 
 def _on_ray(
@@ -145,7 +138,7 @@ def _on_ray(
 
     @wraps(stage.work)
     def operator(row: Row) -> Iterator[Row]:
-        stage.load("cpu", max(1, int(cpus_of(place))))
+        stage.load("cpu", torch_threads(place))
         for unit in pickle.loads(row["units"]):  # noqa: S301
             with relay.sending() as has_sent:
                 for made in kept_together(unit, stage(unit)):

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -51,16 +50,9 @@ FINISH_TIMEOUT_S = 30.0
 MODEL_TIMEOUT_S = 600.0
 """The timeout for uploading a model, which has some hundred megabytes and is worth waiting for."""
 
-
-@dataclass(frozen=True, slots=True)
-class _Flush:
-    """A marker in the logging queue, whose event is set once everything before it was sent to MLflow or dropped."""
-
-    reached: threading.Event
-
-
 Request = Callable[[MlflowRun], None]
-Entry = MetricValue | Request | _Flush
+Entry = MetricValue | Request | threading.Event
+"""An item of the logging queue. An event is set once everything before it was sent to MLflow or dropped."""
 
 
 class MlflowLogger:
@@ -240,7 +232,7 @@ class MlflowLogger:
             )
         self._description = None
         with suppress(queue.Full):
-            self._queue.put_nowait(_Flush(threading.Event()))  # the thread looks whether the run has ended
+            self._queue.put_nowait(threading.Event())  # the thread looks whether the run has ended
         return self._dropped
 
     def _put(self, entry: Entry) -> None:
@@ -254,12 +246,12 @@ class MlflowLogger:
         """Waits until all queued entries are delivered or dropped; returns False on a timeout."""
         if self._description is None:
             return True
-        flush = _Flush(threading.Event())
+        reached = threading.Event()
         try:
-            self._queue.put(flush, timeout=timeout_s)
+            self._queue.put(reached, timeout=timeout_s)
         except queue.Full:
             return False
-        return flush.reached.wait(timeout_s)
+        return reached.wait(timeout_s)
 
     def _deliver(self, description: RunDescription) -> None:
         """Runs in the sender thread: opens the run, then sends batches until the run ends."""
@@ -292,8 +284,8 @@ class MlflowLogger:
         if metrics and (run is None or not self._attempt(partial(run.log_metrics, metrics))):
             self._dropped += len(metrics)
         last = batch[-1]
-        if isinstance(last, _Flush):
-            last.reached.set()
+        if isinstance(last, threading.Event):
+            last.set()
         elif not isinstance(last, MetricValue) and (run is None or not self._attempt(partial(last, run))):
             self._dropped += 1
 

@@ -206,7 +206,7 @@ class MlflowRun:
         self.client.set_terminated(self.run_id, status)
 
     def _attach(self, description: RunDescription) -> str:
-        experiment_id = self._experiment(description)
+        experiment_id = self._experiment(description.experiment, description.artifacts)
         run = self._find(experiment_id, description)
         if run is None:
             name = f"{description.command} {PurePosixPath(description.output).name} {description.part or ''}"
@@ -221,23 +221,19 @@ class MlflowRun:
         )
         return str(run.info.run_id)
 
-    def _experiment(self, description: RunDescription) -> str:
-        found = self.client.get_experiment_by_name(description.experiment)
+    def _experiment(self, name: str, artifacts: str | None) -> str:
+        found = self.client.get_experiment_by_name(name)
         if found is None:
             try:
-                return str(
-                    self.client.create_experiment(
-                        description.experiment, artifact_location=description.artifacts
-                    )
-                )
+                return str(self.client.create_experiment(name, artifact_location=artifacts))
             except Exception:
                 # Another command created it at the same moment.
-                found = self.client.get_experiment_by_name(description.experiment)
+                found = self.client.get_experiment_by_name(name)
                 if found is None:
                     raise
         if found.lifecycle_stage == "deleted":
             raise GwmError(
-                f"its experiment {description.experiment} is deleted: restore it in MLflow, or name another one with "
+                f"its experiment {name} is deleted: restore it in MLflow, or name another one with "
                 "tracking.experiment=NAME"
             )
         return str(found.experiment_id)
@@ -268,10 +264,8 @@ class MlflowRun:
 
 def is_refusal(error: BaseException) -> bool:
     """Whether the server refused a request, so that repeating it is useless."""
-    status = getattr(error, "get_http_status_code", None)
-    return isinstance(error, GwmError) or (
-        callable(status) and 400 <= int(status()) < 500 and int(status()) != 429
-    )
+    status = int(error.get_http_status_code()) if hasattr(error, "get_http_status_code") else 0
+    return isinstance(error, GwmError) or (400 <= status < 500 and status != 429)
 
 
 def _tags(description: RunDescription) -> dict[str, str]:
