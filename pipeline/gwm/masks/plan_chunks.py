@@ -59,6 +59,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
     def __init__(self, job: Job[SegmentConfig], router: Router | None = None) -> None:
         self._config, self._output, self._fingerprint = job.config, job.output, job.unit_fingerprint
         self._job, self._router = job, router or Router()
+        self._default = self._router.default  # once, on the driver: it may read the model's files
         self._roi = RegionsOfInterest.of(job.output)
 
     def work(self, unit: Input) -> Iterator[UnitGroup[Chunk]]:
@@ -144,7 +145,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             source=name,
             names=[source.name for source in sources],
             files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
-            predictor=self._router.default,
+            predictor=self._default,
             inputs=sources,
             archive=archive,
         )
@@ -197,7 +198,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     source=source.name,
                     names=[source.name],
                     files=of_window[window],
-                    predictor=self._router.default,
+                    predictor=self._default,
                     frame_index=kept[start:stop].tolist(),
                     pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
