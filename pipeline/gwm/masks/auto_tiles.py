@@ -21,7 +21,9 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import find_images, unpacked
 from gwm.masks.load_chunk import load_frames_as_stills, load_stills
 from gwm.media.frames import FrameList, all_frames
+from gwm.media.images import Mask
 from gwm.media.video import close_video, probe
+from gwm.roi import RegionsOfInterest
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE, RefineConfig
 from gwm_model.images import Downscaled, anchor_positions, as_pixels, tile_zoom
 from gwm_model.postprocessing.boxes import size
@@ -34,6 +36,9 @@ SAME_SIZE = 1.4
 """A head that has learned at one scale keeps its tiles unless the objects differ in size by more than this factor."""
 LEAST_GAIN, FEW_OBJECTS = 1.25, 0.25
 """More tiles are chosen if they find this many times as many objects in an image, and the second number more."""
+
+Sample = tuple[Downscaled, tuple[int, int], Mask | None]
+"""An image, its original size, and its region of interest if it has one."""
 
 
 def with_chosen_tiles(
@@ -56,9 +61,9 @@ def with_chosen_tiles(
     return replace(config, tiles=tiles)
 
 
-def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[tuple[Downscaled, tuple[int, int]]]:
-    """Yields a few images and frames of the first inputs with their sizes. All parts of a job pick the same."""
-    decode = config.decode
+def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[Sample]:
+    """Yields a few images and frames of the first inputs. All parts of a job pick the same."""
+    decode, roi = config.decode, RegionsOfInterest.given(config.decode)
     listed = islice(find_images(config.images, frames=config.frames, archives=True, limits=decode), LISTED)
     first = islice(unpacked(listed, decode, LISTED, frames=config.frames), LISTED)
     sources = [each for each in first if each.kind == "image" or config.allows_head_on_frames]
@@ -75,12 +80,14 @@ def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[tuple[Dow
                     all_frames(source, index).pick(numbers), size_px, decode, downscaler
                 )
                 sandboxed(decode, close_video)
-            yield from zip(loaded.pictures, loaded.readable(loaded.sizes_px), strict=True)
+            for image, size_px in zip(loaded.pictures, loaded.readable(loaded.sizes_px), strict=True):
+                yield image, size_px, roi.watched(source.name, size_px)
 
 
 def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
     """Segments a few images with several numbers of tiles; returns the best number, and why."""
     from gwm_model.inference.tiles import MAX_ENLARGEMENT, usual_size  # it imports torch
+    from gwm_model.postprocessing.instances import MAX_TAKEN
 
     if not (sample := [*_sample(config, Downscaler.of(model.inputs, config.refine, CHOICES[-1]))]):
         return 1, "the first inputs have no readable image for which tiles are used"
@@ -88,10 +95,8 @@ def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
     plain = replace(
         config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None, refine=quick, flow=None
     )
-    usual, learned = (
-        sorted((each for _, each in sample), key=max)[len(sample) // 2],
-        model.segmenter().calibration,
-    )
+    usual = sorted((size_px for _, size_px, _ in sample), key=max)[len(sample) // 2]
+    learned = model.segmenter().calibration
     most_zoom = MAX_ENLARGEMENT * max(usual) / max(model.inputs.for_image(*usual))
     allowed = [
         each
@@ -103,8 +108,13 @@ def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
     def found(tiles: int) -> tuple[float, list[float]]:
         """Returns the sum of an image's confidences, and each object's size as the network sees it without tiles."""
         finder, total, sizes = open_object_finder(replace(plain, tiles=tiles), model, "cpu"), 0.0, []
-        for image, size_px in sample:
+        for image, size_px, watched in sample:
             (each,) = finder.segment([finder.downscaler(as_pixels(image))], [size_px])
+            if watched is not None and each.instances:
+                inside = [
+                    one for one in each.instances if watched[one.place][one.mask].mean() > 1 - MAX_TAKEN
+                ]
+                each = replace(each, instances=inside)
             total += float(each.confidences.sum()) / len(sample)
             sizes += (size(each.boxes) * model.inputs.side_px / math.prod(size_px) ** 0.5).tolist()
         progress.advance()

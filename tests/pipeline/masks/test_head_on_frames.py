@@ -23,7 +23,7 @@ from gwm.inputs.kinds import Source
 from gwm.masks import inference, load_chunk
 from gwm.media.frames import probed_frames
 from gwm.resume.verify import verify
-from gwm_model import Prediction, save_segmenter
+from gwm_model import ObjectFinder, Prediction, save_segmenter
 from gwm_model.postprocessing.instances import Instance
 from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
 
@@ -174,6 +174,22 @@ def test_small_objects_get_tiles_unless_a_number_is_given(
     monkeypatch.setattr(Model, "needs_tiles", False)
     segment("decode.stride=8")
     assert read_record(config.output).number("tiles") == 2
+
+
+@pytest.mark.parametrize(("region", "tiles"), [("roi", 2), ("ignore", 1)])
+def test_auto_chooses_the_tiles_for_the_objects_in_the_region_of_interest(
+    segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, region: str, tiles: int
+) -> None:
+    def find(self: ObjectFinder, *_: Any) -> list[Prediction]:
+        """Stands for a crowd on the left, and an object on the right that only tiles show."""
+        lefts = [*range(0, 40, 4)] + [120] * (self.tiles > 1)
+        found = [Instance(np.ones((2, 2), np.bool_), left, 40, 0.9) for left in lefts]
+        return [Prediction(np.zeros(SIZE, np.bool_), 0.0, instances=found)]
+
+    monkeypatch.setattr(ObjectFinder, "segment", find)
+    write_video(tmp_path / "in/clip.mp4", np.zeros((2, 384, 576, 3), np.uint8))  # large enough for tiles
+    segment("tiles=auto", f"decode.{region}=100,0,143,0,143,95,100,95", "decode.stride=8")
+    assert (read_record(f"{tmp_path}/out").number("tiles") or 1) == tiles
 
 
 def test_a_gpu_gets_large_tiled_shards_whose_images_are_compressed(
