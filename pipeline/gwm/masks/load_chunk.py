@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-import cv2
 import numpy as np
 
 from gwm.common.console import Progress, printable, without_secrets
@@ -22,7 +21,7 @@ from gwm.inputs.kinds import Source, is_web, member_at
 from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
-from gwm.media.frames import FrameList
+from gwm.media.frames import FrameList, channels_last
 from gwm.media.images import compressed_if_large, downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
@@ -242,7 +241,7 @@ def load_frames_as_stills(
                 raise
             loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(some))
         errors += loaded.errors
-        for frame in (np.asarray(cv2.merge([*planes]), np.uint8) for planes in loaded.frames):
+        for frame in map(channels_last, loaded.frames):
             pictures.append(compressed_if_large(downscaler(frame), max_bytes))
             for_alpha += [Downscaler()(frame)] if with_alpha else []
     return LoadedImages(

@@ -164,15 +164,11 @@ class LoadSegment(Stage[Cohort, LoadedCohort]):
     placed_as = "load_chunk"
 
     def __init__(self, teacher: Teacher) -> None:
-        self._teacher, self._num_threads = teacher, 1
-
-    def load(self, device: str, num_threads: int) -> None:  # noqa: ARG002
-        """Notes how many cores it may decode on."""
-        self._num_threads = num_threads
+        self._teacher = teacher
 
     def work(self, unit: Cohort) -> Iterator[LoadedCohort]:
         """Decodes one cohort."""
-        yield LoadedCohort(unit, self._teacher.read(unit, self._num_threads))
+        yield LoadedCohort(unit, self._teacher.read(unit, self.num_threads))
 
 
 class DistilStudent(Stage[LoadedCohort, TrainedCohort]):
