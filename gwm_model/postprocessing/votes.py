@@ -41,6 +41,8 @@ SIZES = 5, 10
 TINY_LEVELS = (2.5, 4.0), (0.08, -0.02)
 """Cells blur a tiny object most, so the level of its mask moves by so much at these lengths of its longer side."""
 GATE_CELLS = 32
+VOTES_AT_ONCE = 2500
+"""This is a little more than the cells of an image without tiles."""
 SPECK = 0.1
 """Parts and holes below this share of a mask are removed."""
 EDGES = RefineConfig(radius_cells=1)
@@ -152,8 +154,7 @@ def _voted_boxes(
     weights, votes = (objectness * quality * (objectness > MIN_OBJECTNESS)).ravel(), votes.reshape(-1, 4)
     if not len(voters := np.flatnonzero(weights > LOWEST_SCORE)):
         return np.zeros((0, 4)), np.zeros(0)
-    rectangles = np.c_[votes[voters, :2], votes[voters, 2:] - votes[voters, :2]]
-    best = voters[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[voters].tolist(), 0.0, limits.same_object)]
+    best = _unsuppressed(votes.reshape(*quality.shape, 4), weights, voters, limits.same_object)
     spans = _inside(
         np.c_[np.floor(votes[best, :2]), np.ceil(votes[best, 2:])], np.array(quality.shape[::-1] * 2)
     )
@@ -166,6 +167,30 @@ def _voted_boxes(
     gate *= np.interp(np.sort(likeness.ravel()[voters])[-GATE_CELLS:].mean(), limits.view_gate, (0, 1))
     scores = weights[best] * support**SUPPORT_POWER * gate
     return boxes[scores >= LOWEST_SCORE], scores[scores >= LOWEST_SCORE]
+
+
+def _unsuppressed(
+    votes: Float[np.ndarray, "i j 4"], weights: np.ndarray, voters: np.ndarray, max_iou: float
+) -> np.ndarray:
+    """Greedy non-maximum suppression; returns those of the `voters`, which are flat indices, that remain.
+
+    OpenCV compares each vote with every box that it has kept, so it gets only the best votes at a time. Its boxes then
+    suppress the other votes near them: a cell lies inside its own vote, which limits how far away a similar one can be.
+    """
+    boxes, is_free, kept = votes.reshape(-1, 4), np.ones(votes.shape[:2], np.bool_), list[int]()
+    waiting = voters[np.argsort(-weights[voters], kind="stable")]
+    while len(waiting):
+        some, waiting = waiting[:VOTES_AT_ONCE], waiting[VOTES_AT_ONCE:]
+        rectangles = np.c_[boxes[some, :2], boxes[some, 2:] - boxes[some, :2]]
+        best = some[cv2.dnn.NMSBoxes(rectangles.tolist(), weights[some].tolist(), 0.0, max_iou)]
+        kept += best.tolist()
+        if len(waiting):
+            reach = (1 / max_iou - 1) * (boxes[best, 2:] - boxes[best, :2])
+            spans = _inside(np.rint(boxes[best] + np.c_[-reach, reach]), np.array(is_free.shape[::-1] * 2))
+            for box, (left, top, right, bottom) in zip(boxes[best], spans.tolist(), strict=True):
+                is_free[top:bottom, left:right] &= paired_ious(box, votes[top:bottom, left:right]) <= max_iou
+            waiting = waiting[is_free.ravel()[waiting]]
+    return np.array(kept)
 
 
 def _inside(edges: Boxes, size: np.ndarray) -> np.ndarray:

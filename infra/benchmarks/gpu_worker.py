@@ -123,7 +123,7 @@ def costs(folder: Path) -> None:
 
 
 def objects(folder: Path) -> None:
-    """Prints rows for an instance head, with and without tiles. It finds nothing: crowds.py times its objects."""
+    """Prints rows for an instance head, with and without tiles. It is untrained; crowds.py times the objects."""
     cv2.setNumThreads(1)
     segmenter = Segmenter(SegmenterConfig(architecture="residual"))
     assert segmenter.residual_head is not None

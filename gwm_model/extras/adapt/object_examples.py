@@ -24,6 +24,7 @@ from gwm_model.images import (
     anchor_positions,
     as_pixels,
     resize_image,
+    resize_map,
     scaled_size,
     tile_zoom,
 )
@@ -288,7 +289,7 @@ def _labelled(
         own = objects[place := pixels_of(boxes[at], shape)]
         mask = _ellipse(*own.shape)
         if (drawn := example.masks[at]) is not None and drawn.any():
-            mask = cv2.resize(drawn.astype(np.float32), own.shape[::-1], interpolation=cv2.INTER_AREA) >= 0.4
+            mask = resize_map(drawn, own.shape) >= 0.4
         elif at in outlines:
             whole, near = np.zeros(shape, np.bool_), pixels_of(outlines[at].window.tolist(), shape)
             whole[near] = cv2.resize(outlines[at].logits, whole[near].shape[::-1]) > 0

@@ -2,13 +2,13 @@
 
 from collections.abc import Mapping
 
-import cv2
 import numpy as np
 import torch
 from jaxtyping import Float, Float32, Int32
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.images import resize_map
 from gwm_model.learning.box_votes import vote_losses
 from gwm_model.learning.instances.labels import places_of
 from gwm_model.networks.instance_head import InstanceHead
@@ -27,15 +27,15 @@ def cell_targets(
     They are 4 distances to the box, their loss weight, and the shares of the cell that are object and that are not
     ignored. An object's weights sum to the root of its number of cells, so that small objects count too.
     """
-
-    def shares_of(mask: np.ndarray) -> np.ndarray:
-        return np.asarray(cv2.resize(mask.astype(np.float32), grid[::-1], interpolation=cv2.INTER_AREA))
-
     targets, largest = np.zeros((7, *grid), np.float32), np.zeros(grid, np.float32)
-    targets[:4], targets[5], targets[6] = 1.0, shares_of(objects > 0), 1 - shares_of(objects < 0)
+    targets[:4], targets[5], targets[6] = (
+        1.0,
+        resize_map(objects > 0, grid),
+        1 - resize_map(objects < 0, grid),
+    )
     scale = np.divide(grid, objects.shape)[[1, 0, 1, 0]]
     for number, (rows, columns) in places_of(objects).items():
-        shares = shares_of(mask := objects == number)
+        shares = resize_map(mask := objects == number, grid)
         y, x = np.nonzero((shares >= min(0.5, shares.max())) & (shares > largest))
         if len(y) and np.count_nonzero(mask) >= MIN_VISIBLE_PX:
             edges = boxes[number] if boxes else [columns.start, rows.start, columns.stop, rows.stop]

@@ -7,6 +7,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from torchvision.ops import nms
 
 from gwm.formats.masks import encode_box, encode_mask
 from gwm_model.config import Calibration, RefineConfig
@@ -15,6 +16,7 @@ from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_vie
 from gwm_model.learning.instances.composites import composite, scaled_composite
 from gwm_model.learning.instances.labels import LabelledFrame, objects_of
 from gwm_model.learning.instances.loss import cell_targets
+from gwm_model.postprocessing import votes
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.instances import find_instances
 from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
@@ -198,3 +200,16 @@ def test_composites_have_touching_objects_that_lie_where_their_labels_say() -> N
     ]
     assert sum(touching) > 10
     assert np.array_equal(frame.image, COLOURS[objects])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_suppression_in_parts_keeps_the_boxes_that_torchvision_keeps(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random = np.random.default_rng(seed)
+    y, x = np.mgrid[:40, :60] + 0.5
+    boxes = np.dstack([x, y, x, y]) + random.lognormal(seed - 1, 1, (40, 60, 4)) * [-1, -1, 1, 1]
+    weights = random.uniform(0.1, 1, 40 * 60)
+    monkeypatch.setattr(votes, "VOTES_AT_ONCE", 100)
+    expected = nms(torch.from_numpy(boxes).view(-1, 4), torch.from_numpy(weights), 0.3)
+    assert votes._unsuppressed(boxes, weights, np.arange(40 * 60), 0.3).tolist() == expected.tolist()
