@@ -175,10 +175,8 @@ class ObjectFinder:
                 for at, own in zip(some, in_lists(found, self.tiles**2), strict=True):
                     outputs[at] = with_tiled_masks(outputs[at], own, self.tiles)
             return outputs
-        sizes, zoom = (
-            [input_size(self.inputs, len(each), each.shape[1]) for each in small],
-            tile_zoom(self.tiles),
-        )
+        sizes = [input_size(self.inputs, len(each), each.shape[1]) for each in small]
+        zoom = tile_zoom(self.tiles)
         order = sorted(range(len(images)), key=sizes.__getitem__)  # tiles of one shape share batches
         extractor = FeatureExtractor(
             self.segmenter, self.resolved_precision, self._images_at_once, self.progress

@@ -28,11 +28,9 @@ def cell_targets(
     ignored. An object's weights sum to the root of its number of cells, so that small objects count too.
     """
     targets, largest = np.zeros((7, *grid), np.float32), np.zeros(grid, np.float32)
-    targets[:4], targets[5], targets[6] = (
-        1.0,
-        resize_map(objects > 0, grid),
-        1 - resize_map(objects < 0, grid),
-    )
+    targets[:4] = 1.0
+    targets[5] = resize_map(objects > 0, grid)
+    targets[6] = 1 - resize_map(objects < 0, grid)
     scale = np.divide(grid, objects.shape)[[1, 0, 1, 0]]
     for number, (rows, columns) in places_of(objects).items():
         shares = resize_map(mask := objects == number, grid)

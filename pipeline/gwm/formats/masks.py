@@ -243,10 +243,8 @@ def instance_columns(prediction: "Prediction") -> dict[str, Any]:
         parts = [*_components(prediction.mask, prediction.min_area)]
         boxes = [(left, top, left + mask.shape[1], top + len(mask)) for mask, left, top in parts]
     else:
-        parts, boxes = (
-            [(each.mask, each.left, each.top) for each in instances],
-            [each.box for each in instances],
-        )
+        parts = [(each.mask, each.left, each.top) for each in instances]
+        boxes = [each.box for each in instances]
     return {
         "object_ids": [*range(1, len(parts) + 1)],
         "objects_rle": [encode_box(*part, size_px) for part in parts],

@@ -140,10 +140,8 @@ def described_members(
     tables = {url: _table_inside(url, keep, limits) for url in inside}
     if any({*keep} - {name for name, _ in each.columns} for each in contents.members):
         tables |= {url: _table_beside(url, archive.row_hash, (*keep,), limits) for url in archive.metadata}
-    notes, members = (
-        dict.fromkeys([*contents.notes, *(note for each in tables.values() for note in each.notes)]),
-        [],
-    )
+    notes = dict.fromkeys([*contents.notes, *(note for each in tables.values() for note in each.notes)])
+    members = []
     for member in contents.members:
         rows = (table.rows.get(path) for url, table in tables.items() for path in _paths_of(member, url))
         row = next((each for each in rows if each is not None), None)

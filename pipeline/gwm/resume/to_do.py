@@ -251,10 +251,8 @@ class JobInputs:
         self._ledger = self._watching(ledger)
         allowed, archives = self.clips_allowed(ledger), _ArchivePair(self.config)
         frames = self.config.frames if isinstance(self.config, SegmentConfig) else None
-        known, photographs = (
-            Known(dataset, ledger, retry=retry, is_dry=self.is_dry, frames=frames),
-            list[Source](),
-        )
+        known = Known(dataset, ledger, retry=retry, is_dry=self.is_dry, frames=frames)
+        photographs = list[Source]()
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         run_length, sources = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size)), iter(self)
         while some := [*islice(sources, LOOKED_UP_AT_ONCE)]:

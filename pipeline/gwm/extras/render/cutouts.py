@@ -44,10 +44,8 @@ def cut_out_pixels(original: Original, mask: Mask) -> Any:
         return found
     colours, is_kept = original.deep[..., :3], np.asarray(found.any(2))
     deep = np.dstack([colours * is_kept[..., None], found[..., 3] * np.uint16(257)])
-    is_edge, step = (
-        is_kept & (found[..., 3] < 255),
-        int(np.ptp(colours)) / max(1, int(np.ptp(original.pixels))),
-    )
+    is_edge = is_kept & (found[..., 3] < 255)
+    step = int(np.ptp(colours)) / max(1, int(np.ptp(original.pixels)))
     change = found[is_edge, :3].astype(np.float32) - original.pixels[is_edge]
     deep[is_edge, :3] = (colours[is_edge] + step * change).clip(0, 65535)
     if original.deep.shape[2] == 4:

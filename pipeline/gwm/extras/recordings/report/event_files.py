@@ -45,10 +45,8 @@ class VideoFiles:
     def __init__(self, output: Dataset, entries: Sequence[ShardEntry], events: EventsConfig) -> None:
         self.entries, self.prefix = entries, side_url(output, CLIPS, entries[0].source, "-")
         self._stem = self.prefix + content_digest(entries)[:8]
-        self.summary, self.scene = (
-            f"{self._stem}-{digest(asdict(events))[:8]}.json",
-            f"{self._stem}-scene.jpg",
-        )
+        self.summary = f"{self._stem}-{digest(asdict(events))[:8]}.json"
+        self.scene = f"{self._stem}-scene.jpg"
 
     def picture(self, frame: int) -> str:
         """That of an event's clearest frame."""

@@ -135,10 +135,8 @@ def student_columns(
     (height, width), edges = size_px, np.zeros(0, np.int64)
     if len(marked := np.flatnonzero(levels.max(1) > 127)):
         step = len(levels) // math.gcd(len(levels), width)  # there, borders of both grids meet
-        start, stop = (
-            max(0, marked[0] - 1) // step * step,
-            min(len(levels), (marked[-1] + 1) // step * step + step),
-        )
+        start = max(0, marked[0] - 1) // step * step
+        stop = min(len(levels), (marked[-1] + 1) // step * step + step)
         left, right = start * width // len(levels), stop * width // len(levels)
         columns = cv2.resize(levels[start:stop], (height, right - left)) > 127
         if watched is not None:
