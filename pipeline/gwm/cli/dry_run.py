@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from gwm.cli.status import read_progress
 from gwm.common.console import say
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.local_ray import is_one_machine
@@ -25,6 +24,7 @@ from gwm.config import (
     TrackingConfig,
     TrainConfig,
 )
+from gwm.engine.progress import read_progress
 from gwm.engine.resources import with_devices
 from gwm.formats.dataset import Dataset
 from gwm.formats.flow_reader import MAX_STEPS, fraction_read, steps_for

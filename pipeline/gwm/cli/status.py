@@ -12,8 +12,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from gwm.common.console import print_result, printable, without_secrets
-from gwm.common.errors import GwmError
-from gwm.engine.progress import PROGRESS_FILE, PROGRESS_FILES, SECONDS_BETWEEN_FILES
+from gwm.common.errors import GwmError, parsing
+from gwm.engine.progress import PROGRESS_FILE, PROGRESS_FILES, SECONDS_BETWEEN_FILES, read_progress
 from gwm.io import storage
 
 SILENT_AFTER_S = 6 * SECONDS_BETWEEN_FILES
@@ -66,7 +66,7 @@ def job_status(url: str, name: str) -> Line:
     """Returns one row of `gwm status`, from the progress file `name` in the output at `url`."""
     shown = without_secrets(storage.absolute(url))
     progress = read_progress(url, name)
-    try:
+    with parsing(f"{shown}/{name}"):
         is_finished, quarantined = progress["state"] == "finished", progress.get("units_quarantined", 0)
         silence_s = time.time() - progress["updated"]
         is_silent = not is_finished and silence_s > SILENT_AFTER_S
@@ -82,17 +82,6 @@ def job_status(url: str, name: str) -> Line:
             "per_s": progress["per_s"],
             "left_s": 0.0 if is_finished else progress["left_s"],
         }
-    except (KeyError, TypeError) as error:
-        raise GwmError(f"{shown}/{name} is damaged.") from error
-
-
-def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
-    """Returns the contents of an output's progress file, or an empty dict if it is missing or damaged."""
-    url = storage.join(output, name)
-    try:
-        return {} if (content := storage.read_if_present(url)) is None else dict(json.loads(content))
-    except (ValueError, TypeError):
-        return {}
 
 
 def _show(title: str, lines: Sequence[Line]) -> None:

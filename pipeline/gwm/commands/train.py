@@ -1,16 +1,14 @@
 """gwm train: flow shards -> segmenter, with DistributedDataParallel on Ray Train."""
 
-import json
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
-from gwm.engine.progress import write_summary
+from gwm.engine.progress import read_progress, write_summary
 from gwm.engine.run import Run, SharedOptions, open_run
 from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
@@ -45,7 +43,8 @@ def train(config: TrainConfig) -> dict[str, Any]:
     training = begin_training(replace(config, validation=config.validation or recorded))
     if (data := training.job.config.validation) not in (None, recorded):
         write_validation_images(training.job.output.url, str(data))
-    job, earlier, warnings = training.job, read_summary(training.job.output.url), [unusable]
+    job, warnings = training.job, [unusable]
+    earlier = read_progress(job.output.url, "summary.json")
     if earlier.get("steps") != job.config.num_steps:  # it describes the model before an extension
         if "validation" in earlier and job.config.validation is None:
             warnings.append(NOT_VALIDATED)
@@ -79,7 +78,7 @@ def validation_images(config: TrainConfig, recorded: str | None) -> tuple[Valida
     """Opens the given validation images, or else an earlier run's. If those fail, returns a warning instead."""
     if config.validation is not None:
         return ValidationImages.open(config.validation, config.classes), ""
-    classes, earlier = config.classes, read_summary(config.output).get("validation", {})
+    classes, earlier = config.classes, read_progress(config.output, "summary.json").get("validation", {})
     if not classes and "objects of other classes" in earlier.get("ignored", ()):
         classes = tuple(earlier["classes"])
     if classes and recorded is None:
@@ -91,13 +90,6 @@ def validation_images(config: TrainConfig, recorded: str | None) -> tuple[Valida
             f"The validation images of an earlier run were not scored again, because {str(error).rstrip('.')}. Name "
             f"others with validation=FOLDER, or delete {storage.join(config.output, IMAGES_FILE)} to do without."
         )
-
-
-def read_summary(output: str) -> dict[str, Any]:
-    """Returns the summary that an earlier run has left in a training's output; empty if none can be read."""
-    with suppress(ValueError, TypeError, RecursionError):
-        return dict(json.loads(storage.read_if_present(storage.join(output, "summary.json")) or b"{}"))
-    return {}
 
 
 def validation_scores(

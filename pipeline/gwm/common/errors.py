@@ -46,6 +46,15 @@ def as_gwm_error(kinds: type[Exception] | tuple[type[Exception], ...], subject: 
         raise GwmError(f"{subject and f'{subject}: '}{str(error).removesuffix('.')}.") from error
 
 
+@contextmanager
+def parsing(name: str, advice: str = "") -> Iterator[None]:
+    """Converts the errors of unexpected content in one of gwm's JSON files to a GwmError that calls it damaged."""
+    try:
+        yield
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+        raise GwmError(f"{name} is damaged{advice and f': {advice}'}.") from error
+
+
 def as_reason(error: GwmError) -> str:
     """Returns a GwmError's message in the style of UnitError: starting in lower case, without a final period."""
     sentence = str(error).rstrip(".")

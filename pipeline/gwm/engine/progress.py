@@ -1,5 +1,6 @@
 """Publishes a job's progress and summary: progress.json and summary.json in its output, and Ray's metrics."""
 
+import json
 import re
 import time
 from collections import Counter
@@ -184,6 +185,15 @@ SECONDS_BETWEEN_FILES = 10.0
 
 State = Literal["running", "finished"]
 """A job's state in progress.json. A failed or killed run stays `running`, as the storage itself may have failed."""
+
+
+def read_progress(output: str, name: str = PROGRESS_FILE) -> dict[str, Any]:
+    """Returns the contents of an output's progress file or summary, or an empty dict if it is missing or damaged."""
+    url = storage.join(output, name)
+    try:
+        return {} if (content := storage.read_if_present(url)) is None else dict(json.loads(content))
+    except (ValueError, TypeError, RecursionError):
+        return {}
 
 
 def units_in_all(input_units: int, num_inputs: int, inputs_in_all: int) -> int:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gwm.common.errors import GwmError
+from gwm.common.errors import parsing
 from gwm.io import storage
 
 FILE = "held_out.json"
@@ -75,11 +75,9 @@ def read_comparison(url: str) -> Comparison | None:
     """Returns the comparison beside a model, or None if it has none. Raises GwmError if it is damaged."""
     if (encoded := storage.read_if_present(path := storage.join(url, FILE))) is None:
         return None
-    try:
+    with parsing(path, "delete it; the model works without it"):
         content = json.loads(encoded)
         return Comparison(**{name: content[name] for name in Comparison.__slots__})
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise GwmError(f"{path} is damaged: delete it; the model works without it.") from error
 
 
 def read_held_out_frames(url: str) -> list[HeldOutFrame]:

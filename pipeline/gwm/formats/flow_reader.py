@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.common.console import say, say_once
-from gwm.common.errors import GwmError, UnitError
+from gwm.common.errors import GwmError, UnitError, parsing
 from gwm.formats.dataset import Dataset, kind_of
 from gwm.formats.flow_record import (
     NEARBY,
@@ -311,12 +311,10 @@ def refuse_other_flow(output: str, flow: FlowDataset) -> None:
 
 
 def _check_flow(output: str, flow: FlowDataset, recorded: bytes) -> None:
-    try:
+    with parsing(storage.join(output, FLOW_FILE), "choose another output"):
         digest, num_shards, num_frames = itemgetter("digest", "num_shards", "num_frames")(
             json.loads(recorded)
         )
-    except (ValueError, KeyError, TypeError) as error:
-        raise GwmError(f"{storage.join(output, FLOW_FILE)} is damaged: choose another output.") from error
     if digest != flow.content_digest():
         raise GwmError(
             f"The flow in {', '.join(each.url for each in flow.datasets)} has changed since training into {output} "

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from gwm.common.errors import GwmError
+from gwm.common.errors import parsing
 from gwm.formats.validation import GUIDE
 from gwm.io import storage
 
@@ -62,10 +62,8 @@ def read_instance_record(model: str) -> InstanceRecord | None:
     """Returns the record beside a model, or None if it has none. Raises GwmError if it is damaged."""
     if (encoded := storage.read_if_present(path := storage.join(model, FILE))) is None:
         return None
-    try:
+    with parsing(path, "delete it; the model works without it"):
         return InstanceRecord(**json.loads(encoded))
-    except (ValueError, TypeError, RecursionError) as error:
-        raise GwmError(f"{path} is damaged: delete it; the model works without it.") from error
 
 
 def picture_urls(model: str, number: int) -> list[str]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gwm.common.console import say_once, without_secrets
-from gwm.common.errors import GwmError, as_gwm_error
+from gwm.common.errors import GwmError, as_gwm_error, parsing
 from gwm.config import EvaluateConfig, SegmentConfig
 from gwm.formats.masks import MaskRow
 from gwm.formats.record import DatasetRecord
@@ -204,10 +204,8 @@ def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
 @contextmanager
 def model_description(url: str) -> Iterator[Any]:
     """Yields a model's parsed segmenter.json. Raises GwmError if parsing or using its content fails."""
-    try:
+    with parsing(f"model={url} cannot be used: its {CONFIG_FILE}"):
         yield storage.read_json(storage.join(url, CONFIG_FILE))
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise GwmError(f"model={url} cannot be used: its {CONFIG_FILE} is damaged.") from error
 
 
 def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:

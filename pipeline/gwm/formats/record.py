@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar
 
 from gwm.common.console import without_secrets
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.io import storage
@@ -230,10 +230,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
 def read_record(output: str) -> DatasetRecord | None:
     """Reads an output's dataset.json. Returns None if there is none, and raises GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
-    try:
+    with parsing(url):
         return None if (content := storage.read_if_present(url)) is None else parse_record(content)
-    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
-        raise GwmError(f"{url} is damaged.") from error
 
 
 def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -> None:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import starmap
 
-from gwm.common.errors import GwmError
+from gwm.common.errors import GwmError, parsing
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
 from gwm.formats.names import delete_files, overlay_url
@@ -81,10 +81,8 @@ class StudentRecord:
     @staticmethod
     def read(url: str) -> "StudentRecord":
         """Reads which per-camera neural network segments which frames from JSON. Raises GwmError if it is damaged."""
-        try:
+        with parsing(url, "delete it, and run the command again"):
             return StudentRecord(**storage.read_json(url))
-        except (ValueError, TypeError, RecursionError) as error:
-            raise GwmError(f"{url} is damaged: delete it, and run the command again.") from error
 
 
 class SideFiles:

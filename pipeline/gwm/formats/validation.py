@@ -7,7 +7,7 @@ from statistics import mean
 from typing import Any
 
 from gwm.common.console import counted
-from gwm.common.errors import GwmError
+from gwm.common.errors import parsing
 from gwm.io import storage
 
 VALIDATION = "validation.json"
@@ -78,13 +78,11 @@ def write_validation_images(url: str, data: str) -> None:
 
 def _content(url: str) -> dict[str, Any]:
     path = storage.join(url, VALIDATION)
-    try:
+    with parsing(path, "the model works without it"):
         found = {} if (content := storage.read_if_present(path)) is None else dict(json.loads(content))
         for key, kind in (("video_agreements", float), ("unscored_videos", bool), ("doubtful_scenes", str)):
             if key in found:
                 found[key] = {name: kind(value) for name, value in {**found[key]}.items()}
-    except (ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise GwmError(f"{path} is damaged: the model works without it.") from error
     return found
 
 

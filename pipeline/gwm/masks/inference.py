@@ -5,7 +5,6 @@ from dataclasses import replace
 from itertools import groupby
 from typing import Any
 
-import cv2
 import numpy as np
 import torch
 
@@ -33,7 +32,7 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
-from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
@@ -217,7 +216,7 @@ def object_masks(
         columns = mask_columns(prediction) | (instance_columns(prediction) if with_objects else {})
         image = for_alpha[index] if for_alpha else image
         if config.write_alpha and image is not None:
-            small = cv2.resize(prediction.probability, image.shape[1::-1], interpolation=cv2.INTER_AREA) > 0.5
+            small = resize_map(prediction.probability, image.shape[:2]) > 0.5
             steps = np.rint(soft_edges(image, small) * (OPACITIES - 1))
             columns["alpha_png"] = encode_png(steps.astype(np.uint8) * (255 // (OPACITIES - 1)))
         if prediction.regions is not None:

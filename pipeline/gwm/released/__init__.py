@@ -1,6 +1,5 @@
 """Released functions that no command uses any more. See `gwm_model/released/aliases.py`."""
 
-import json
 from abc import ABC
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -221,7 +220,7 @@ def learn_from_videos(
 
 def description(self: Dataset) -> Any:
     """The content of dataset.json."""
-    return json.loads(storage.read_bytes(storage.join(self.url, "dataset.json")))
+    return storage.read_json(storage.join(self.url, "dataset.json"))
 
 
 def is_followed(chunk: Any, config: SegmentConfig) -> bool:

@@ -1,6 +1,5 @@
 """Turns series of values into the points of inline SVG line charts."""
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -39,7 +38,7 @@ def j_curve(description: str, values: Mapping[str, Floats]) -> Curve:
 
 def read_losses(model: str) -> Curve | None:
     """Returns a chart of the training loss in a model's metrics.json, or None if there are too few values."""
-    entries = json.loads(storage.read_bytes(storage.join(model, "metrics.json")))
+    entries = storage.read_json(storage.join(model, "metrics.json"))
     return loss_curve([(int(entry["step"]), float(entry["loss"])) for entry in entries if "loss" in entry])
 
 

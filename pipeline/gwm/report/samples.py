@@ -1,6 +1,5 @@
 """Chooses the example masks and the failed inputs that a dataset's report shows."""
 
-import json
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain, islice
@@ -119,7 +118,7 @@ def quarantined_units(dataset: Dataset) -> list[Failure]:
 
 def _read_record(url: str) -> Failure:
     try:
-        record = json.loads(storage.read_bytes(url))
+        record = storage.read_json(url)
         return Failure(**{name: str(record[name]) for name in ("source", "stage", "reason")})
     except (ValueError, KeyError, TypeError, RecursionError):
         return Failure(source=url, stage="", reason="this quarantine record is damaged")

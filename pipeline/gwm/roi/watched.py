@@ -14,7 +14,7 @@ import cv2
 import numpy as np
 
 from gwm.common.console import printable, say_once
-from gwm.common.errors import GwmError, UnitError
+from gwm.common.errors import GwmError, UnitError, parsing
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
@@ -51,10 +51,8 @@ class RegionsOfInterest:
     def of(output: Dataset) -> "RegionsOfInterest":
         """Reads the regions that are saved in an output."""
         url = storage.join(output.url, FILE)
-        try:
-            return RegionsOfInterest(json.loads(storage.read_bytes(url)) if output.record.has_roi else {})
-        except ValueError as error:
-            raise GwmError(f"{url} is damaged: delete it, and rerun the command that made it.") from error
+        with parsing(url, "delete it, and rerun the command that made it"):
+            return RegionsOfInterest(storage.read_json(url) if output.record.has_roi else {})
 
     def keep_in(self, output: Dataset) -> None:
         """Saves the regions as regions.json. Raises GwmError if they changed for an input that may already be done."""

@@ -27,10 +27,10 @@ from gwm.inputs.web import public_url
 from gwm.io import storage
 from gwm.resume.to_do import JobInputs
 from gwm.roi import RegionsOfInterest
-from gwm.training.batches import BatchLoader, Share
+from gwm.training.batches import BatchLoader
 from gwm.training.job import begin_training, train_segmenter
 from gwm.training.sample_cache import SampleCache, nameless_file
-from gwm.training.validation import Validation
+from gwm.training.validation import Validation, regions_of
 from gwm_model.config import CONFIG_FILE, ObjectiveConfig, OptimizerConfig, SegmenterConfig
 from gwm_model.learning.objective import training_loss
 from gwm_model.networks.general import general_probe
@@ -256,10 +256,8 @@ def unexplained_flow(segmenter: Segmenter, flow: FlowDataset, objective: Objecti
     losses = []
     with uncached_loader(segmenter.eval(), flow, objective) as loader:
         for frame in ids:
-            batch = loader.batch([frame], 0, Share()).to("cpu")
-            masks = segmenter.logits(
-                batch.features or segmenter.features(batch.images), batch.images
-            ).softmax(1)
+            batch = loader.batch([frame]).to("cpu")
+            masks, _ = regions_of(segmenter, batch)
             losses += [float(training_loss(masks, each, objective)) for each in batch.flow.unbind(1)]
     return float(np.mean(losses))
 

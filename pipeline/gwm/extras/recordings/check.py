@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from statistics import mean
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-import cv2
 import numpy as np
 import pyarrow.compute as pc
 
@@ -45,7 +44,7 @@ from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Timed
 from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
-from gwm_model.images import anchor_positions
+from gwm_model.images import anchor_positions, resize_map
 
 if TYPE_CHECKING:
     from gwm.extras.adapt.sampled_motion import SampledMotion
@@ -206,7 +205,7 @@ class CheckVideo(Stage[ToCheck, Checked]):
 
         def mask(place: int) -> Mask:
             pixels = decode_mask(self._row(video, int(numbers[place])).mask_rle or b"", *video.size_px)
-            return _shrunk(pixels, scenery.SIZE_PX)
+            return resize_map(pixels, scenery.SIZE_PX) > 0.5
 
         def pictures(places: Sequence[int]) -> scenery.Pictures:
             return (
@@ -292,8 +291,4 @@ def agreements(
 
 def on_grid(mask: Mask, motion: "SampledMotion") -> Mask:
     """A frame's mask on the grid of its motion."""
-    return _shrunk(motion.content.crop_maps(mask.astype(np.float32)), motion.label.shape)
-
-
-def _shrunk(mask: np.ndarray, size_px: Sequence[int]) -> Mask:
-    return np.asarray(cv2.resize(mask.astype(np.float32), size_px[::-1], interpolation=cv2.INTER_AREA) > 0.5)
+    return resize_map(motion.content.crop_maps(mask.astype(np.float32)), motion.label.shape) > 0.5

@@ -1,6 +1,5 @@
 """How far the result of each video can be trusted. `empty` is said only of one that is whole and was checked."""
 
-import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
@@ -98,7 +97,7 @@ def _quarantined(output: Dataset) -> dict[ShardEntry, str]:
 
     def read(url: str) -> tuple[ShardEntry, str] | None:
         try:
-            record = json.loads(storage.read_bytes(url))
+            record = storage.read_json(url)
             return quarantine_entry(record), str(record["reason"])
         except (ValueError, KeyError, TypeError, RecursionError):
             return None

@@ -3,7 +3,6 @@
 Their names hold a digest of what they were made of, so a rerun makes only what is new.
 """
 
-import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -73,7 +72,7 @@ class VideoSummary:
     def read(url: str) -> "VideoSummary | None":
         """That of a file; None if it is damaged."""
         with suppress(GwmError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            found = json.loads(storage.read_bytes(url))
+            found = storage.read_json(url)
             events = {
                 zone: [Event(**each) for each in own] for zone, own in found["activity"]["candidates"].items()
             }
