@@ -34,9 +34,8 @@ def fit(
 ) -> None:
     """AdamW in one cycle. A batch comes in two halves, one for each core: threads that share it would mostly wait."""
     weights = [each for each in network.parameters() if each.requires_grad]
-    twin = deepcopy(network, {id(each): each for each in weights}).train(
-        trains_norms
-    )  # with batch statistics of its own
+    # The twin has batch statistics of its own.
+    twin = deepcopy(network, {id(each): each for each in weights}).train(trains_norms)
     optimizer = torch.optim.AdamW(weights, fused=True)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, learning_rate, num_steps, pct_start=0.1)
 

@@ -280,9 +280,8 @@ class _Window:
             shifts = centre(self.boxes[ours] - self.boxes[theirs]).std(0) / size(self.boxes[theirs]).mean()
             span = 1 + np.ptp(self.times_s[during]) / self.limits.step_s
             support = np.minimum(self.found["score"][ours], self.found["score"][theirs]).sum() / span
-            has_sprouted = (
-                j[0] >= self._count(PART_S) and not self.found["at_border"][track[0]]
-            )  # as a wing does
+            # A part may sprout from its object, as a wing does.
+            has_sprouted = j[0] >= self._count(PART_S) and not self.found["at_border"][track[0]]
             is_part = max(shifts.max() / MAX_SHIFT, support / MIN_SUPPORT) < (1.6 if has_sprouted else 1.0)
             return float(1 - shifts.max()) if is_part else 0.0
         some = during[:: 1 + len(during) // 32]

@@ -140,9 +140,8 @@ def server_status(error: BaseException) -> int | None:
     for found in (status, of_client, getattr(response, "status_code", None)):
         if isinstance(found, int):
             return found
-    return (
-        HTTPStatus.FORBIDDEN if type(error) is OSError and str(error).startswith("Forbidden: ") else None
-    )  # gcsfs
+    # gcsfs has the status only in its message.
+    return HTTPStatus.FORBIDDEN if type(error) is OSError and str(error).startswith("Forbidden: ") else None
 
 
 def _answer(error: BaseException) -> dict[str, Any]:

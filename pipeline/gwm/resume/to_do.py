@@ -299,9 +299,8 @@ class JobInputs:
             is_own = not dataset.record.is_shared and dataset.record.is_made_of(self.spec)
             if is_own and self.config.prune:  # another job may have joined since this one began
                 is_own = not (read_record(dataset.url) or dataset.record).is_shared
-            has_query = (
-                is_web(self.spec) and "?" in self.spec
-            )  # which is not recorded, and may choose the list
+            # A query is not recorded, and may choose the list.
+            has_query = is_web(self.spec) and "?" in self.spec
             return (lambda _: True) if is_own and not has_query else matched_by(self.spec)
 
         return lambda name: matches()(storage.follow(dataset.root, name))

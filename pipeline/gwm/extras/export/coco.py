@@ -89,9 +89,8 @@ def _lists(config: ExportConfig, media: str) -> Iterator[tuple[_List, _List]]:
         storage.open_write(config.output) as file,
         TemporaryFile() as annotations,  # in the file they follow all images; neither fits into memory
     ):
-        file.write(
-            b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n'
-        )  # some readers insist on them
+        # Some readers insist on these two keys.
+        file.write(b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n')
         file.write(b'"categories": [' + json.dumps(category).encode() + b'],\n"' + media.encode() + b'": [')
         yield _List(file), _List(annotations)
         file.write(b'],\n"annotations": [')

@@ -122,9 +122,8 @@ def objects_of(row: MaskRow, limits: DecodeLimits, *, with_outlines: bool = Fals
 
 def find_objects(row: MaskRow, *, with_outlines: bool = False) -> list[FoundObject]:
     """The objects that `gwm segment write_objects=true` told apart, or else the mask as one, unless it is empty."""
-    if not (
-        row.area_fraction or row.object_confidences
-    ):  # an instance head finds objects outside the mask too
+    # An instance head finds objects outside the mask too.
+    if not (row.area_fraction or row.object_confidences):
         return []
     numbers: Sequence[int | None] = [None] if row.object_ids is None else row.object_ids
     masks = [row.mask_rle or b""] if row.object_ids is None else row.objects_rle or []

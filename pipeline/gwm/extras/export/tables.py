@@ -58,8 +58,7 @@ def _cell(column: str, value: object, config: ExportConfig) -> object:
         return str(value).replace(".", ",")
     if not isinstance(value, str):
         return value
-    if (
-        config.spreadsheet and column in TIMES
-    ):  # with a fraction they hide the hours, and with an offset it is text
+    # With a fraction, spreadsheets hide the hours; with an offset, they take the time for text.
+    if config.spreadsheet and column in TIMES:
         value = re.sub(r"(:\d\d:\d\d).*", r"\1", value).replace("T", " ")
     return FORMULA.sub("'", value)

@@ -62,9 +62,8 @@ class Encoding:
     threads: int = 0
 
 
-H264 = Encoding(
-    "mp4", "libx264", "yuv420p", X264, threads=1
-)  # with more, equal frames sometimes give other bytes
+# With more threads, equal frames sometimes give other bytes.
+H264 = Encoding("mp4", "libx264", "yuv420p", X264, threads=1)
 TRANSPARENT = {
     ".mov": Encoding("mov", "prores_ks", "yuva444p10le", {"profile": "4444", "vendor": "apl0"}),
     ".webm": Encoding(

@@ -281,10 +281,8 @@ class VideoRenderer:
                 writer.add(*frame)
             return len(frames)
 
-        with (
-            self._writer() as writer,
-            ThreadPoolExecutor(1) as encoder,
-        ):  # it takes as long as decoding and drawing
+        # Encoding takes as long as decoding and drawing.
+        with self._writer() as writer, ThreadPoolExecutor(1) as encoder:
             added = encoder.submit(add, ())
             for frames in self._drawn(masks, draw):
                 before, added = added, encoder.submit(add, frames)

@@ -116,9 +116,8 @@ class Pairing:
         has_lost_folders = name != path and "/" not in name
         if not found:
             found = self._renamed.get(_plain(stem := _parts(name)[-1]), [])
-            if not (
-                ROBOFLOW.search(path) or (has_lost_folders and stem.isascii())
-            ):  # only folders were joined
+            # Without such a renaming, only folders were joined.
+            if not (ROBOFLOW.search(path) or (has_lost_folders and stem.isascii())):
                 found = [each for each in found if _plain(_parts(self.title(each))[-1]) != _plain(stem)]
         compares = url and 1 < len(found) <= MOST_COMPARED
         alike = {each: likeness(url, each, self._limits) or 0 for each in found} if compares else {}

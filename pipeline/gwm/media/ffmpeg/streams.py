@@ -382,10 +382,8 @@ class Reader:
         seek, stream = self._container.seek, self._stream
         seeks: list[Callable[[], None]]
         if self._timed:  # some containers search by decoding times, which are earlier
-            steps = (
-                0,
-                *(self._far * 2**power for power in range(8)),
-            )  # a variable rate may be far below its mean
+            # A variable rate may be far below its mean.
+            steps = (0, *(self._far * 2**power for power in range(8)))
             seeks = [partial(seek, place.seek_pts - round(back), stream=stream) for back in steps]
         elif place.seek_bytes is None or place.seek_dts is None:
             return
