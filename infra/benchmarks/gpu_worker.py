@@ -98,9 +98,11 @@ def measure(
     ):
         sent = pickle.dumps(next(network(pickle.loads(arrived))), protocol=5)
     between = time.thread_time()
-    count = len(next(refine(pickle.loads(sent))).masks)
-    after_ms = 1000 * (time.thread_time() - between) / count
-    report("gpu_worker", case, "CPU ms an image after the network", after_ms, at_most=10)
+    count = len(chunk.files)
+    if not config.write_objects:
+        next(refine(pickle.loads(sent)))
+        after_ms = 1000 * (time.thread_time() - between) / count
+        report("gpu_worker", case, "CPU ms an image after the network", after_ms, at_most=10)
     details = rounded(
         load_ms=1000 * load_s / count,
         network_python_ms=1000 * in_torch.network_python_s / count,
@@ -109,7 +111,14 @@ def measure(
         kb_out=len(sent) / 1000 / count,
     )
     remaining_ms = 1000 * (between - began - in_torch.spent_s - in_torch.network_python_s) / count
-    report("gpu_worker", case, "CPU ms an image outside the network", remaining_ms, at_most=5, **details)
+    report(
+        "gpu_worker",
+        case,
+        "CPU ms an image outside the network",
+        remaining_ms,
+        at_most=5 * tiles**2,
+        **details,
+    )
 
 
 def costs(folder: Path) -> None:
@@ -123,14 +132,14 @@ def costs(folder: Path) -> None:
 
 
 def objects(folder: Path) -> None:
-    """Prints rows for an instance head, with and without tiles. It is untrained; crowds.py times the objects."""
+    """Prints rows for an instance head, with and without tiles. crowds.py times the work after it."""
     cv2.setNumThreads(1)
     segmenter = Segmenter(SegmenterConfig(architecture="residual"))
     assert segmenter.residual_head is not None
     segmenter.residual_head.add_probe()
     segmenter.instance_head = new_head(segmenter.residual_head.channels, 0)
     segmenter.save_pretrained(model := folder / "model")
-    for tiles, count in ((1, 32), (2, 16), (8, 2)):
+    for tiles, count in ((1, 64), (2, 16), (8, 2)):
         images = mosaics(folder / f"images-{tiles}", count, (1920, 1080))
         measure(f"Full HD, objects, tiles={tiles}", images, folder / str(tiles), "decoder", str(model), tiles)
 

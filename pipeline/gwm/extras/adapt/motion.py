@@ -1,4 +1,8 @@
-"""Learns from videos: their flow is computed, a head is trained on it, and the better model is kept."""
+"""Learns from videos: their flow is computed, a head is trained on it, and the better model is kept.
+
+The model segments these very videos, so it learns from clips and without a linear probe. With the single frames of
+`gwm prepare` and the probe of `gwm train`, J was 1.6 lower on canoe and 3.5 on sbi-candela, in single runs.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
