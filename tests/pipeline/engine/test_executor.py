@@ -199,6 +199,7 @@ class Notes(Stage[int, int]):
         yield unit
 
 
+@pytest.mark.slow
 def test_planning_stays_near_the_results_and_a_long_job_is_several_datasets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

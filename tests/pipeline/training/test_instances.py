@@ -88,6 +88,7 @@ def test_without_usable_objects_training_says_so_and_the_foreground_model_is_the
     )
 
 
+@pytest.mark.slow
 def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

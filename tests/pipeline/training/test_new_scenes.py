@@ -102,6 +102,7 @@ def test_few_videos_are_cross_validated_and_the_figures_are_everywhere(trained: 
     assert (page.count("<img"), "&lt;b&gt;0.mp4" in page, "<b>0.mp4" in page) == (6 + 2 + 6, True, False)
 
 
+@pytest.mark.slow
 def test_validation_images_change_no_weight_and_a_resumed_training_ends_alike(
     trained: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

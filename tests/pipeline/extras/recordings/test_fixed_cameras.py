@@ -97,6 +97,7 @@ def students():
 
 
 @pytest.mark.usefixtures("small")
+@pytest.mark.slow
 def test_clips_share_a_student_with_later_ones_until_the_last_is_pruned(capsys):
     assert segment() == DONE
     assert iou(masks_of("a.mp4"), footage(60)[1]) > 0.7
