@@ -282,7 +282,7 @@ def test_earlier_masks_are_done_again_where_their_frames_were_others(segment_sta
     assert {path.stem for path in (tmp_path / "yolo" / "images").iterdir()} == {
         "photo.png",
         "stack.tif",
-        "sound",
+        *(f"sound.mp4__{frame:05d}" for frame in range(8)),
     }
 
     places = {
