@@ -27,7 +27,7 @@ from gwm.inputs.search import input_root
 from gwm.inputs.sources import find_images, frame_urls
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
-from gwm.media.frames import FrameList
+from gwm.media.frames import FrameList, channels_last
 from gwm.media.images import read_jpeg
 from gwm_model.images import encode_image
 
@@ -378,7 +378,7 @@ class Inputs:
         while some := list(islice(remaining, FRAMES_AT_ONCE)):
             size = some[0].height_px or 0, some[0].width_px or 0
             for frame in self.frame_list(some).read(*size, self._limits):
-                yield encode_image(np.ascontiguousarray(frame.transpose(1, 2, 0)))
+                yield encode_image(channels_last(frame))
 
     def _frame_urls(self, rows: Sequence[MaskRow]) -> list[str]:
         source = rows[0].source

@@ -15,7 +15,7 @@ from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.mask_files import read_truth
 from gwm.formats.masks import box_of, decode_mask, run_lengths
 from gwm.inputs.sandbox import sandboxed
-from gwm.media.frames import FrameList
+from gwm.media.frames import FrameList, channels_last
 from gwm.media.pictures import (
     colour_flow,
     colour_regions,
@@ -81,7 +81,7 @@ class DrawSample(Stage[Sample, Sample]):
         """Yields (title, picture) for an example frame's image, flow and masks, all of one size; None if absent."""
         size = picture_size(*sample.size, SIDE_PX)
         (planes,) = images.read(*size, self._limits, keep_open=self._keep_open)
-        image = np.ascontiguousarray(planes.transpose(1, 2, 0))
+        image = channels_last(planes)
         yield "image", image
         if self._flow is not None:
             yield "flow", _flow_picture(self._flow, sample, size)

@@ -17,7 +17,7 @@ from gwm.inputs.image_files import image_bytes
 from gwm.inputs.kinds import KINDS, Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import frame_urls
-from gwm.media.frames import all_frames
+from gwm.media.frames import all_frames, channels_last
 from gwm.media.images import Mask, read_downscaled, read_image
 from gwm.media.video import probe
 from gwm_model.images import (
@@ -79,7 +79,7 @@ class Picture(NamedTuple):
             .pick([self.frame_index])
             .read(*downscaled_size(*size_px, side_px), limits)
         )
-        return np.ascontiguousarray(frame.transpose(1, 2, 0)), size_px
+        return channels_last(frame), size_px
 
 
 def _read_within(url: str, side_px: int) -> tuple[Image, tuple[int, int]]:
