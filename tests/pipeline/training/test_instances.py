@@ -1,6 +1,7 @@
 """`gwm train` adds an instance head to the default model: the same one however the training is run or interrupted."""
 
 import filecmp
+import signal
 import subprocess
 import sys
 import time
@@ -8,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -99,7 +99,7 @@ def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
     def interrupted(self: instances.InstanceTraining, batch: Any) -> Any:
         steps.append(self.state.step + 1)
         if len(steps) == 4 + 3:
-            self._report = Mock(side_effect=KeyboardInterrupt)  # once this step is whole
+            signal.raise_signal(signal.SIGINT)
         return step(self, batch)
 
     def noted(*given: Any) -> Any:
