@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from gwm_model.flow.motion import fit_motion
     from gwm_model.inference.merge import choose_foreground, merge_regions
     from gwm_model.inference.object_finder import ObjectFinder, load_object_finder, read_image
+    from gwm_model.inference.postprocess import Prediction, postprocess
     from gwm_model.learning.objective import motion_loss
     from gwm_model.networks.segmenter import Segmenter, load_segmenter, save_segmenter
-    from gwm_model.postprocessing.postprocess import Prediction, postprocess
 
 IMPORTED_BY_PID = os.getpid()
 """The id of the process that imported this package; a process with another id inherited it through a fork."""
@@ -50,7 +50,7 @@ _MODULES = {
     "learning.objective": ("motion_loss",),
     "flow.estimator": ("load_flow_estimator",),
     "networks.segmenter": ("Segmenter", "load_segmenter", "save_segmenter"),
-    "postprocessing.postprocess": ("Prediction", "postprocess"),
+    "inference.postprocess": ("Prediction", "postprocess"),
 }
 
 

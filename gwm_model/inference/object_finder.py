@@ -26,6 +26,8 @@ from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file, swapped
+from gwm_model.detector.decoding import View
+from gwm_model.detector.tiles import FeatureExtractor, view_of
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
     Downscaled,
@@ -52,8 +54,9 @@ from gwm_model.inference.merge import (
     merge_by_border,
     merge_regions,
 )
+from gwm_model.inference.postprocess import NetworkOutput, Prediction, only_near, postprocess
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
-from gwm_model.inference.tiles import FeatureExtractor, tiles_of, view_of, with_tiled_masks, with_tiled_view
+from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.inference.transfer import outputs_on_cpu, to_cpu
 from gwm_model.inference.uncrop import uncropped, without_bars
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
@@ -64,8 +67,6 @@ from gwm_model.networks.heads import LinearProbe
 from gwm_model.networks.precision import autocast, inference_precision, mixed_int8
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
-from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, only_near, postprocess
-from gwm_model.postprocessing.votes import View
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
 
 Resized = UInt8[np.ndarray, "3 h w"]

@@ -11,8 +11,8 @@ from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content
 from gwm_model.images import Downscaled, Image, as_pixels
+from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.inference.video_decision import FrameFlow
-from gwm_model.postprocessing.postprocess import NetworkOutput
 
 
 def without_bars(

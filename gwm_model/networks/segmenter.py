@@ -27,13 +27,13 @@ from gwm_model.config import (
     Supervision,
 )
 from gwm_model.cores import survive_fork
+from gwm_model.detector.network import InstanceHead
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
 from gwm_model.networks.appearance import Appearance, unit_patches
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
-from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.residual_head import ResidualHead
 

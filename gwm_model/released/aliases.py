@@ -70,6 +70,7 @@ MOVED = {
     ("gwm_model.inference", "gwm_model.extras.cameras"): "student",
     ("gwm_model.learning", "gwm_model.extras.adapt"): "examples",
     ("gwm_model.learning", "gwm_model.extras.cameras"): "distillation fitting",
+    ("gwm_model.postprocessing", "gwm_model.inference"): "postprocess",
     ("gwm_model.postprocessing", "gwm_model.released"): "tracking",
     ("gwm_model.scene", "gwm_model.extras.cameras"): "views",
     ("gwm_model.tracks", "gwm_model.extras.tracks"): (
@@ -111,6 +112,8 @@ MODULES = {
     "gwm_model.objects": "gwm_model.released.tracking",
     "gwm_model.optical_flow": "gwm_model.flow.estimator",
     "gwm_model.photographs": "gwm_model.extras.adapt.still_image_probe",
+    "gwm_model.postprocessing.instances": "gwm_model.detector.merging",
+    "gwm_model.postprocessing.votes": "gwm_model.detector.decoding",
     "gwm_model.refine": "gwm_model.postprocessing.upsampling",
     "gwm_model.second_look": "gwm_model.inference.crop_refinement",
     "gwm_model.tensor_files": "gwm_model.networks.weights",
@@ -294,7 +297,7 @@ NAMES = {
     "gwm.masks.segment_images": {
         **_moved("gwm.masks.inference", "OPACITIES object_masks"),
         **_moved("gwm.released", "chunk_masks images_of ImageObjects VideoObjects"),
-        **_moved("gwm_model.postprocessing.postprocess", "POSSIBLE SURE quality_of"),
+        **_moved("gwm_model.inference.postprocess", "POSSIBLE SURE quality_of"),
         **_moved("gwm_model.released.wrappers", "decoded"),
     },
     "gwm.masks.load_chunk": {
@@ -360,7 +363,7 @@ ARGUMENTS = {
     "gwm_model.postprocessing.graph_cut": {
         "minimum_cut": {"gains": "unary", "links": "edges", "start": "initial"}
     },
-    "gwm_model.postprocessing.postprocess": {"quality_of": {"found": "probability"}},
+    "gwm_model.inference.postprocess": {"quality_of": {"found": "probability"}},
     "gwm_model.released.wrappers": {"object_at_image_size": {"guides": "guide"}},
     "gwm.extras.render.video_writer": {"copy_sound": {"film": "path"}},
     "gwm.tracking.mlflow_logger": {"link_scored": {"tracker": "logger"}},

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
 from gwm_model.images import Image, batches_by_key, decode_image
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 from gwm_model.postprocessing.upsampling import upsample
 
 

@@ -16,10 +16,10 @@ from common import report, run_cases
 from gwm.common.torch_setup import set_up_torch
 from gwm.formats.masks import instance_columns, mask_columns
 from gwm_model.config import RefineConfig
+from gwm_model.detector.decoding import View
+from gwm_model.detector.loss import cell_targets
 from gwm_model.images import scaled_size, tile_zoom
-from gwm_model.learning.instances.loss import cell_targets
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
-from gwm_model.postprocessing.votes import View
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 
 SIZE, INPUT, GRID = (1080, 1920), (252, 448), (36, 64)
 CASES = (2, 200, 1), (30, 70, 1), (30, 70, 2), (500, 17, 8)

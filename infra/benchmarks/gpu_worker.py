@@ -31,8 +31,8 @@ from gwm.media.images import read_image
 from gwm.resume.to_do import JobInputs
 from gwm_model import Segmenter
 from gwm_model.config import RefineConfig, SegmenterConfig
-from gwm_model.inference.tiles import FeatureExtractor
-from gwm_model.learning.instances.fitting import new_head
+from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.detector.training import new_head
 from gwm_model.postprocessing.decoder import Decoder
 
 

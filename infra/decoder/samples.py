@@ -13,7 +13,7 @@ import gwm
 from gwm_model.config import RefineConfig
 from gwm_model.images import as_pixels, encode_downscaled
 from gwm_model.inference.object_finder import read_image
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 
 SIZE = 256, 384
 TEACHER = RefineConfig(method="guided_filter")

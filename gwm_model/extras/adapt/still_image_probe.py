@@ -34,12 +34,12 @@ from torch.nn import functional as F
 from gwm_model.config import RefineConfig
 from gwm_model.cores import on_all_cores
 from gwm_model.images import Image
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 from gwm_model.inference.stray_parts import border_of, cut_costs, sides_along
 from gwm_model.learning.ridge import moments_of, solve_ridge
 from gwm_model.networks.appearance import affinity_of, unit_patches
 from gwm_model.networks.heads import LinearProbe
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
 
 BORDER_COST = 3.0
 """The cost that the whole border adds to the normalised cut of a pseudo-label."""

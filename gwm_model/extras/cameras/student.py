@@ -17,9 +17,9 @@ from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, on_all_cores
 from gwm_model.extras.cameras.views import Frame, compared, nearest_views, thumbnail
+from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.networks.small_unet import SmallUNet
 from gwm_model.postprocessing.components import around
-from gwm_model.postprocessing.postprocess import NetworkOutput
 from gwm_model.scene.background import alignment, warped
 
 Probability = Float[np.ndarray, "h w"]

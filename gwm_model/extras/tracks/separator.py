@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.detector.loss import vote_losses
 from gwm_model.extras.tracks.composites import OBJECT_PX
-from gwm_model.learning.box_votes import vote_losses
 from gwm_model.learning.training import apply_gradients
 from gwm_model.networks.small_unet import SmallUNet
 

@@ -32,7 +32,7 @@ from gwm.media.images import read_jpeg
 from gwm_model.images import encode_image
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm_model.postprocessing.postprocess import Prediction
+    from gwm_model.inference.postprocess import Prediction
 
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"

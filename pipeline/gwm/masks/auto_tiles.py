@@ -86,8 +86,8 @@ def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[Sample]:
 
 def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
     """Segments a few images with several numbers of tiles; returns the best number, and why."""
-    from gwm_model.inference.tiles import MAX_ENLARGEMENT, usual_size  # it imports torch
-    from gwm_model.postprocessing.instances import MAX_TAKEN
+    from gwm_model.detector.merging import MAX_TAKEN
+    from gwm_model.detector.tiles import MAX_ENLARGEMENT, usual_size  # it imports torch
 
     if not (sample := [*_sample(config, Downscaler.of(model.inputs, config.refine, CHOICES[-1]))]):
         return 1, "the first inputs have no readable image for which tiles are used"

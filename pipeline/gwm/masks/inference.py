@@ -32,14 +32,14 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
+from gwm_model.detector.decoding import View
+from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.postprocess import NetworkOutput, postprocess
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
-from gwm_model.postprocessing.instances import MAX_OBJECTS
 from gwm_model.postprocessing.matting import soft_edges
-from gwm_model.postprocessing.postprocess import NetworkOutput, postprocess
-from gwm_model.postprocessing.votes import View
 
 PASSES = 2.3
 """Estimated cost of one image in forward passes, for progress: the image, its crop, and postprocessing."""

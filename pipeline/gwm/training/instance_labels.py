@@ -23,9 +23,9 @@ from gwm.io import storage
 from gwm.training.batches import BatchLoader, Share, without_bars
 from gwm.training.ranks import gathered
 from gwm_model.cores import in_lists, one_thread_each
-from gwm_model.images import Image, digest_of, downscaled_size, resize_image
-from gwm_model.learning.instances.labels import Cutout, LabelledFrame, objects_of
-from gwm_model.learning.instances.teacher import (
+from gwm_model.detector.labels import Cutout, LabelledFrame, objects_of
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.sam_labels import (
     Crop,
     Outlined,
     Teacher,
@@ -33,8 +33,8 @@ from gwm_model.learning.instances.teacher import (
     component_sizes,
     crop_around_motion,
 )
+from gwm_model.images import Image, digest_of, downscaled_size, resize_image
 from gwm_model.learning.pseudo_labels import NO_LABEL
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
 ROUND_CROPS = 48

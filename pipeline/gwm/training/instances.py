@@ -30,10 +30,8 @@ from gwm.training.log import Event
 from gwm.training.ranks import Ranks, gathered, summed
 from gwm_model.config import Calibration
 from gwm_model.cores import in_lists
-from gwm_model.images import anchor_positions, tile_zoom
-from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.inference.tiles import FeatureExtractor, usual_size, view_of
-from gwm_model.learning.instances.calibration import (
+from gwm_model.detector.augmentation import composite, scaled_composite
+from gwm_model.detector.calibration import (
     Matches,
     Scale,
     average_precision,
@@ -42,8 +40,11 @@ from gwm_model.learning.instances.calibration import (
     scale_for,
     threshold_for_new_scenes,
 )
-from gwm_model.learning.instances.composites import composite, scaled_composite
-from gwm_model.learning.instances.fitting import (
+from gwm_model.detector.labels import IGNORED, LabelledFrame, sizes_of
+from gwm_model.detector.loss import cell_targets
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.tiles import FeatureExtractor, usual_size, view_of
+from gwm_model.detector.training import (
     HeadTrainer,
     Sample,
     ignore_lookalikes,
@@ -52,12 +53,11 @@ from gwm_model.learning.instances.fitting import (
     new_head,
     object_patches,
 )
-from gwm_model.learning.instances.labels import IGNORED, LabelledFrame, sizes_of
-from gwm_model.learning.instances.loss import cell_targets
+from gwm_model.images import anchor_positions, tile_zoom
+from gwm_model.inference.object_finder import default_batch_size
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import Sam
 
 FOLDER = "instances"

@@ -8,9 +8,9 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.detector.training import new_head
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.inference.tiles import FeatureExtractor
-from gwm_model.learning.instances.fitting import new_head
 from gwm_model.networks.segmenter import Segmenter
 from tests.pretended_gpu import pretended_gpu
 

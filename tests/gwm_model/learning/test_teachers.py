@@ -12,13 +12,13 @@ import torch
 
 from gwm_model import load_object_finder, save_segmenter
 from gwm_model.config import RefineConfig
-from gwm_model.extras.adapt import object_examples
-from gwm_model.extras.adapt.object_examples import BoxedImage, fit_to_boxes
-from gwm_model.learning.instances.teacher import Crop, Teacher, agreement
+from gwm_model.detector import examples as object_examples
+from gwm_model.detector.examples import BoxedImage, fit_to_boxes
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.sam_labels import Crop, Teacher, agreement
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam
 from tests.pretended_gpu import pretended_gpu
 

@@ -10,11 +10,11 @@ import torch
 from gwm.extras.evaluate.metrics import boundary_f
 from gwm_model.config import RefineConfig, SegmenterConfig
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.networks.segmenter import Segmenter, general_segmenter
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.decoder import decoded, load_decoder
 from gwm_model.postprocessing.pieces import component_labels, without_minor_pieces
-from gwm_model.postprocessing.postprocess import NetworkOutput
 from tests.gwm_model.postprocessing.test_colour_cut import picture_of
 from tests.pretended_gpu import pretended_gpu
 

@@ -11,16 +11,16 @@ from torchvision.ops import nms
 
 from gwm.formats.masks import encode_box, encode_mask
 from gwm_model.config import Calibration, RefineConfig
+from gwm_model.detector.augmentation import composite, scaled_composite
+from gwm_model.detector.decoding import View
+from gwm_model.detector.labels import LabelledFrame, objects_of
+from gwm_model.detector.loss import cell_targets
+from gwm_model.detector.merging import find_instances
 from gwm_model.images import scaled_size, tile_zoom
+from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
-from gwm_model.learning.instances.composites import composite, scaled_composite
-from gwm_model.learning.instances.labels import LabelledFrame, objects_of
-from gwm_model.learning.instances.loss import cell_targets
 from gwm_model.postprocessing import votes
 from gwm_model.postprocessing.components import iou
-from gwm_model.postprocessing.instances import find_instances
-from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
-from gwm_model.postprocessing.votes import View
 
 SIZE, GRID = (720, 1280), (36, 64)
 COLOURS = np.array([(90, 120, 90), (250, 40, 40), (40, 40, 250), (250, 250, 40), (20, 20, 20)], np.uint8)

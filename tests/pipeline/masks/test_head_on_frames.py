@@ -24,7 +24,7 @@ from gwm.masks import inference, load_chunk
 from gwm.media.frames import probed_frames
 from gwm.resume.verify import verify
 from gwm_model import ObjectFinder, Prediction, save_segmenter
-from gwm_model.postprocessing.instances import Instance
+from gwm_model.detector.objects import Instance
 from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
 
 SIZE, NUM_FRAMES = (96, 144), 8

@@ -28,10 +28,10 @@ from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import gates, instance_labels, instances
 from gwm_model import Prediction, load_object_finder
+from gwm_model.detector.loss import InstanceLoss
+from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.objects import Instance
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.learning.instances.loss import InstanceLoss
-from gwm_model.networks.instance_head import InstanceHead
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import Sam
 from tests import default_model
 from tests.pipeline.conftest import StagesOfPrepare

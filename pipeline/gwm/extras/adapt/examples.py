@@ -32,8 +32,8 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
+from gwm_model.detector.examples import BoxedImage, fit_to_boxes
 from gwm_model.extras.adapt.examples import Example, ExampleLearner
-from gwm_model.extras.adapt.object_examples import BoxedImage, fit_to_boxes
 from gwm_model.images import encode_image
 from gwm_model.networks.segmenter import Segmenter
 

@@ -26,8 +26,8 @@ from gwm.media.images import Mask
 from gwm.report.page import Sample
 from gwm_model.inference.merge import bipartitions, merge_regions
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.video_decision import VideoDecision
-from gwm_model.postprocessing.postprocess import NetworkOutput, Prediction, postprocess
 
 FRAMES_AT_ONCE = 8
 """At least so many are read together."""

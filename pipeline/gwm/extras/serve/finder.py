@@ -47,9 +47,9 @@ from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
 from gwm_model.images import Image, resize_image
+from gwm_model.inference.postprocess import Prediction
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
-from gwm_model.postprocessing.postprocess import Prediction
 from gwm_model.stills import Downscaler
 
 T = TypeVar("T")

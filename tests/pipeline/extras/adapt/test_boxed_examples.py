@@ -23,7 +23,7 @@ from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.sources import find_images
 from gwm.report.samples import varied_rows
 from gwm_model import load_segmenter
-from gwm_model.extras.adapt.object_examples import Expectation
+from gwm_model.detector.examples import Expectation
 from gwm_model.images import as_pixels
 from tests.pipeline.extras.evaluate.test_datasets import BOX, IMAGES, LABELS, LAYOUTS, coco
 from tests.pipeline.extras.evaluate.test_objects_of_masks import corners, drawn, row_of, scored
@@ -141,8 +141,8 @@ def test_three_images_with_boxes_make_a_detector(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("MLFLOW_TRACKING_URI", "none")
-    monkeypatch.setattr("gwm_model.extras.adapt.object_examples.COMPOSITES", 24)
-    monkeypatch.setattr("gwm_model.extras.adapt.object_examples.STEPS", 60)
+    monkeypatch.setattr("gwm_model.detector.examples.COMPOSITES", 24)
+    monkeypatch.setattr("gwm_model.detector.examples.STEPS", 60)
     scenes = {f"{name}.jpg": spotted(seed) for seed, name in enumerate("abcdef")}
     labels = [(name, {cv2.boundingRect(mask.astype(np.uint8)): "pig"}) for name, (_, mask) in scenes.items()]
     write(tmp_path / "photos", {name: image for name, (image, _) in scenes.items()})

@@ -32,7 +32,7 @@ from gwm.formats.validation import Checks, write_validation
 from gwm.resume.verify import verify
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
-from gwm_model.postprocessing.postprocess import NetworkOutput
+from gwm_model.inference.postprocess import NetworkOutput
 
 SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), (64, 48))
 COLOURS = {"x": (255, 255, 255), "r": (255, 0, 0)}
@@ -141,7 +141,7 @@ def test_no_failure_looks_empty(capsys):
 
 
 def test_masks_that_are_left_out_leave_a_doubt(monkeypatch):
-    monkeypatch.setattr("gwm_model.postprocessing.postprocess.quality_of", lambda _: 0.6)
+    monkeypatch.setattr("gwm_model.inference.postprocess.quality_of", lambda _: 0.6)
     record("a.mp4", "xxxxx")
     assert segment() == DONE
     assert statuses("min_quality=0.7") == {"a.mp4": "doubtful"}

@@ -38,8 +38,8 @@ from gwm_model.config import ObjectiveConfig
 from gwm_model.extras.cameras import distillation
 from gwm_model.images import as_pixels
 from gwm_model.inference.object_finder import ObjectFinder
+from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.postprocessing import postprocess
-from gwm_model.postprocessing.postprocess import NetworkOutput
 
 SIZE = 48, 64
 SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), SIZE[::-1])

@@ -27,8 +27,8 @@ from gwm.report.training import no_gain_warning, write_training_report
 from gwm.tracking.mlflow_models import _save
 from gwm_model import Segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, SegmenterConfig
+from gwm_model.detector.network import InstanceHead
 from gwm_model.extras.export import export_onnx
-from gwm_model.networks.instance_head import InstanceHead
 
 HEIGHT, WIDTH = 960, 1440
 """Large enough that tiles need more pixels than a downscaled image has."""

@@ -129,7 +129,7 @@ def student_columns(
     probability: np.ndarray, size_px: tuple[int, int], watched: Mask | None
 ) -> dict[str, Any]:
     """As `mask_columns` after `postprocess`, but only the columns with something in them are enlarged."""
-    from gwm_model.postprocessing.postprocess import quality_of
+    from gwm_model.inference.postprocess import quality_of
 
     levels = cv2.convertScaleAbs(cv2.transpose(probability), alpha=255)
     (height, width), edges = size_px, np.zeros(0, np.int64)

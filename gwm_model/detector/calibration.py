@@ -8,12 +8,13 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MAX_TILES, Calibration
+from gwm_model.detector.decoding import View
+from gwm_model.detector.labels import IGNORED, LabelledFrame
+from gwm_model.detector.merging import find_instances
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.tiles import FeatureExtractor, usual_size
 from gwm_model.images import InputSize, scaled_size, tile_zoom
-from gwm_model.inference.tiles import FeatureExtractor, usual_size
-from gwm_model.learning.instances.labels import IGNORED, LabelledFrame
 from gwm_model.postprocessing.boxes import ious
-from gwm_model.postprocessing.instances import Instance, find_instances
-from gwm_model.postprocessing.votes import View
 
 OBJECT_SHARE = 0.19
 """The head learns best where a usual object has this share of the input's side, which is 64 pixels by default."""

@@ -19,13 +19,14 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
+from gwm_model.detector.decoding import View
+from gwm_model.detector.merging import find_instances
+from gwm_model.detector.objects import Instance
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA, separate_objects
-from gwm_model.postprocessing.instances import Instance, find_instances
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import upsample
-from gwm_model.postprocessing.votes import View
 
 SURE, POSSIBLE = 0.8, 0.2
 """The probabilities above which `quality_of` counts a pixel as surely, and as possibly, part of the object."""

@@ -14,11 +14,11 @@ from jaxtyping import Bool, Float, Int8
 from numpy.random import Generator
 from torch import Tensor
 
+from gwm_model.detector.labels import IGNORED, moving_pixels, places_of
+from gwm_model.detector.objects import Instance
 from gwm_model.images import Image
-from gwm_model.learning.instances.labels import IGNORED, moving_pixels, places_of
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.postprocessing.components import Labels, main_parts, split_components
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import Offers, Sam
 
 Plane = Float[np.ndarray, "h w"]

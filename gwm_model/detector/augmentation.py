@@ -11,8 +11,8 @@ import cv2
 import numpy as np
 from numpy.random import Generator
 
+from gwm_model.detector.labels import Cutout, LabelledFrame
 from gwm_model.images import resize_image
-from gwm_model.learning.instances.labels import Cutout, LabelledFrame
 from gwm_model.postprocessing.boxes import centre
 from gwm_model.postprocessing.components import around
 

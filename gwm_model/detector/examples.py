@@ -18,6 +18,30 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, Calibration, InferencePrecision
+from gwm_model.detector.augmentation import SCALE_JITTER, scaled_composite
+from gwm_model.detector.calibration import (
+    Matches,
+    Scale,
+    average_precision,
+    counting_threshold,
+    features_at,
+    objects_in,
+    pooled,
+    scale_for,
+)
+from gwm_model.detector.decoding import pixels_of
+from gwm_model.detector.labels import IGNORED, Cutout, LabelledFrame
+from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.tiles import MAX_ENLARGEMENT, FeatureExtractor, view_of
+from gwm_model.detector.training import (
+    HeadTrainer,
+    Sample,
+    learn_prototypes,
+    make_samples,
+    new_head,
+    object_patches,
+)
 from gwm_model.images import (
     LONGEST_SHAPE,
     Downscaled,
@@ -29,34 +53,10 @@ from gwm_model.images import (
     tile_zoom,
 )
 from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.inference.tiles import MAX_ENLARGEMENT, FeatureExtractor, view_of
-from gwm_model.learning.instances.calibration import (
-    Matches,
-    Scale,
-    average_precision,
-    counting_threshold,
-    features_at,
-    objects_in,
-    pooled,
-    scale_for,
-)
-from gwm_model.learning.instances.composites import SCALE_JITTER, scaled_composite
-from gwm_model.learning.instances.fitting import (
-    HeadTrainer,
-    Sample,
-    learn_prototypes,
-    make_samples,
-    new_head,
-    object_patches,
-)
-from gwm_model.learning.instances.labels import IGNORED, Cutout, LabelledFrame
-from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.networks.precision import inference_precision
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.boxes import Boxes, area, intersections, size
-from gwm_model.postprocessing.instances import Instance
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
-from gwm_model.postprocessing.votes import pixels_of
 
 COMPOSITES, STEPS, BATCH_SIZE = 360, 500, 8
 """Three examples get so many composites and steps; both grow with the number of examples to the power of GROWTH."""

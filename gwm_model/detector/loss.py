@@ -8,10 +8,9 @@ from jaxtyping import Float, Float32, Int32
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gwm_model.detector.labels import places_of
+from gwm_model.detector.network import InstanceHead
 from gwm_model.images import resize_map
-from gwm_model.learning.box_votes import vote_losses
-from gwm_model.learning.instances.labels import places_of
-from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.postprocessing.boxes import Boxes
 
 MIN_VISIBLE_PX = 25
@@ -42,6 +41,21 @@ def cell_targets(
             targets[:4, y, x], targets[4, y, x] = distances.clip(0.1), len(y) ** -0.5
             largest[y, x] = shares[y, x]
     return targets
+
+
+def vote_losses(votes: Float[Tensor, "... 5"], distances: Float[Tensor, "... 4"]) -> Float[Tensor, "..."]:
+    """Returns the loss of each predicted box (vote): for its IoU with the true box, and for its estimate of that IoU.
+
+    A vote has the distances to the left, top, right and bottom of its box, and then the logit of the estimate.
+    """
+
+    def area(sides: Tensor) -> Tensor:
+        return (sides[..., 0] + sides[..., 2]) * (sides[..., 1] + sides[..., 3])
+
+    both = area(torch.minimum(votes[..., :4], distances))
+    iou = both / (area(votes) + area(distances) - both)
+    doubt = F.binary_cross_entropy_with_logits(votes[..., 4], iou.detach(), reduction="none")
+    return doubt - ((iou + 0.2) / 1.2).log()
 
 
 class InstanceLoss(nn.Module):

@@ -9,14 +9,14 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, one_thread_each
+from gwm_model.detector.labels import LabelledFrame
+from gwm_model.detector.loss import InstanceLoss, cell_targets
+from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.images import Image
-from gwm_model.inference.tiles import FeatureExtractor
-from gwm_model.learning.instances.labels import LabelledFrame
-from gwm_model.learning.instances.loss import InstanceLoss, cell_targets
 from gwm_model.learning.ridge import moments_of, solve_ridge
 from gwm_model.learning.training import apply_gradients
 from gwm_model.networks.backbone import Backbone
-from gwm_model.networks.instance_head import InstanceHead
 from gwm_model.networks.prototypes import fit_prototypes
 
 LEARNING_RATE, WEIGHT_DECAY, MAX_GRADIENT_NORM, DROPOUT = 3e-3, 0.05, 2.0, 0.2

@@ -1,21 +1,19 @@
 """Merges the candidate objects of an image and of its tiles into objects that do not overlap, at the image's size."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import cv2
 import numpy as np
 from jaxtyping import Bool
 
 from gwm_model.config import MIN_CONFIDENCE, Calibration
+from gwm_model.detector.decoding import Candidate, View, candidates_of, pixels_of
+from gwm_model.detector.objects import MAX_OBJECTS, Instance
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import size
-from gwm_model.postprocessing.components import around
 from gwm_model.postprocessing.sam import Sam
-from gwm_model.postprocessing.votes import Candidate, View, candidates_of, pixels_of
 
-MAX_OBJECTS = 10_000
-"""The most objects of one image; `gwm segment` warns of images that reach it."""
 MAX_TAKEN = 0.4
 """A candidate is a duplicate if more confident objects have taken a larger share of its pixels."""
 LOWEST_REDRAWN, GOOD_OUTLINE = 0.05, 0.88
@@ -23,42 +21,6 @@ LOWEST_REDRAWN, GOOD_OUTLINE = 0.05, 0.88
 SMALL, LARGE = 0.06, 0.25
 """Sizes of objects, as the root of their window's share of the image. Beside tiles, the whole image's candidates count
 half up to the first size, and fully from the second on. Those go first, so that tiles cannot cut them into parts."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Instance:
-    """One object of an image."""
-
-    mask: Bool[np.ndarray, "h w"]
-    """Its pixels within its tight box."""
-    left: int
-    top: int
-    confidence: float
-    extent: tuple[int, int, int, int] | None = None
-    """Its box, if examples have taught another than the tight one, such as one that includes hidden parts."""
-
-    @staticmethod
-    def of(mask: Bool[np.ndarray, "H W"], confidence: float, left: int = 0, top: int = 0) -> "Instance":
-        """Crops a mask, whose upper left corner is at `left` and `top` in the image, to its pixels."""
-        rows, columns = around(mask)
-        return Instance(mask[rows, columns].copy(), left + columns.start, top + rows.start, confidence)
-
-    @property
-    def box(self) -> tuple[int, int, int, int]:
-        """The left, top, right and bottom edge in pixels."""
-        rows, columns = self.place
-        return self.extent or (columns.start, rows.start, columns.stop, rows.stop)
-
-    @property
-    def place(self) -> tuple[slice, slice]:
-        """The rows and columns of its mask."""
-        return slice(self.top, self.top + len(self.mask)), slice(self.left, self.left + self.mask.shape[1])
-
-    def whole_mask(self, size_px: Sequence[int]) -> Bool[np.ndarray, "H W"]:
-        """Its mask at the size of the image."""
-        mask = np.zeros(size_px, np.bool_)
-        mask[self.place] = self.mask
-        return mask
 
 
 def find_instances(
