@@ -49,6 +49,11 @@ class Content(NamedTuple):
     outline: tuple[tuple[float, float], ...] = ()
     """The corners (x, y) of the convex polygon that a vignette surrounds, as fractions of the content's box."""
 
+    @property
+    def window(self) -> tuple[float, float, float, float]:
+        """The box's left, top, right and bottom edge."""
+        return self.left, self.top, self.right, self.bottom
+
     def crop(self, image: npt.NDArray[Value]) -> npt.NDArray[Value]:
         """Crops an array [H, W, ...] of any size to the content, and fills a vignette with reflected content."""
         height, width = image.shape[:2]

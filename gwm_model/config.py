@@ -305,39 +305,6 @@ class RefineConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Calibration:
-    """How an instance head's output is read. The defaults are those of a head that was not calibrated."""
-
-    threshold: float = MIN_CONFIDENCE
-    """The score of an object that is reported as the default `min_confidence`."""
-    tiles: int = 1
-    """The number of tiles along a side that suits the training images."""
-    object_px: float = 0.0
-    """The size at which the head learned a usual object; 0 if it learned all sizes alike."""
-    voted_share: float = 0.0
-    """An object's box lies this far from the tight box of its mask towards the box that the head has voted for."""
-
-    def __post_init__(self) -> None:
-        is_valid = 0 < self.threshold < 1 and self.tiles in range(1, MAX_TILES + 1) and self.object_px >= 0
-        require(is_valid and 0 <= self.voted_share <= 1, "the instance head's calibration is out of range")
-
-    @property
-    def is_of_examples(self) -> bool:
-        """Whether the head was fitted to a user's boxes; only then do boxes follow its votes."""
-        return self.voted_share > 0
-
-    @property
-    def learned_tiles(self) -> int:
-        """The tiles to use where none are given or chosen: a head that has learned at one scale needs its own."""
-        return self.tiles if self.object_px else 1
-
-    def confidence(self, score: float) -> float:
-        """Scales the odds of a score from 0 to 1, so that `threshold` becomes the default `min_confidence`."""
-        odds = score * MIN_CONFIDENCE * (1 - self.threshold)
-        return odds / (odds + (1 - score) * (1 - MIN_CONFIDENCE) * self.threshold)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Supervision:
     """A model's record of the example masks that it was fitted to. Scores are J, 0 to 1, by leave-one-out."""
 

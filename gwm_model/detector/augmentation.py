@@ -1,175 +1,321 @@
-"""Copy-paste augmentation: moving objects are pasted into frames, mostly so that they touch another object.
+"""Copy-paste augmentation: objects are pasted into frames, mostly so that they touch another object.
 
-Pseudo-labels cannot tell touching objects apart, but in a composite the truth is known. Zooming and mosaics show the
-objects at other sizes than the videos have.
+Pseudo-labels cannot tell touching objects apart, but in a composite the truth is known. There are two kinds.
+`composite` shows objects at all sizes, for labels from components, whose sizes mean little. `scaled_composite` shows
+them at about one size, for labels from SAM or from a user.
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
+from dataclasses import dataclass
+from itertools import product
+from typing import NamedTuple, TypeVar
 
 import cv2
 import numpy as np
+from jaxtyping import Bool, Float32
 from numpy.random import Generator
 
-from gwm_model.detector.labels import Cutout, LabelledFrame
-from gwm_model.images import resize_image
+from gwm_model.detector.labels.frames import Cutout, LabelledFrame
+from gwm_model.images import Image, resize_image
 from gwm_model.postprocessing.boxes import centre
 from gwm_model.postprocessing.components import around
 
 T = TypeVar("T")
+Range = tuple[float, float]
+"""The limits of a uniform random value."""
+CutoutsByVideo = Sequence[Sequence[Cutout]]
+"""Cut-outs in groups, each of which is drawn from equally often."""
 
-MOSAIC_SHARE = 0.25
-"""The share of composites that are four small frames."""
-PASTED = 2, 6
-"""The fewest and the most objects that a composite gains."""
-BESIDE_SHARE, CLOSE_SHARE, CLOSE_SIZES = 0.6, 0.15, (0.4, 1.5)
-"""The shares of objects that are pasted beside another one, and close up; and the latter's sizes in image sides."""
-MAX_ZOOM, MAX_SCALE = 2.5, 5.0
-"""The most by which a frame, and a cut-out, is enlarged."""
-MAX_STRETCH, TILT_DEGREES = 1.5, 8.0
-"""Cut-outs are stretched and tilted, or the head would divide objects of other shapes into several."""
-MAX_DECOYS = 3
-"""Pieces of scenery in the shape of an object are pasted too, or the head would learn to find the seams of pasting."""
-SCALE_JITTER, CROP_STRETCH, GAMMA = 1.6, 1.3, 1.4
-"""The largest factors by which a scaled composite departs from its scale, from its shape and from a gamma of 1."""
-FAR_SHARE = 0.15
-"""This share is seen from further away, as the whole image is beside its tiles."""
-AIMED_SHARE, PASTED_SHARE = 0.7, 0.6
-"""The shares of scaled composites that are cropped around an object, and that gain objects."""
+NUMBERS_PER_QUARTER = 1000
+"""The objects in each quarter of a mosaic are numbered from another multiple of this."""
+PADDING_PX = 2
+"""The transparent border around a cut-out, into which its edge is blurred."""
 
 
-def composite(
-    frames: Sequence[LabelledFrame], cutouts: Sequence[Sequence[Cutout]], random: Generator
-) -> LabelledFrame:
-    """Makes a training image by pasting objects into a zoomed frame or a mosaic; `cutouts` lists them by video."""
-    height, width = frames[0].objects.shape
-    if random.random() < MOSAIC_SHARE:
-        image, objects = np.empty_like(frames[0].image), np.empty_like(frames[0].objects)
-        for rows in (slice(0, height // 2), slice(height // 2, height)):
-            for columns in (slice(0, width // 2), slice(width // 2, width)):
-                frame, size = _one_of(frames, random), objects[rows, columns].shape
-                image[rows, columns], own, *_ = _zoomed(frame, size, random.uniform(1, 1.3), random)
-                objects[rows, columns] = (own + 1000 * (2 * bool(rows.start) + bool(columns.start))) * (
-                    own > 0
-                )
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ViewSettings:
+    """The tuned values of the crops into which objects are pasted."""
+
+    mosaic_share: float = 0.25
+    """The share of composites that are four small frames."""
+    mosaic_zoom: Range = (1, 1.3)
+    max_zoom: float = 2.5
+    """The most by which a frame is enlarged."""
+    aim_x: Range = (0.2, 0.8)
+    """Where the object at which a crop is aimed lies in it, as a share of its width."""
+    aim_y: Range = (0.3, 0.7)
+    """The same for its height. Scaled composites use `aim_x` for both."""
+    scale_jitter: float = 1.6
+    """The largest factor by which a scaled composite departs from its scale."""
+    max_stretch: float = 1.3
+    """The largest factor by which it departs from its shape."""
+    far_share: float = 0.15
+    """This share of them is seen from further away, as the whole image is beside its tiles."""
+    aimed_share: float = 0.7
+    """This share is cropped around an object."""
+    pasted_share: float = 0.6
+    """This share gains pasted objects."""
+    max_gamma: float = 1.4
+    brightness: Range = (0.8, 1.2)
+    channel_gain: Range = (0.93, 1.07)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PasteSettings:
+    """The tuned values of pasting."""
+
+    min_objects: int = 2
+    max_objects: int = 6
+    max_decoys: int = 3
+    """Scenery in the shape of an object is pasted too, or the head would learn to find the seams of pasting."""
+    decoy_tries: int = 4
+    """A decoy is the most textured of this many random places."""
+    x: Range = (0.05, 0.95)
+    """Where a cut-out's centre lies, as a share of the image's width, unless it is pasted beside an object."""
+    y: Range = (0.15, 0.85)
+    max_height_share: float = 0.95
+    """The most of the image's height that it then covers."""
+    max_enlargement: float = 5.0
+    """The most by which a cut-out is enlarged. In a scaled composite, the limit is that of frames."""
+    close_up_share: float = 0.15
+    """The share of objects that are pasted close up."""
+    close_up_size: Range = (0.4, 1.5)
+    """Their size relative to the image."""
+    beside_share: float = 0.6
+    """The share of objects that are pasted beside another one."""
+    beside_size: Range = (0.7, 1.25)
+    """Their size relative to that neighbour."""
+    beside_offset: Range = (0.4, 1.1)
+    """Their horizontal distance from its centre, in its widths."""
+    tall_aspect: float = 0.7
+    """A neighbour is tall if its width is at most this share of its height."""
+    tall_spread: float = 0.3
+    """Tall objects stand side by side, so their vertical distance is reduced to this share."""
+    max_stretch: float = 1.5
+    """Cut-outs are stretched and tilted, or the head would divide objects of other shapes into several."""
+    tilt_degrees: float = 8.0
+    """The standard deviation of the tilt."""
+    min_side_px: int = 6
+    brightness: Range = (0.8, 1.2)
+    edge_blur_px: float = 0.8
+
+
+VIEWS = ViewSettings()
+PASTING = PasteSettings()
+
+
+class Placement(NamedTuple):
+    """Where a cut-out's centre is pasted, and by how much it is enlarged."""
+
+    x: float
+    y: float
+    scale: float
+
+
+def composite(frames: Sequence[LabelledFrame], cutouts: CutoutsByVideo, random: Generator) -> LabelledFrame:
+    """Makes a training image of the frames' size, by pasting objects into a zoomed frame or into a mosaic."""
+    if random.random() < VIEWS.mosaic_share:
+        canvas = _mosaic(frames, random)
     else:
         frame = _one_of(frames, random)
-        image, objects, *_ = _zoomed(frame, (height, width), MAX_ZOOM ** random.random(), random)
-    return _with_pasted(LabelledFrame(image, objects), frames, cutouts, random)
+        canvas = _zoomed(frame, frames[0].objects.shape, VIEWS.max_zoom ** random.random(), random)
+    _paste_several(canvas, frames, cutouts, PASTING.max_enlargement, random)
+    return canvas
 
 
 def scaled_composite(
-    frame: LabelledFrame, cutouts: Sequence[Sequence[Cutout]], zoom: float, side_px: int, random: Generator
+    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, side_px: int, random: Generator
 ) -> LabelledFrame:
     """Makes a square training image of about what tiles of this zoom show of a frame; most gain pasted objects."""
-    (height, width), boxes = frame.objects.shape, frame.all_boxes()
-    drawn = random.uniform(-1, 1)
-    is_far = zoom > 1 and drawn < 2 * FAR_SHARE - 1
-    side = side_px / (zoom * frame.scale * SCALE_JITTER ** (drawn - is_far))
-    sides = side * CROP_STRETCH ** (random.uniform(-0.5, 0.5) * np.array([1, -1]))
-    sides = (sides * min(1, width / sides[0], height / sides[1])).astype(int).clip(1)
-    is_aimed = bool(boxes) and random.random() < AIMED_SHARE
-    aim = centre(_one_of([*boxes.values()], random)) if is_aimed else random.random(2) * (width, height)
-    left, top = (aim - sides * random.uniform(0.2, 0.8, 2)).clip(0, (width, height) - sides).astype(int)
-    crop, step = np.s_[top : top + sides[1], left : left + sides[0]], random.choice([-1, 1])
-    objects = cv2.resize(frame.objects[crop], (side_px, side_px), interpolation=cv2.INTER_NEAREST_EXACT)
-    moved = (np.reshape([*boxes.values()], (-1, 4)) - [left, top] * 2) * side_px / np.tile(sides, 2)
-    if step < 0:
-        moved[:, [0, 2]] = side_px - moved[:, [2, 0]]
-    made = LabelledFrame(
-        resize_image(frame.image[crop], side_px, side_px)[:, ::step].copy(),
-        objects[:, ::step].astype(np.int32),
-        None if frame.boxes is None else dict(zip(boxes, moved, strict=True)),
-    )
-    if random.random() < PASTED_SHARE:
-        _with_pasted(made, [made], cutouts, random, max_scale=MAX_ZOOM)
-    levels = np.linspace(0, 1, 256)[:, None] ** GAMMA ** random.uniform(-1, 1) * random.uniform(0.8, 1.2)
-    table = (255 * levels * random.uniform(0.93, 1.07, 3)).clip(0, 255).astype(np.uint8)
-    return made._replace(image=cv2.LUT(made.image, table[None]))
-
-
-def _with_pasted(
-    made: LabelledFrame,
-    frames: Sequence[LabelledFrame],
-    cutouts: Sequence[Sequence[Cutout]],
-    random: Generator,
-    max_scale: float = MAX_SCALE,
-) -> LabelledFrame:
-    """Pastes objects, and scenery of `frames` in the shapes of objects, into an image, which it returns."""
-    for _ in range(random.integers(MAX_DECOYS + 1) if cutouts else 0):
-        shape, frame = _one_of(_one_of(cutouts, random), random).mask, _one_of(frames, random)
-        if decoy := _scenery_like(shape, frame, random):
-            _paste(made, decoy, random, max_scale, is_object=False)
-    for _ in range(random.integers(PASTED[0], PASTED[1] + 1) if cutouts else 0):
-        _paste(made, _one_of(_one_of(cutouts, random), random), random, max_scale)
-    return made
+    canvas = _square_crop(frame, _crop_size(frame, zoom, side_px, random), side_px, random)
+    if random.random() < VIEWS.pasted_share:
+        _paste_several(canvas, [canvas], cutouts, VIEWS.max_zoom, random)
+    return canvas._replace(image=_recoloured(canvas.image, random))
 
 
 def _one_of(items: Sequence[T], random: Generator) -> T:
     return items[int(random.integers(len(items)))]
 
 
-def _zoomed(frame: LabelledFrame, size: Sequence[int], zoom: float, random: Generator) -> LabelledFrame:
-    """Returns a copy of a crop around a random object, at this size, and mirrored half of the time."""
+def _mosaic(frames: Sequence[LabelledFrame], random: Generator) -> LabelledFrame:
+    """Puts four frames at half their size into one."""
+    mosaic = LabelledFrame(np.empty_like(frames[0].image), np.empty_like(frames[0].objects))
+    halves = [(slice(0, side // 2), slice(side // 2, side)) for side in mosaic.objects.shape]
+    for quarter, place in enumerate(product(*halves)):
+        frame = _one_of(frames, random)
+        part = _zoomed(frame, mosaic.objects[place].shape, random.uniform(*VIEWS.mosaic_zoom), random)
+        mosaic.image[place] = part.image
+        mosaic.objects[place] = np.where(part.objects > 0, part.objects + NUMBERS_PER_QUARTER * quarter, 0)
+    return mosaic
+
+
+def _zoomed(frame: LabelledFrame, size_px: Sequence[int], zoom: float, random: Generator) -> LabelledFrame:
+    """Returns a crop around a random object, resized to this height and width, and mirrored half of the time."""
     height, width = frame.objects.shape
-    rows, columns = int(height / zoom), int(width / zoom)
-    pixels = np.flatnonzero(frame.objects)
-    y, x = divmod(random.choice(pixels), width) if len(pixels) else (height // 2, width // 2)
-    top = int(np.clip(y - rows * random.uniform(0.3, 0.7), 0, height - rows))
-    left = int(np.clip(x - columns * random.uniform(0.2, 0.8), 0, width - columns))
-    crop, step = np.s_[top : top + rows, left : left + columns], random.choice([-1, 1])
-    objects = cv2.resize(frame.objects[crop], (size[1], size[0]), interpolation=cv2.INTER_NEAREST_EXACT)
-    return LabelledFrame(resize_image(frame.image[crop], *size)[:, ::step].copy(), objects[:, ::step].copy())
+    crop_height = int(height / zoom)
+    crop_width = int(width / zoom)
+    object_pixels = np.flatnonzero(frame.objects)
+    y, x = divmod(random.choice(object_pixels), width) if len(object_pixels) else (height // 2, width // 2)
+    top = int(np.clip(y - crop_height * random.uniform(*VIEWS.aim_y), 0, height - crop_height))
+    left = int(np.clip(x - crop_width * random.uniform(*VIEWS.aim_x), 0, width - crop_width))
+    place = np.s_[top : top + crop_height, left : left + crop_width]
+    return _resized_crop(frame, place, size_px, is_mirrored=random.choice([True, False]))
 
 
-def _scenery_like(shape: np.ndarray, frame: LabelledFrame, random: Generator) -> Cutout | None:
-    """Cuts a piece of textured background in an object's `shape`, to paste as a negative; None if none is free."""
-    if np.greater(shape.shape, frame.objects.shape).any():
-        return None
-    corners = random.integers(np.subtract(frame.objects.shape, shape.shape) + 1, size=(4, 2))
-    places = [np.s_[top : top + shape.shape[0], left : left + shape.shape[1]] for top, left in corners]
-    empty = [frame.image[place] for place in places if not frame.objects[place].any()]
-    return (
-        Cutout(np.ascontiguousarray(max(empty, key=lambda each: each.std((0, 1)).sum())), shape)
-        if empty
-        else None
+def _resized_crop(
+    frame: LabelledFrame, place: tuple[slice, slice], size_px: Sequence[int], *, is_mirrored: bool
+) -> LabelledFrame:
+    """Returns a copy of a part of a frame at this height and width, without its boxes."""
+    image = resize_image(frame.image[place], *size_px)
+    objects = cv2.resize(
+        frame.objects[place], (size_px[1], size_px[0]), interpolation=cv2.INTER_NEAREST_EXACT
     )
+    direction = -1 if is_mirrored else 1
+    return LabelledFrame(image[:, ::direction].copy(), objects[:, ::direction].astype(np.int32))
+
+
+def _crop_size(frame: LabelledFrame, zoom: float, side_px: int, random: Generator) -> np.ndarray:
+    """Draws the width and height of the part of a frame that a scaled composite shows."""
+    jitter = random.uniform(-1, 1)
+    if zoom > 1 and jitter < 2 * VIEWS.far_share - 1:
+        jitter -= 1
+    side = side_px / (zoom * frame.scale * VIEWS.scale_jitter**jitter)
+    sides = side * VIEWS.max_stretch ** (random.uniform(-0.5, 0.5) * np.array([1, -1]))
+    height, width = frame.objects.shape
+    sides *= min(1, width / sides[0], height / sides[1])
+    return np.asarray(sides.astype(int).clip(1))
+
+
+def _square_crop(
+    frame: LabelledFrame, crop_size: np.ndarray, side_px: int, random: Generator
+) -> LabelledFrame:
+    """Crops a frame, mostly around an object, and resizes the crop to a square."""
+    frame_size = frame.objects.shape[::-1]
+    boxes = frame.all_boxes()
+    if boxes and random.random() < VIEWS.aimed_share:
+        aim = centre(_one_of([*boxes.values()], random))
+    else:
+        aim = random.random(2) * frame_size
+    corner = aim - crop_size * random.uniform(*VIEWS.aim_x, 2)
+    left, top = corner.clip(0, frame_size - crop_size).astype(int)
+    is_mirrored = random.choice([True, False])
+    place = np.s_[top : top + crop_size[1], left : left + crop_size[0]]
+    crop = _resized_crop(frame, place, (side_px, side_px), is_mirrored=is_mirrored)
+    if frame.boxes is None:
+        return crop
+    moved = (np.reshape([*boxes.values()], (-1, 4)) - [left, top] * 2) * side_px / np.tile(crop_size, 2)
+    if is_mirrored:
+        moved[:, [0, 2]] = side_px - moved[:, [2, 0]]
+    return crop._replace(boxes=dict(zip(boxes, moved, strict=True)))
+
+
+def _recoloured(image: Image, random: Generator) -> Image:
+    """Changes an image's gamma, brightness and colour balance at random."""
+    gamma = VIEWS.max_gamma ** random.uniform(-1, 1)
+    levels = np.linspace(0, 1, 256)[:, None] ** gamma * random.uniform(*VIEWS.brightness)
+    table = (255 * levels * random.uniform(*VIEWS.channel_gain, 3)).clip(0, 255).astype(np.uint8)
+    return np.asarray(cv2.LUT(image, table[None]), np.uint8)
+
+
+def _paste_several(
+    canvas: LabelledFrame,
+    scenery: Sequence[LabelledFrame],
+    cutouts: CutoutsByVideo,
+    max_scale: float,
+    random: Generator,
+) -> None:
+    """Pastes some decoys, which are cut from the background of `scenery`, and then some objects into a frame."""
+    if not cutouts:
+        return
+    for _ in range(random.integers(PASTING.max_decoys + 1)):
+        shape = _one_of(_one_of(cutouts, random), random).mask
+        decoy = _decoy(shape, _one_of(scenery, random), random)
+        if decoy is not None:
+            placement = _placement(canvas, decoy, max_scale, random, is_object=False)
+            _paste(canvas, decoy, placement, 0, random)
+    for _ in range(random.integers(PASTING.min_objects, PASTING.max_objects + 1)):
+        cutout = _one_of(_one_of(cutouts, random), random)
+        placement = _placement(canvas, cutout, max_scale, random, is_object=True)
+        number = 1 + max([0, int(canvas.objects.max()), *(canvas.boxes or ())])
+        _paste(canvas, cutout, placement, number, random)
+
+
+def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledFrame, random: Generator) -> Cutout | None:
+    """Cuts a piece of textured background in an object's shape out of a frame; None if no place is free."""
+    room = np.subtract(frame.objects.shape, shape.shape)
+    if (room < 0).any():
+        return None
+    height, width = shape.shape
+    corners = random.integers(room + 1, size=(PASTING.decoy_tries, 2))
+    places = [np.s_[top : top + height, left : left + width] for top, left in corners]
+    backgrounds = [frame.image[place] for place in places if not frame.objects[place].any()]
+    if not backgrounds:
+        return None
+    most_textured = max(backgrounds, key=lambda pixels: pixels.std((0, 1)).sum())
+    return Cutout(np.ascontiguousarray(most_textured), shape)
+
+
+def _placement(
+    canvas: LabelledFrame, cutout: Cutout, max_scale: float, random: Generator, *, is_object: bool
+) -> Placement:
+    """Draws where a cut-out goes: close up, or beside an object and about as large, or anywhere, as decoys do."""
+    height, width = canvas.objects.shape
+    cutout_height, cutout_width = cutout.mask.shape
+    draw = random.random() if is_object else 1.0
+    x = random.uniform(*PASTING.x) * width
+    y = random.uniform(*PASTING.y) * height
+    if draw < PASTING.close_up_share:
+        filling_scale = min(height / cutout_height, width / cutout_width)
+        scale = min(max_scale, random.uniform(*PASTING.close_up_size) * filling_scale)
+        # As in photographs, it is the image's lower edge that cuts the object.
+        return Placement(x, max(y, 0.5 * scale * cutout_height), scale)
+    numbers = np.unique(canvas.objects[canvas.objects > 0])
+    if draw < PASTING.close_up_share + PASTING.beside_share and len(numbers):
+        return _beside(around(canvas.objects == random.choice(numbers)), cutout, max_scale, random)
+    scale = min(VIEWS.max_zoom, max_scale) ** random.uniform(-1, 1)
+    return Placement(x, y, min(scale, PASTING.max_height_share * height / cutout_height))
+
+
+def _beside(neighbour: tuple[slice, slice], cutout: Cutout, max_scale: float, random: Generator) -> Placement:
+    """Draws a place at which a cut-out touches or overlaps the object with these rows and columns."""
+    rows, columns = neighbour
+    height = rows.stop - rows.start
+    width = columns.stop - columns.start
+    scale = max(height, width) / max(cutout.mask.shape) * random.uniform(*PASTING.beside_size)
+    spread = 1 if width > PASTING.tall_aspect * height else PASTING.tall_spread
+    y = rows.start + height * (0.5 + random.uniform(-0.5, 0.5) * spread)
+    x = columns.start + width * (0.5 + random.choice([-1, 1]) * random.uniform(*PASTING.beside_offset))
+    return Placement(x, y, min(max_scale, scale))
 
 
 def _paste(
-    into: LabelledFrame, cutout: Cutout, random: Generator, max_scale: float, *, is_object: bool = True
+    canvas: LabelledFrame, cutout: Cutout, placement: Placement, number: int, random: Generator
 ) -> None:
-    """Draws a cut-out over a frame: beside an object and about as large, or close up, or anywhere."""
-    (height, width), (tall, wide) = into.objects.shape, cutout.mask.shape
-    present, kind = np.unique(into.objects[into.objects > 0]), random.random() if is_object else 1.0
-    x, y = random.uniform(0.05, 0.95) * width, random.uniform(0.15, 0.85) * height
-    if kind < CLOSE_SHARE:
-        scale = min(max_scale, random.uniform(*CLOSE_SIZES) * min(height / tall, width / wide))
-        y = max(y, 0.5 * scale * tall)  # as in photographs, it is the lower edge that cuts it
-    elif kind < CLOSE_SHARE + BESIDE_SHARE and len(present):
-        rows, columns = around(into.objects == random.choice(present))
-        its_height, its_width = rows.stop - rows.start, columns.stop - columns.start
-        scale = min(max_scale, max(its_height, its_width) / max(tall, wide) * random.uniform(0.7, 1.25))
-        spread = 1 if its_width > 0.7 * its_height else 0.3  # tall objects stand side by side
-        y = rows.start + its_height * (0.5 + random.uniform(-0.5, 0.5) * spread)
-        x = columns.start + its_width * (0.5 + random.choice([-1, 1]) * random.uniform(0.4, 1.1))
-    else:
-        scale = min(min(MAX_ZOOM, max_scale) ** random.uniform(-1, 1), 0.95 * height / tall)
+    """Draws a stretched and tilted cut-out over a frame, as the object with this number or, with 0, as background."""
+    x, y, scale = placement
+    stretch = PASTING.max_stretch ** random.uniform(-0.5, 0.5)
+    height = max(PASTING.min_side_px, round(cutout.mask.shape[0] * scale / stretch))
+    width = max(PASTING.min_side_px, round(cutout.mask.shape[1] * scale * stretch))
+    sprite = _sprite(cutout, height, width, random)
+    transform = cv2.getRotationMatrix2D((width / 2, height / 2), random.normal(0, PASTING.tilt_degrees), 1.0)
+    transform[:, 2] += x - width / 2, y - height / 2
+    layer = cv2.warpAffine(sprite, transform, canvas.objects.shape[::-1])
+    place = around(layer[..., 3] > 0)
+    colours, alpha = np.split(layer[place], [3], axis=2)
+    behind = canvas.image[place]
+    canvas.image[place] = (behind + alpha * (colours - behind)).clip(0, 255)
+    canvas.objects[place][alpha[..., 0] > 0.5] = number
+    if number and canvas.boxes is not None:
+        canvas.boxes[number] = (
+            np.array([x, y, x, y]) + PADDING_PX + np.array([-width, -height, width, height]) / 2
+        )
 
-    stretch = MAX_STRETCH ** random.uniform(-0.5, 0.5)
-    tall, wide = max(6, round(tall * scale / stretch)), max(6, round(wide * scale * stretch))
-    mask = cv2.resize(cutout.mask.astype(np.float32), (wide, tall))
-    pixels = np.dstack([resize_image(cutout.pixels, tall, wide) * np.float32(random.uniform(0.8, 1.2)), mask])
-    pixels = cv2.copyMakeBorder(pixels[:, :: random.choice([-1, 1])], 2, 2, 2, 2, cv2.BORDER_REPLICATE)
-    pixels[[0, 1, -2, -1], :, 3] = pixels[:, [0, 1, -2, -1], 3] = 0
-    pixels[..., 3] = cv2.GaussianBlur(pixels[..., 3], (0, 0), 0.8)
-    matrix = cv2.getRotationMatrix2D((wide / 2, tall / 2), random.normal(0, TILT_DEGREES), 1.0)
-    matrix[:, 2] += x - wide / 2, y - tall / 2
-    drawn = cv2.warpAffine(pixels, matrix, (width, height))
-    box = around(drawn[..., 3] > 0)
-    behind, alpha = into.image[box], drawn[box][..., 3:]
-    behind[:] = (behind + alpha * (drawn[box][..., :3] - behind)).clip(0, 255)
-    number = max([0, int(into.objects.max()), *(into.boxes or ())]) + 1 if is_object else 0
-    into.objects[box][alpha[..., 0] > 0.5] = number
-    if is_object and into.boxes is not None:
-        into.boxes[number] = np.array([x, y, x, y]) + 2 + np.array([-wide, -tall, wide, tall]) / 2
+
+def _sprite(cutout: Cutout, height: int, width: int, random: Generator) -> Float32[np.ndarray, "h w 4"]:
+    """Returns a cut-out as RGBA with a soft edge: resized, padded, brightened, and mirrored half of the time."""
+    colours = resize_image(cutout.pixels, height, width) * np.float32(random.uniform(*PASTING.brightness))
+    alpha = cv2.resize(cutout.mask.astype(np.float32), (width, height))
+    direction = random.choice([-1, 1])
+    colours = cv2.copyMakeBorder(colours[:, ::direction], *[PADDING_PX] * 4, cv2.BORDER_REPLICATE)
+    alpha = cv2.GaussianBlur(np.pad(alpha[:, ::direction], PADDING_PX), (0, 0), PASTING.edge_blur_px)
+    return np.dstack([colours, alpha])

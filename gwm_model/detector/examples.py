@@ -1,39 +1,33 @@
-"""Fits the instance head to a few images with boxes, by the samples and steps with which it learns from videos.
+"""Fits the instance head to a few images with boxes, with the samples and steps by which it learns from videos.
 
-Heads that each leave some examples out say what to expect, and calibrate the confidence and the boxes.
-The values were chosen on the fields of infra/benchmarks/objects.py.
+The examples are dealt into folds. Heads that each leave one fold out are scored on it, through the same path that
+`gwm segment` takes. Their scores say what to expect, and calibrate the final head, which is trained on all examples.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from itertools import product
+from typing import NamedTuple, cast
 
-import cv2
 import numpy as np
-from jaxtyping import Bool, Float
-from torch import Tensor
 
-from gwm_model.config import MIN_CONFIDENCE, Calibration, InferencePrecision
-from gwm_model.detector.augmentation import SCALE_JITTER, scaled_composite
-from gwm_model.detector.calibration import (
-    Matches,
-    Scale,
-    average_precision,
-    counting_threshold,
-    features_at,
-    objects_in,
-    pooled,
-    scale_for,
-)
-from gwm_model.detector.decoding import pixels_of
-from gwm_model.detector.labels import IGNORED, Cutout, LabelledFrame
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.augmentation import VIEWS, CutoutsByVideo, scaled_composite
+from gwm_model.detector.calibration import calibrated_threshold, count_at, expected_count_error
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.interface import DecodingRequest, Detector
+from gwm_model.detector.labels.boxes import BoxedImage, label_boxes
+from gwm_model.detector.labels.frames import Cutout, LabelledFrame
+from gwm_model.detector.metrics import Comparison, ap50, average_precisions, count_error, match_boxes
 from gwm_model.detector.network import InstanceHead
-from gwm_model.detector.objects import Instance
-from gwm_model.detector.tiles import MAX_ENLARGEMENT, FeatureExtractor, view_of
+from gwm_model.detector.scale import SCALE, Scale, training_scale
+from gwm_model.detector.settings import Calibration, HeadSettings
+from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
     HeadTrainer,
     Sample,
@@ -42,48 +36,49 @@ from gwm_model.detector.training import (
     new_head,
     object_patches,
 )
-from gwm_model.images import (
-    LONGEST_SHAPE,
-    Downscaled,
-    anchor_positions,
-    as_pixels,
-    resize_image,
-    resize_map,
-    scaled_size,
-    tile_zoom,
-)
-from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.networks.precision import inference_precision
+from gwm_model.images import InputSize, as_pixels, tile_zoom
 from gwm_model.networks.segmenter import Segmenter
-from gwm_model.postprocessing.boxes import Boxes, area, intersections, size
+from gwm_model.postprocessing.boxes import area, intersections, size
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
-COMPOSITES, STEPS, BATCH_SIZE = 360, 500, 8
-"""Three examples get so many composites and steps; both grow with the number of examples to the power of GROWTH."""
-GROWTH, FOLD_STEPS_SHARE = 0.4, 0.5
-NUM_FOLDS, MAX_LEFT_OUT = 3, 12
-"""Folds of the examples are left out in turn, until so many images have been scored."""
-LEAST_OUTLINED_PX, LEAST_FILL = 20, 0.15
-"""A smaller box, or one of which SAM fills less, is filled with an ellipse."""
-VOTED_SHARES = (0.5, 0.75, 1.0)
-KEPT_SHARES = (0.0, 0.3)
-"""A few examples make a head forget what videos taught it. The left-out ones choose how much of its former weights it
-keeps, and how far its boxes follow its votes."""
-UNLABELLED_SHARE = 0.25
-"""The labels seem partial if this share of the most confident objects in left-out examples lies outside all boxes."""
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FitSettings:
+    """The tuned values of the fit. They were chosen on the fields of infra/benchmarks/objects.py."""
+
+    num_composites: int = 360
+    """The number of training images that are made of three examples."""
+    num_steps: int = 500
+    """The number of steps for three examples."""
+    growth: float = 0.4
+    """Both grow with the number of examples to this power."""
+    batch_size: int = 8
+    num_folds: int = 3
+    fold_steps_share: float = 0.5
+    """A head that leaves a fold out gets this share of the steps."""
+    min_scored_images: int = 24
+    """Folds are left out in turn until this many images have been scored."""
+    pasted_images: int = 12
+    """An example's composites get objects from this many of the latest examples of its fold."""
+    voted_shares: tuple[float, ...] = (0.5, 0.75, 1.0)
+    """The values of `Calibration.voted_share` among which the left-out examples choose."""
+    retained_shares: tuple[float, ...] = (0.0, 0.3)
+    """Examples make a head forget its videos, so they also choose how far its weights are moved back afterwards."""
+    choice_ious: tuple[int, ...] = (0, 2, 4)
+    """The indices of the IoUs 0.5, 0.6 and 0.7 in `average_precisions`, whose mean decides both choices."""
+    partial_share: float = 0.25
+    """The labels seem partial if more than this share of the confident objects lies outside all boxes."""
+    partial_min_objects: int = 3
+    """It takes at least this many such objects."""
 
 
-class BoxedImage(NamedTuple):
-    """An example: an image, and the boxes of its objects as x1, y1, x2, y2 in its pixels."""
+FIT = FitSettings()
+USUAL_NUM_EXAMPLES = 3
+PREPARATION_SHARE = 0.5
+"""The share of the progress that making the samples counts for."""
 
-    image: Downscaled
-    boxes: Float[np.ndarray, "N 4"]
-    masks: Sequence[np.ndarray | None]
-    """For each box, its object's mask cropped to it and at any resolution, or None."""
-    ignored: Float[np.ndarray, "M 4"]
-    """Regions, such as crowds, that are neither objects nor background."""
-    others: Float[np.ndarray, "K 4"]
-    """Objects of other categories, which are background."""
+DetectorFactory = Callable[[Segmenter], Detector]
+"""Returns the detector that `gwm segment` would use for a model, with the model's default tiles."""
 
 
 @dataclass(frozen=True)
@@ -100,221 +95,242 @@ class Expectation:
     """False if SAM 2 was needed and could not be had, so that boxes were filled with ellipses."""
 
 
-class _Scored(NamedTuple):
-    """An example on which heads are scored."""
+class Variant(NamedTuple):
+    """One way to finish a trained head."""
 
-    frame: LabelledFrame
-    labelled: Boxes
-    """All its boxes, also ignored ones and those of other categories."""
-    features: list[Tensor]
+    retained_share: float
+    """The share of the way by which its weights are moved back to those that it started from."""
+    voted_share: float
 
 
 def fit_to_boxes(
-    segmenter: Segmenter,
+    extractor: FeatureExtractor,
     examples: Sequence[BoxedImage],
+    detector_of: DetectorFactory,
     report: Callable[[float], None] = lambda _: None,
-    precision: InferencePrecision = "auto",
 ) -> tuple[Segmenter, Expectation]:
-    """Returns a copy of a segmenter whose instance head finds the examples' objects; `report` is told the share done.
+    """Returns a copy of the extractor's segmenter whose instance head finds the objects of the examples.
 
-    Raises ValueError if there is no box, or if the model cannot have such a head.
+    `report` is told the share of the work that is done. Raises ValueError if there is no box, or if the model cannot
+    have an instance head.
     """
-    if segmenter.backbone is None or not segmenter.backbone.is_transformer:
+    backbone = extractor.segmenter.backbone
+    if backbone is None or not backbone.is_transformer:
         raise ValueError(
             "Boxes need a model with a transformer backbone, such as the default: leave model= out."
         )
-    if not any((area(each.boxes) > 0).any() for each in examples):
+    if not any((area(example.boxes) > 0).any() for example in examples):
         raise ValueError("The examples have no box: at least one image must show an object.")
-    fitted, device = deepcopy(segmenter).eval(), next(segmenter.parameters()).device
-    precision = inference_precision(fitted, device, precision)
-    extractor = FeatureExtractor(fitted, precision, default_batch_size(device))
-    return fitted, _Fitting(extractor, segmenter.backbone.channels, examples, report).run()
+    extractor = replace(extractor, segmenter=deepcopy(extractor.segmenter).eval())
+    needs_sam = any(mask is None for example in examples for mask in example.masks)
+    sam = None
+    if needs_sam:
+        with suppress(ValueError):
+            sam = load_sam(str(extractor.device), QUICK_SIDE_PX)
+    expectation = _Fit(extractor, examples, detector_of, report).run(sam)
+    return extractor.segmenter, replace(expectation, has_outlines=sam is not None or not needs_sam)
 
 
-class _Fitting:
+def deal_folds(examples: Sequence[BoxedImage]) -> list[list[BoxedImage]]:
+    """Deals examples into folds by their numbers of boxes, so that every fold has objects if that is possible."""
+    fullest_first = sorted(examples, key=lambda example: -len(example.boxes))
+    return [fullest_first[first :: FIT.num_folds] for first in range(min(FIT.num_folds, len(examples)))]
+
+
+def folds_to_leave_out(folds: Sequence[Sequence[BoxedImage]]) -> list[int]:
+    """Returns the folds that are scored: none unless two have objects, and always the one with the emptiest image."""
+    if sum(len(fold[0].boxes) > 0 for fold in folds) < 2:
+        return []
+    emptiest_first = sorted(range(len(folds)), key=lambda index: len(folds[index][-1].boxes))
+    chosen: list[int] = []
+    for index in emptiest_first:
+        if sum(len(folds[other]) for other in chosen) < FIT.min_scored_images:
+            chosen.append(index)
+    return sorted(chosen)
+
+
+class _Fit:
+    """One fit, which gives the extractor's segmenter its new head."""
+
     def __init__(
         self,
         extractor: FeatureExtractor,
-        channels: list[int],
         examples: Sequence[BoxedImage],
+        detector_of: DetectorFactory,
         report: Callable[[float], None],
     ) -> None:
-        self._extractor, self._channels, self._report = extractor, channels, report
-        self.segmenter = segmenter = extractor.segmenter
-        self._scale, self._effort = _scale_of(examples, segmenter), max(1.0, len(examples) / 3) ** GROWTH
-        ranked = sorted(examples, key=lambda each: -len(each.boxes))  # so that every fold has objects
-        self._folds = [ranked[first::NUM_FOLDS] for first in range(min(NUM_FOLDS, len(ranked)))]
-        self._sam: Sam | None = None
-        self._needs_sam = any(mask is None for each in examples for mask in each.masks)
-        with suppress(ValueError):
-            self._sam = load_sam(str(extractor.device), QUICK_SIDE_PX) if self._needs_sam else None
+        self._extractor = extractor
+        self._segmenter = extractor.segmenter
+        self._detector_of = detector_of
+        self._report = report
+        self._examples = examples
+        self._folds = deal_folds(examples)
+        self._left_out = folds_to_leave_out(self._folds)
+        self._scale = _scale_of(examples, self._segmenter.inputs())
+        self._effort = max(1.0, len(examples) / USUAL_NUM_EXAMPLES) ** FIT.growth
+        self._earlier_head = self._segmenter.instance_head if self._segmenter.finds_instances else None
+        self._final_steps = round(FIT.num_steps * self._effort)
+        self._fold_steps = round(FIT.fold_steps_share * FIT.num_steps * self._effort)
+        self._steps_taken = 0
 
-    def run(self) -> Expectation:
-        """Gives the segmenter its fitted and calibrated head."""
-        segmenter, (samples, scored) = self.segmenter, self._prepared()
-        every = [each for own in scored for each in own]
-        before = [*map(self._matches_before, every)] if segmenter.finds_instances else []
-        start = head = (segmenter.finds_instances and segmenter.instance_head) or new_head(self._channels, 0)
-        plain = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
-        keeps = KEPT_SHARES if before else (0.0,)
-        found = {(kept, share): list[list[Instance]]() for kept in keeps for share in VOTED_SHARES}
+    def run(self, sam: Sam | None) -> Expectation:
+        """Trains and calibrates the head, and returns what to expect of it."""
+        scored = [example for index in self._left_out for example in self._folds[index]] or self._examples
+        expectation = self._scores_before(scored)
+        samples = self._samples_by_fold(sam)
+        start = self._earlier_head or new_head(self._extractor.backbone.channels, seed=0)
+        head = start
+        comparisons: dict[Variant, list[Comparison]] = {}
+        for index in self._left_out:
+            head = self._train(start, samples[:index] + samples[index + 1 :], self._fold_steps)
+            for variant, of_fold in self._compare_variants(head, self._folds[index]).items():
+                comparisons.setdefault(variant, []).extend(of_fold)
+        # A new head gains from the steps that the last fold's head has taken already.
+        head = self._train(self._earlier_head or head, samples, self._final_steps)
+        if not self._left_out:
+            comparisons = self._compare_variants(head, scored)
 
-        def detect(head: InstanceHead, some: Sequence[_Scored]) -> None:
-            for kept in keeps:
-                segmenter.instance_head = _blended(head, start, kept)
-                for frame, _, features in some:
-                    views = [view_of(segmenter, maps) for maps in features]
-                    for share in VOTED_SHARES:
-                        found[kept, share].append(objects_in(frame, views, replace(plain, voted_share=share)))
-
-        def matched(choice: tuple[float, float], least_iou: float = 0.5) -> list[Matches]:
-            return [
-                Matches.of(own, each.frame, least_iou) for own, each in zip(found[choice], every, strict=True)
-            ]
-
-        leaves_out = len(self._folds) > 1 and len(self._folds[1][0].boxes) > 0
-        for fold, own in enumerate(filter(None, scored) if leaves_out else ()):
-            head = self._trained(
-                start, samples[:fold] + samples[fold + 1 :], FOLD_STEPS_SHARE, 0.5 + fold / 10
-            )
-            detect(head, own)
-        head = self._trained(start if before else head, samples, 1.0, 0.8)
-        detect(head, [] if leaves_out else every)
         best = max(
-            found, key=lambda each: sum(average_precision(matched(each, iou)) for iou in (0.5, 0.6, 0.7))
+            comparisons,
+            key=lambda variant: average_precisions(comparisons[variant])[[*FIT.choice_ious]].sum(),
         )
-        head = segmenter.instance_head = _blended(head, start, best[0])
-        head.calibration = replace(
-            plain, voted_share=best[1], threshold=counting_threshold(after := matched(best))
+        head = self._finished(head, best)
+        head.settings = head.settings.calibrated(threshold=calibrated_threshold(comparisons[best]))
+        self._segmenter.instance_head = head
+        if not self._left_out:
+            return expectation
+        return replace(
+            expectation,
+            ap50_after=ap50(comparisons[best]),
+            count_error_after=expected_count_error(comparisons[best]),
+            seems_partial=_seems_partial(comparisons[best], scored),
         )
+
+    def _scores_before(self, examples: Sequence[BoxedImage]) -> Expectation:
+        """Scores the head that the segmenter came with, if it has one."""
+        if self._earlier_head is None:
+            return Expectation()
+        comparisons = [self._compare(self._earlier_head, example)[0] for example in examples]
+        counts = [count_at(image, MIN_CONFIDENCE) for image in comparisons]
         return Expectation(
-            average_precision(before) if before else None,
-            average_precision(after) if leaves_out else None,
-            _count_error(before, MIN_CONFIDENCE) if before else None,
-            _count_error(after, head.calibration.threshold) if leaves_out else None,
-            seems_partial=leaves_out and _seems_partial(found[best], every, pooled(after)),
-            has_outlines=self._sam is not None or not self._needs_sam,
+            ap50_before=ap50(comparisons),
+            count_error_before=count_error(counts, [image.num_true for image in comparisons]),
         )
 
-    def _matches_before(self, example: _Scored) -> Matches:
-        """Scores the head that the segmenter came with, at its own scale."""
-        calibration, (frame, _, features) = self.segmenter.calibration, example
-        if calibration.tiles != self._scale.tiles:
-            features = self._features(frame, calibration.tiles)
-        views = [view_of(self.segmenter, maps) for maps in features]
-        return Matches.of(objects_in(frame, views, calibration), frame)
+    def _samples_by_fold(self, sam: Sam | None) -> list[list[Sample]]:
+        """Makes the samples one example at a time, so that no more than one decoded image is in memory."""
+        zoom = tile_zoom(self._scale.tiles)
+        input_side_px = self._segmenter.inputs().side_px
+        per_example = math.ceil(round(FIT.num_composites * self._effort) / len(self._examples))
+        num_made = 0
+        samples_by_fold = []
+        for fold in self._folds:
+            samples: list[Sample] = []
+            # Objects of other folds are not pasted, because that would flatter the scores.
+            cutouts = deque[list[Cutout]](maxlen=FIT.pasted_images)
+            for example in fold:
+                frame = label_boxes(example, input_side_px, VIEWS.scale_jitter * zoom * input_side_px, sam)
+                if of_frame := frame.cutouts(frame.all_boxes(), zoom):
+                    cutouts.append(of_frame)
+                draw = partial(_composite, frame, [*cutouts], self._scale)
+                for sample in make_samples(self._extractor, draw, range(num_made, num_made + per_example)):
+                    samples.append(sample)
+                    num_made += 1
+                    self._report(PREPARATION_SHARE * num_made / (per_example * len(self._examples)))
+            samples_by_fold.append(samples)
+        return samples_by_fold
 
-    def _prepared(self) -> tuple[list[list[Sample]], list[list[_Scored]]]:
-        """Makes each fold's samples, one image at a time, so that only those that are scored stay in memory."""
-        samples, scored = [list[Sample]() for _ in self._folds], [list[_Scored]() for _ in self._folds]
-        zoom, total, done = tile_zoom(self._scale.tiles), sum(map(len, self._folds)), 0
-        for fold, examples in enumerate(self._folds):
-            # The cut-outs of other folds would flatter the scores.
-            cutouts = deque[list[Cutout]](maxlen=MAX_LEFT_OUT)
-            chosen = [0, *anchor_positions(len(examples), MAX_LEFT_OUT - 1)] if done < MAX_LEFT_OUT else []
-            for place, example in enumerate(examples):
-                frame, labelled = _labelled(example, self.segmenter.inputs().side_px, zoom, self._sam)
-                cutouts.extend(filter(None, [frame.cutouts(frame.all_boxes(), zoom)]))
-                count = -(-round(COMPOSITES * self._effort) // total)
-                drawn = partial(self._composite, frame, [*cutouts])
-                for sample in make_samples(self._extractor, drawn, range(done * count, (done + 1) * count)):
-                    samples[fold].append(sample)
-                    self._report(sum(map(len, samples)) / (2 * count * total))
-                if place in chosen:
-                    scored[fold].append(_Scored(frame, labelled, self._features(frame, self._scale.tiles)))
-                done += 1
-        return samples, scored
-
-    def _composite(self, frame: LabelledFrame, cutouts: list[list[Cutout]], index: int) -> LabelledFrame:
-        tiles, _, side_px = self._scale
-        return scaled_composite(frame, cutouts, tile_zoom(tiles), side_px, np.random.default_rng(index))
-
-    def _features(self, frame: LabelledFrame, tiles: int) -> list[Tensor]:
-        return [features_at(self._extractor, frame, each).half() for each in sorted({1, tiles})]
-
-    def _trained(
-        self, start: InstanceHead, folds: list[list[Sample]], share: float, done: float
-    ) -> InstanceHead:
-        """Trains a copy of a head for a share of the steps."""
-        head, samples = deepcopy(start).requires_grad_(), [each for fold in folds for each in fold]
-        num_steps = round(share * STEPS * self._effort)
-        trainer = HeadTrainer(head, self._extractor.device, num_steps, BATCH_SIZE, 0)
+    def _train(self, start: InstanceHead, folds: Sequence[list[Sample]], num_steps: int) -> InstanceHead:
+        """Trains a copy of a head on the samples of some folds."""
+        head = deepcopy(start).requires_grad_()
+        samples = [sample for fold in folds for sample in fold]
+        trainer = HeadTrainer(head, self._extractor.device, num_steps, FIT.batch_size, seed=0)
+        total_steps = self._final_steps + len(self._left_out) * self._fold_steps
         for step in range(num_steps):
-            metrics = trainer.step(step, dict.fromkeys(range(BATCH_SIZE), samples))
+            metrics = trainer.step(step, dict.fromkeys(range(FIT.batch_size), samples))
             if not np.isfinite(metrics["gradient_norm"]):
                 raise ValueError("The instance head's loss is not finite: the model or the device is faulty.")
-            self._report(done + share * (step + 1) / num_steps / 5)
-        head.add_prototypes(self._channels[-1])
-        learn_prototypes(head, object_patches(samples, self._channels[-1]), 0)
+            self._steps_taken += 1
+            self._report(PREPARATION_SHARE + (1 - PREPARATION_SHARE) * self._steps_taken / total_steps)
+        deepest_channels = self._extractor.backbone.channels[-1]
+        head.add_prototypes(deepest_channels)
+        learn_prototypes(head, object_patches(samples, deepest_channels), num_earlier_rounds=0)
         return head.eval()
 
+    def _finished(self, head: InstanceHead, variant: Variant) -> InstanceHead:
+        """Returns a copy of a trained head in this variant, whose threshold is not yet calibrated."""
+        finished = deepcopy(head)
+        if self._earlier_head is not None:
+            for weight, earlier in zip(finished.parameters(), self._earlier_head.parameters(), strict=True):
+                weight.detach().lerp_(earlier.detach(), variant.retained_share)
+        calibration = Calibration(
+            tiles=self._scale.tiles, object_px=self._scale.object_px, voted_share=variant.voted_share
+        )
+        finished.settings = HeadSettings.for_labels("examples", calibration)
+        return finished
 
-def _blended(head: InstanceHead, start: InstanceHead, kept: float) -> InstanceHead:
-    """Returns a copy of a head whose weights lie this share of the way back to those that it started from."""
-    blended = deepcopy(head)
-    for weight, earlier in zip(blended.parameters(), start.parameters(), strict=True):
-        weight.detach().lerp_(earlier.detach().to(weight.device), kept)
-    return blended
+    def _compare_variants(
+        self, head: InstanceHead, examples: Sequence[BoxedImage]
+    ) -> dict[Variant, list[Comparison]]:
+        """Compares the objects of each variant of a trained head with the boxes of some examples."""
+        retained_shares = FIT.retained_shares if self._earlier_head else (0.0,)
+        comparisons = {
+            Variant(*shares): list[Comparison]() for shares in product(retained_shares, FIT.voted_shares)
+        }
+        for retained_share in retained_shares:
+            finished = self._finished(head, Variant(retained_share, 0.0))
+            for example in examples:
+                by_voted_share = self._compare(finished, example, FIT.voted_shares)
+                for voted_share, comparison in zip(FIT.voted_shares, by_voted_share, strict=True):
+                    comparisons[Variant(retained_share, voted_share)].append(comparison)
+        return comparisons
+
+    def _compare(
+        self, head: InstanceHead, example: BoxedImage, voted_shares: Sequence[float] = ()
+    ) -> list[Comparison]:
+        """Finds an example's objects as `gwm segment` would: once for each of `voted_shares`, or as the head is."""
+        self._segmenter.instance_head = head
+        detector = self._detector_of(self._segmenter)
+        image = as_pixels(example.image)
+        size_px = image.shape[0], image.shape[1]
+        downscaled = detector.downscaler(image)
+        (output,) = detector.predict([downscaled])
+        views = cast("HeadViews", output.raw_objects)
+        variants = [
+            replace(views, settings=views.settings.calibrated(voted_share=share)) for share in voted_shares
+        ]
+        request = DecodingRequest(size_px=size_px, image=as_pixels(downscaled), min_confidence=0)
+        return [
+            Comparison.of_boxes(size_px, example.boxes, example.ignored, variant.decode(request))
+            for variant in variants or [views]
+        ]
 
 
-def _scale_of(examples: Sequence[BoxedImage], segmenter: Segmenter) -> Scale:
-    inputs = segmenter.inputs()
-    factors = [inputs.side_px / as_pixels(each.image)[..., 0].size ** 0.5 for each in examples]
-    sizes = np.concatenate(
-        [size(each.boxes) * factor for each, factor in zip(examples, factors, strict=True)]
+def _composite(frame: LabelledFrame, cutouts: CutoutsByVideo, scale: Scale, seed: int) -> LabelledFrame:
+    return scaled_composite(
+        frame, cutouts, tile_zoom(scale.tiles), scale.side_px, np.random.default_rng(seed)
     )
-    return scale_for(sizes, MAX_ENLARGEMENT / float(np.median(factors)), inputs)
 
 
-def _labelled(
-    example: BoxedImage, side_px: float, zoom: float, sam: Sam | None
-) -> tuple[LabelledFrame, Boxes]:
-    """Draws an example's objects, the small ones in front, at no more than the resolution that training needs."""
-    image = as_pixels(example.image)
-    (height, width), given = image.shape[:2], (example.boxes, example.ignored, example.others)
-    boxes, ignored, others = (
-        (np.reshape(each, (-1, 4)) / ([width, height] * 2)).clip(0, 1) for each in given
+def _scale_of(examples: Sequence[BoxedImage], inputs: InputSize) -> Scale:
+    """Chooses the scale at which the head learns the examples' objects."""
+    factors = [inputs.side_px / math.prod(as_pixels(example.image).shape[:2]) ** 0.5 for example in examples]
+    sizes = [size(example.boxes) * factor for example, factor in zip(examples, factors, strict=True)]
+    return training_scale(np.concatenate(sizes), SCALE.max_enlargement / float(np.median(factors)), inputs)
+
+
+def _seems_partial(comparisons: Sequence[Comparison], examples: Sequence[BoxedImage]) -> bool:
+    """Returns whether many objects that are as confident as a typical right one lie outside all boxes."""
+    matches = [match for image in comparisons for match in match_boxes(image)]
+    typical_score = np.median([match.score for match in matches if match.true_index is not None] or [1.0])
+    is_outside: list[bool] = []
+    for image, example in zip(comparisons, examples, strict=True):
+        confident = np.reshape(
+            [found["bbox"] for found in image.found if found["score"] >= typical_score], (-1, 4)
+        )
+        confident[:, 2:] += confident[:, :2]
+        labelled = np.concatenate([example.boxes, example.ignored, example.others])
+        is_outside += (intersections(confident, labelled).max(1, initial=0) < area(confident) / 2).tolist()
+    return sum(is_outside) >= FIT.partial_min_objects and sum(is_outside) > FIT.partial_share * len(
+        is_outside
     )
-    side = min((height * width) ** 0.5, SCALE_JITTER * zoom * side_px)
-    stretch = np.clip(height / width, 1 / LONGEST_SHAPE, LONGEST_SHAPE) ** 0.5  # as inference sees a panorama
-    shape = scaled_size((stretch, 1 / stretch), side, 1)
-    order = [int(at) for at in np.argsort(-area(boxes), kind="stable") if area(boxes[at]) > 0]
-    asked = [at for at in order if example.masks[at] is None and size(example.boxes[at]) >= LEAST_OUTLINED_PX]
-    outlines = dict(zip(asked, sam.outlines(image, boxes[asked]), strict=True)) if sam else {}
-    objects = np.zeros(shape, np.int32)
-    for regions, value in ((ignored, IGNORED), (others, 0)):
-        for region in regions:
-            objects[pixels_of(region, shape)] = value
-    for at in order:
-        own = objects[place := pixels_of(boxes[at], shape)]
-        mask = _ellipse(*own.shape)
-        if (drawn := example.masks[at]) is not None and drawn.any():
-            mask = resize_map(drawn, own.shape) >= 0.4
-        elif at in outlines:
-            whole, near = np.zeros(shape, np.bool_), pixels_of(outlines[at].window.tolist(), shape)
-            whole[near] = cv2.resize(outlines[at].logits, whole[near].shape[::-1]) > 0
-            mask = whole[place] if whole[place].mean() >= LEAST_FILL else mask
-        own[mask] = at + 1
-    extents = {at + 1: boxes[at] * (shape[::-1] * 2) for at in order}
-    frame = LabelledFrame(resize_image(image, *shape), objects, extents, side_px / objects.size**0.5)
-    return frame, np.concatenate([boxes, ignored, others]) * (shape[::-1] * 2)
-
-
-def _ellipse(height: int, width: int) -> Bool[np.ndarray, "h w"]:
-    y, x = ((2 * np.arange(side) + 1) / side - 1 for side in (height, width))
-    return np.asarray(np.hypot(y[:, None], x) < 1.03)
-
-
-def _count_error(images: Sequence[Matches], threshold: float) -> float:
-    """Returns the mean error of an image's count, as a share of the mean count."""
-    errors = [abs(int((each.scores >= threshold).sum()) - each.num_true) for each in images]
-    return sum(errors) / max(1, sum(each.num_true for each in images))
-
-
-def _seems_partial(found: Sequence[Sequence[Instance]], scored: Sequence[_Scored], matches: Matches) -> bool:
-    """Whether many objects that are as confident as the usual right one lie outside all boxes."""
-    usual, outside = np.median(matches.scores[matches.is_right].tolist() or [1.0]), []
-    for own, example in zip(found, scored, strict=True):
-        sure = np.reshape([each.box for each in own if each.confidence >= usual], (-1, 4))
-        outside += (intersections(sure, example.labelled).max(1, initial=0) < area(sure) / 2).tolist()
-    return bool(sum(outside) > max(2, UNLABELLED_SHARE * len(outside)))

@@ -1,76 +1,127 @@
-"""Training targets and loss of the instance head, which predicts a box and objectness at each grid position."""
+"""The training targets and the loss of the instance head."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
-from jaxtyping import Float, Float32, Int32
+from jaxtyping import Float, Int32
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.detector.labels import places_of
-from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.labels.frames import places_of
+from gwm_model.detector.network import HeadOutput, InstanceHead
 from gwm_model.images import resize_map
 from gwm_model.postprocessing.boxes import Boxes
 
-MIN_VISIBLE_PX = 25
-"""An object of which less is left after pasting gets no box."""
-OBJECTNESS_WEIGHT, SMALL_OBJECT_WEIGHT = 2.0, 8.0
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LossSettings:
+    """The tuned values of the targets and the loss."""
+
+    min_visible_px: int = 25
+    """An object of which fewer pixels are left after pasting gets no box."""
+    min_cell_share: float = 0.5
+    """A cell learns an object's box if the object covers this share of it, or no other cell more."""
+    min_distance_cells: float = 0.1
+    """The shortest distance from a cell to a side of its box."""
+    iou_offset: float = 0.2
+    """This is added to the IoU before its logarithm is taken, so that a bad box has a bounded gradient."""
+    min_total_box_weight: float = 4.0
+    """An image's box loss is divided by its total weight, but by no less, or one tiny object would dominate."""
+    objectness_weight: float = 2.0
+    """The weight of the objectness loss beside the box loss."""
+    small_object_weight: float = 8.0
+    """A cell's objectness counts more by this times its box weight, which is highest in small objects."""
+
+
+LOSS = LossSettings()
+
+
+class Targets(NamedTuple):
+    """What each cell should predict, for one image or for a batch."""
+
+    distances: Float[Tensor, "*B 4 h w"]
+    """The distances to the left, top, right and bottom side of the cell's box, in cells."""
+    box_weight: Float[Tensor, "*B h w"]
+    """The weight of its box loss. An object's weights sum to the root of its number of cells, so small ones count."""
+    objectness: Float[Tensor, "*B h w"]
+    """The share of the cell that objects cover."""
+    valid: Float[Tensor, "*B h w"]
+    """The share of the cell that is not ignored."""
+
+    def to(self, device: torch.device) -> "Targets":
+        """Starts to copy the targets to a device."""
+        return Targets(*(field.to(device, non_blocking=True) for field in self))
 
 
 def cell_targets(
     objects: Int32[np.ndarray, "H W"], grid: tuple[int, int], boxes: Mapping[int, Boxes] | None = None
-) -> Float32[np.ndarray, "7 h w"]:
-    """Turns an instance label map into targets for each grid cell.
-
-    They are 4 distances to the box, their loss weight, and the shares of the cell that are object and that are not
-    ignored. An object's weights sum to the root of its number of cells, so that small objects count too.
-    """
-    targets, largest = np.zeros((7, *grid), np.float32), np.zeros(grid, np.float32)
-    targets[:4] = 1.0
-    targets[5] = resize_map(objects > 0, grid)
-    targets[6] = 1 - resize_map(objects < 0, grid)
-    scale = np.divide(grid, objects.shape)[[1, 0, 1, 0]]
+) -> Targets:
+    """Returns the targets on a grid for a map of object numbers. Without `boxes`, each is that of its visible pixels."""
+    distances = np.ones((4, *grid), np.float32)
+    box_weight = np.zeros(grid, np.float32)
+    owner_share = np.zeros(
+        grid, np.float32
+    )  # how much of each cell is covered by the object whose box it learns
+    grid_edges = grid[::-1] * 2
+    cells_per_px = np.divide(grid_edges, objects.shape[::-1] * 2)
     for number, (rows, columns) in places_of(objects).items():
-        shares = resize_map(mask := objects == number, grid)
-        y, x = np.nonzero((shares >= min(0.5, shares.max())) & (shares > largest))
-        if len(y) and np.count_nonzero(mask) >= MIN_VISIBLE_PX:
-            edges = boxes[number] if boxes else [columns.start, rows.start, columns.stop, rows.stop]
-            box = (scale * edges).clip(0, grid[::-1] * 2)
-            distances = (box[:, None] - np.stack([x, y, x, y]) - 0.5) * [[-1], [-1], [1], [1]]
-            targets[:4, y, x], targets[4, y, x] = distances.clip(0.1), len(y) ** -0.5
-            largest[y, x] = shares[y, x]
-    return targets
+        mask = objects == number
+        share = resize_map(mask, grid)
+        y, x = np.nonzero((share >= min(LOSS.min_cell_share, share.max())) & (share > owner_share))
+        if not len(y) or np.count_nonzero(mask) < LOSS.min_visible_px:
+            continue
+        box_px = boxes[number] if boxes else [columns.start, rows.start, columns.stop, rows.stop]
+        left, top, right, bottom = (cells_per_px * box_px).clip(0, grid_edges)
+        to_sides = np.stack([x - left + 0.5, y - top + 0.5, right - x - 0.5, bottom - y - 0.5])
+        distances[:, y, x] = to_sides.clip(LOSS.min_distance_cells)
+        box_weight[y, x] = len(y) ** -0.5
+        owner_share[y, x] = share[y, x]
+    return Targets(
+        distances=torch.from_numpy(distances),
+        box_weight=torch.from_numpy(box_weight),
+        objectness=torch.from_numpy(resize_map(objects > 0, grid)),
+        valid=torch.from_numpy(1 - resize_map(objects < 0, grid)),
+    )
 
 
-def vote_losses(votes: Float[Tensor, "... 5"], distances: Float[Tensor, "... 4"]) -> Float[Tensor, "..."]:
-    """Returns the loss of each predicted box (vote): for its IoU with the true box, and for its estimate of that IoU.
-
-    A vote has the distances to the left, top, right and bottom of its box, and then the logit of the estimate.
-    """
+def vote_losses(
+    distances: Float[Tensor, "... 4"], iou_logit: Float[Tensor, "..."], true_distances: Float[Tensor, "... 4"]
+) -> Float[Tensor, "..."]:
+    """Returns the loss of each cell's box: for its IoU with the true box, and for its estimate of that IoU."""
 
     def area(sides: Tensor) -> Tensor:
         return (sides[..., 0] + sides[..., 2]) * (sides[..., 1] + sides[..., 3])
 
-    both = area(torch.minimum(votes[..., :4], distances))
-    iou = both / (area(votes) + area(distances) - both)
-    doubt = F.binary_cross_entropy_with_logits(votes[..., 4], iou.detach(), reduction="none")
-    return doubt - ((iou + 0.2) / 1.2).log()
+    intersection = area(torch.minimum(distances, true_distances))
+    iou = intersection / (area(distances) + area(true_distances) - intersection)
+    estimate_loss = F.binary_cross_entropy_with_logits(iou_logit, iou.detach(), reduction="none")
+    return estimate_loss - ((iou + LOSS.iou_offset) / (1 + LOSS.iou_offset)).log()
+
+
+def box_loss(output: HeadOutput, targets: Targets) -> Float[Tensor, ""]:
+    """Returns the weighted loss of the cells' boxes, averaged over images so that a batch can be split among ranks."""
+    losses = vote_losses(output.distances.movedim(1, -1), output.iou_logit, targets.distances.movedim(1, -1))
+    total_weights = targets.box_weight.sum((1, 2)).clamp(min=LOSS.min_total_box_weight)
+    return ((targets.box_weight * losses).sum((1, 2)) / total_weights).mean()
+
+
+def objectness_loss(output: HeadOutput, targets: Targets) -> Float[Tensor, ""]:
+    """Returns the cross entropy of the cells' objectness."""
+    weights = (1 + LOSS.small_object_weight * targets.box_weight) * targets.valid
+    return F.binary_cross_entropy_with_logits(output.objectness_logit, targets.objectness, weights)
 
 
 class InstanceLoss(nn.Module):
-    """The instance head with its loss: what DistributedDataParallel wraps."""
+    """The instance head with its loss, which is the module that DistributedDataParallel wraps."""
 
     def __init__(self, head: InstanceHead):
         super().__init__()
         self.head = head
 
-    def forward(self, maps: Float[Tensor, "B C i j"], targets: Float[Tensor, "B 7 h w"]) -> Float[Tensor, ""]:
-        """Returns the box and objectness loss, averaged over images so that splitting a batch does not change it."""
-        cells, targets = self.head(maps).permute(0, 2, 3, 1), targets.permute(0, 2, 3, 1)
-        weights = targets[..., 4]
-        votes = (weights * vote_losses(cells[..., :5], targets[..., :4])).sum((1, 2))
-        objectness = F.binary_cross_entropy_with_logits(
-            cells[..., 5], targets[..., 5], (1 + SMALL_OBJECT_WEIGHT * weights) * targets[..., 6]
-        )
-        return (votes / torch.clamp(weights.sum((1, 2)), min=4.0)).mean() + OBJECTNESS_WEIGHT * objectness
+    def forward(self, features: Float[Tensor, "B C i j"], targets: Targets) -> Float[Tensor, ""]:
+        """Returns the loss of a batch."""
+        output = self.head(features)
+        return box_loss(output, targets) + LOSS.objectness_weight * objectness_loss(output, targets)

@@ -1,108 +1,149 @@
-"""The samples and the steps of the instance head's training, which videos and examples share."""
+"""The samples and the steps of the instance head's training, which videos and example boxes share."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple, cast
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, one_thread_each
-from gwm_model.detector.labels import LabelledFrame
-from gwm_model.detector.loss import InstanceLoss, cell_targets
-from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.loss import InstanceLoss, Targets, cell_targets
+from gwm_model.detector.network import CELLS_PER_PATCH, InstanceHead
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.images import Image
 from gwm_model.learning.ridge import moments_of, solve_ridge
 from gwm_model.learning.training import apply_gradients
-from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.prototypes import fit_prototypes
 
-LEARNING_RATE, WEIGHT_DECAY, MAX_GRADIENT_NORM, DROPOUT = 3e-3, 0.05, 2.0, 0.2
-LOOKALIKE, LOOKALIKE_RIDGE = 0.35, 1.0
-"""Background is left out of the loss where a linear probe gives it this share of what it gives the objects."""
-PATCHES_OF_A_SAMPLE = 32
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingSettings:
+    """The tuned values of the head's training."""
+
+    learning_rate: float = 3e-3
+    warmup_share: float = 0.1
+    """The learning rate rises during this first share of the steps."""
+    decay_share: float = 0.7
+    """It falls to zero during this last share."""
+    weight_decay: float = 0.05
+    max_gradient_norm: float = 2.0
+    channel_dropout: float = 0.2
+    """The share of the backbone's channels that are dropped in each sample."""
+    lookalike_share: float = 0.35
+    """Background is ignored where a linear probe gives it this share of the score that it gives the objects."""
+    lookalike_ridge: float = 1.0
+    lookalike_stride: int = 3
+    """That probe is fitted to every n-th patch."""
+    min_valid_share: float = 0.9
+    """It is fitted only to patches of which a larger share than this is not ignored."""
+    prototype_patches: int = 32
+    """The most patches of one sample from which prototypes are fitted."""
+    min_prototype_objectness: float = 0.7
+    """Objects must cover more than this share of one cell of such a patch."""
+
+
+TRAINING = TrainingSettings()
 
 
 class Sample(NamedTuple):
-    """One training example on the device: an image's backbone features, and its `cell_targets`."""
+    """One training image on the device: its backbone features, and its targets."""
 
-    maps: Tensor
-    """The features [i, j, C] in float16."""
-    targets: Tensor
+    features: Float[Tensor, "i j C"]
+    """They are in float16, to halve their memory."""
+    targets: Targets
 
     @staticmethod
-    def of(maps: Tensor, targets: np.ndarray) -> "Sample":
-        """Pairs features [C, i, j] with their targets."""
-        on_device = torch.from_numpy(targets).to(maps.device, non_blocking=True)
-        return Sample(maps.permute(1, 2, 0).half().contiguous(), on_device)
+    def of(features: Float[Tensor, "C i j"], targets: Targets) -> "Sample":
+        """Pairs features with their targets, which it moves to the same device."""
+        return Sample(features.permute(1, 2, 0).half().contiguous(), targets.to(features.device))
+
+
+def targets_of(frame: LabelledFrame, patch_grid: Sequence[int]) -> Targets:
+    """Returns the targets of a frame whose features have these numbers of rows and columns."""
+    rows, columns = patch_grid
+    return cell_targets(frame.objects, (CELLS_PER_PATCH * rows, CELLS_PER_PATCH * columns), frame.boxes)
 
 
 def make_samples(
     extractor: FeatureExtractor, frame_of: Callable[[int], LabelledFrame], indices: Sequence[int]
 ) -> Iterator[Sample]:
-    """Yields the samples of composites of one size. Threads make them ahead, while a GPU takes them in batches."""
-    backbone = cast("Backbone", extractor.segmenter.backbone)
+    """Yields the samples of frames of one size. Threads draw the frames ahead, while a GPU takes them in batches."""
 
-    def drawn(index: int) -> tuple[Image, np.ndarray]:
-        image, objects, boxes, _ = frame_of(index)
-        rows, columns = backbone.grid_of(objects.shape)
-        return image, cell_targets(objects, (2 * rows, 2 * columns), boxes)
+    def draw(index: int) -> tuple[Image, Targets]:
+        frame = frame_of(index)
+        return frame.image, targets_of(frame, extractor.backbone.grid_of(frame.objects.shape))
 
-    def seen(batch: Sequence[tuple[Image, np.ndarray]]) -> list[Sample]:
+    def extract(batch: Sequence[tuple[Image, Targets]]) -> list[Sample]:
         images, targets = zip(*batch, strict=True)
         return [*map(Sample.of, extractor(images), targets)]
 
     with one_thread_each(torch.device("cpu")) as on_cores:
         if extractor.device.type == "cpu":
-            yield from on_cores(lambda index: seen([drawn(index)])[0], indices)
+            yield from on_cores(lambda index: extract([draw(index)])[0], indices)
         else:
-            for batch in in_lists(on_cores(drawn, indices), extractor.batch_size):
-                yield from seen(batch)
+            for batch in in_lists(on_cores(draw, indices), extractor.batch_size):
+                yield from extract(batch)
 
 
-def ignore_lookalikes(samples: Sequence[Sample], summed: Callable[[Tensor], Tensor]) -> None:
-    """Leaves background that resembles the objects out of the loss, since it may be an object at rest.
-
-    `summed` adds up a tensor over all ranks.
-    """
-    channels = samples[0].maps.shape[2]
-    moments = torch.zeros(channels + 2, channels + 2, dtype=torch.float64, device=samples[0].maps.device)
-    for maps, targets in samples:
-        covered, known = F.avg_pool2d(targets[5:], 2).flatten(1)[:, ::3]
-        moments += moments_of(maps.flatten(0, 1)[::3][known > 0.9].T, covered[known > 0.9][None])
-    slope, bias = solve_ridge(moments := summed(moments), LOOKALIKE_RIDGE)
-    of_objects = moments[:-2, -1] @ slope / moments[-2, -1].clamp_min(1) + bias
-    for maps, targets in samples:
-        scores = F.interpolate(
-            (maps.float() @ slope.float() + bias)[None, None], scale_factor=2, mode="bilinear"
-        )
-        targets[6] *= (scores[0, 0] <= LOOKALIKE * of_objects) | (
-            F.max_pool2d(targets[5:6], 3, 1, 1)[0] >= 0.5
-        )
+def ignore_lookalikes(samples: Sequence[Sample], sum_over_ranks: Callable[[Tensor], Tensor]) -> None:
+    """Leaves background that resembles the objects out of the loss, since it may be an object at rest."""
+    moments = sum_over_ranks(_objectness_moments(samples))
+    slope, bias = solve_ridge(moments, TRAINING.lookalike_ridge)
+    # The last two rows and columns of the moments belong to the constant 1 and to the objectness.
+    object_feature_sum = moments[:-2, -1]
+    num_object_patches = moments[-2, -1].clamp_min(1)
+    object_score = object_feature_sum @ slope / num_object_patches + bias
+    for features, targets in samples:
+        patch_scores = features.float() @ slope.float() + bias
+        scores = F.interpolate(patch_scores[None, None], scale_factor=CELLS_PER_PATCH, mode="bilinear")[0, 0]
+        is_unlike = scores <= TRAINING.lookalike_share * object_score
+        is_at_object = F.max_pool2d(targets.objectness[None], 3, stride=1, padding=1)[0] >= 0.5
+        targets.valid.mul_(is_unlike | is_at_object)
 
 
-def object_patches(samples: Sequence[Sample], channels: int) -> Tensor:
+def _objectness_moments(samples: Sequence[Sample]) -> Tensor:
+    """Returns the moments for a ridge regression from a patch's features to its objectness."""
+    first = samples[0].features
+    size = first.shape[2] + 2
+    moments = torch.zeros(size, size, dtype=torch.float64, device=first.device)
+    stride = TRAINING.lookalike_stride
+    for features, targets in samples:
+        objectness = F.avg_pool2d(targets.objectness[None], CELLS_PER_PATCH).flatten()[::stride]
+        valid = F.avg_pool2d(targets.valid[None], CELLS_PER_PATCH).flatten()[::stride]
+        is_known = valid > TRAINING.min_valid_share
+        moments += moments_of(features.flatten(0, 1)[::stride][is_known].T, objectness[is_known][None])
+    return moments
+
+
+def object_patches(samples: Sequence[Sample], channels: int) -> Float[Tensor, "N C"]:
     """Returns the last `channels` features of some patches of the samples' objects, normalised and on the CPU."""
-    own = (maps[..., -channels:][F.max_pool2d(targets[5:6], 2)[0] > 0.7] for maps, targets in samples)
-    return F.normalize(
-        torch.cat([each[:: 1 + len(each) // PATCHES_OF_A_SAMPLE] for each in own]).float().cpu()
-    )
+    chosen = []
+    for features, targets in samples:
+        objectness = F.max_pool2d(targets.objectness[None], CELLS_PER_PATCH)[0]
+        patches = features[..., -channels:][objectness > TRAINING.min_prototype_objectness]
+        chosen.append(patches[:: 1 + len(patches) // TRAINING.prototype_patches])
+    return F.normalize(torch.cat(chosen).float().cpu())
 
 
-def learn_prototypes(head: InstanceHead, patches: Tensor, num_earlier: int) -> None:
+def learn_prototypes(head: InstanceHead, patches: Float[Tensor, "N C"], num_earlier_rounds: int) -> None:
     """Gives these patches the same share of the head's prototypes as each of the earlier rounds has."""
-    if head.prototypes is not None and len(patches):
-        # They are fitted on the CPU, because a GPU would sum in any order.
-        new = fit_prototypes(patches, torch.zeros(1, 1)).to(head.prototypes.device)
-        drawn = torch.from_numpy(np.random.default_rng(num_earlier).random(len(new))).to(new.device)
-        is_replaced = (drawn < 1 / (1 + max(1, num_earlier))) | ~head.prototypes.any(1)
-        head.prototypes.copy_(torch.where(is_replaced[:, None], new, head.prototypes))
+    if head.prototypes is None or not len(patches):
+        return
+    # They are fitted on the CPU, because a GPU would sum in any order.
+    fitted = fit_prototypes(patches, earlier=torch.zeros(1, 1)).to(head.prototypes.device)
+    draws = torch.from_numpy(np.random.default_rng(num_earlier_rounds).random(len(fitted))).to(fitted.device)
+    is_empty = ~head.prototypes.any(1)
+    is_replaced = is_empty | (draws < 1 / (1 + max(1, num_earlier_rounds)))
+    head.prototypes.copy_(torch.where(is_replaced[:, None], fitted, head.prototypes))
 
 
 def new_head(channels: Sequence[int], seed: int) -> InstanceHead:
-    """Returns an untrained head, whose weights follow from the seed."""
+    """Returns an untrained head for feature maps with these channels. Its weights follow from the seed."""
     with torch.random.fork_rng([]):
         torch.manual_seed(seed)
         return InstanceHead(sum(channels))
@@ -112,25 +153,39 @@ class HeadTrainer:
     """An instance head with its optimiser. A step's batch follows from the seed and the step's number."""
 
     def __init__(self, head: InstanceHead, device: torch.device, num_steps: int, batch_size: int, seed: int):
-        self.head, self.num_steps, self._batch_size, self._seed = head, num_steps, batch_size, seed
-        head.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
-        self.optimizer = torch.optim.AdamW(head.parameters(), LEARNING_RATE, weight_decay=WEIGHT_DECAY)
-        self.module: nn.Module = InstanceLoss(head)
-
-    def step(self, step: int, samples: Mapping[int, Sequence[Sample]]) -> dict[str, float]:
-        """Updates the head with one of the samples of each place of the batch; returns loss and gradient norm.
-
-        The rate rises for a tenth of the steps, and falls to zero in the last 70 %.
-        """
-        random, steps = np.random.default_rng([self._seed, 1, step]), self.num_steps
-        drawn = random.random(self._batch_size)
-        kept = random.random((self._batch_size, 1, 1, self.head.stem.in_channels), np.float32) > DROPOUT
-        own = [samples[place][int(drawn[place] * len(samples[place]))] for place in samples]
-        maps, targets = map(torch.stack, zip(*own, strict=True))
-        dropout = torch.from_numpy(kept[[*samples]] / np.float32(1 - DROPOUT)).to(
-            maps.device, non_blocking=True
+        self.head = head.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.num_steps = num_steps
+        self.optimizer = torch.optim.AdamW(
+            head.parameters(), TRAINING.learning_rate, weight_decay=TRAINING.weight_decay
         )
+        self.module: nn.Module = InstanceLoss(head)
+        self._batch_size = batch_size
+        self._seed = seed
+
+    def step(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> dict[str, float]:
+        """Updates the head with one sample for each of this rank's slots in the batch; returns loss and gradient norm."""
+        features, targets = self._batch(step, samples_by_slot)
         self.optimizer.zero_grad()
-        (loss := self.module(maps.float().mul_(dropout).permute(0, 3, 1, 2), targets)).backward()
-        rate = LEARNING_RATE * min(1.0, (step + 1) / (0.1 * steps), (steps - step) / (0.7 * steps))
-        return apply_gradients(self.optimizer, loss.detach(), rate, MAX_GRADIENT_NORM)
+        loss = self.module(features, targets)
+        loss.backward()
+        return apply_gradients(
+            self.optimizer, loss.detach(), self._learning_rate(step), TRAINING.max_gradient_norm
+        )
+
+    def _batch(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> tuple[Tensor, Targets]:
+        """Draws the whole batch on every rank, so that the number of ranks changes nothing, and keeps its own slots."""
+        random = np.random.default_rng([self._seed, 1, step])
+        draws = random.random(self._batch_size)
+        dropout_shape = self._batch_size, 1, 1, self.head.stem.in_channels
+        is_kept = random.random(dropout_shape, np.float32) > TRAINING.channel_dropout
+        batch = [samples[int(draws[slot] * len(samples))] for slot, samples in samples_by_slot.items()]
+        features = torch.stack([sample.features for sample in batch]).float()
+        dropout = is_kept[[*samples_by_slot]] / np.float32(1 - TRAINING.channel_dropout)
+        features.mul_(torch.from_numpy(dropout).to(features.device, non_blocking=True))
+        fields = zip(*(sample.targets for sample in batch), strict=True)
+        return features.permute(0, 3, 1, 2), Targets(*map(torch.stack, fields))
+
+    def _learning_rate(self, step: int) -> float:
+        warmup = (step + 1) / (TRAINING.warmup_share * self.num_steps)
+        decay = (self.num_steps - step) / (TRAINING.decay_share * self.num_steps)
+        return TRAINING.learning_rate * min(1.0, warmup, decay)

@@ -1,5 +1,6 @@
 """A segmenter with all that it needs at run time, for programs without this code: torch.export and ONNX."""
 
+import json
 from copy import deepcopy
 
 import torch
@@ -8,6 +9,7 @@ from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
 from gwm_model.config import RefineConfig
+from gwm_model.detector.decoding.merging import GRAPH_METADATA_KEY
 from gwm_model.inference.merge import drop_full_masks, foreground_probability
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.networks.segmenter import Segmenter
@@ -63,8 +65,15 @@ def export_program(segmenter: Segmenter) -> ExportedProgram:
         return torch.export.export(network, (images,), dynamic_shapes={INPUT: axes})
 
 
+def graph_metadata(segmenter: Segmenter) -> dict[str, str]:
+    """Returns what an exported graph must carry for `objects_from_graph`; nothing without an instance head."""
+    if not segmenter.finds_instances:
+        return {}
+    return {GRAPH_METADATA_KEY: json.dumps(segmenter.head_settings.description())}
+
+
 def export_onnx(segmenter: Segmenter) -> bytes:
-    """The graph of `export_program` as an ONNX model, weights included.
+    """The graph of `export_program` as an ONNX model, with its weights and its `graph_metadata`.
 
     Raises ImportError without the packages onnx and onnxscript.
     """
@@ -85,4 +94,5 @@ def export_onnx(segmenter: Segmenter) -> bytes:
     optimizer.remove_unused_nodes(program.model)
     for node in program.model.graph.all_nodes():
         node.metadata_props.clear()  # stack traces, with the paths of this machine
+    program.model.metadata_props.update(graph_metadata(segmenter))
     return bytes(program.model_proto.SerializeToString())

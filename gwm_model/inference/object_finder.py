@@ -26,8 +26,10 @@ from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file, swapped
-from gwm_model.detector.decoding import View
-from gwm_model.detector.tiles import FeatureExtractor, view_of
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.decoding.views import View
+from gwm_model.detector.inference import whole_views
+from gwm_model.detector.tiles import FeatureExtractor, TiledImage
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
     Downscaled,
@@ -38,7 +40,6 @@ from gwm_model.images import (
     digest_of,
     encode_downscaled,
     scaled_size,
-    tile_zoom,
 )
 from gwm_model.inference.crop_refinement import (
     CROP_SCALE,
@@ -76,7 +77,10 @@ Features = Literal["none", "compared", "all"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectFinder:
-    """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions."""
+    """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions.
+
+    For still images, it implements the interface `Detector`.
+    """
 
     segmenter: Segmenter
     merge: MergeConfig = field(default_factory=MergeConfig)
@@ -143,7 +147,7 @@ class ObjectFinder:
             images = images if decision is None or self.refine.needs_image else ()
             resize = partial(self.resize, still=decision is None)
             images, resized, flow = without_bars(images, resized, flow, contents, resize)
-        outputs = self._predict_coarse(resized, decision, flow, features)
+        outputs = self._predict_coarse(resized, decision, flow, features, contents)
         probabilities = [output.probability for output in outputs]
         is_refined = self.refine.uses_decoder(still=decision is None)
         if self.refine.runs("crop_refinement"):
@@ -176,19 +180,21 @@ class ObjectFinder:
                 for at, own in zip(some, in_lists(found, self.tiles**2), strict=True):
                     outputs[at] = with_tiled_masks(outputs[at], own, self.tiles)
             return outputs
-        sizes = [input_size(self.inputs, len(each), each.shape[1]) for each in small]
-        zoom = tile_zoom(self.tiles)
-        order = sorted(range(len(images)), key=sizes.__getitem__)  # tiles of one shape share batches
-        extractor = FeatureExtractor(
-            self.segmenter, self.resolved_precision, self._images_at_once, self.progress
-        )
-        maps = extractor.of_tiles(
-            (images[at], (zoom * sizes[at][0], zoom * sizes[at][1]), sizes[at]) for at in order
-        )
-        views = [view_of(self.segmenter, each) for each in maps]
-        for at, view, cells in zip(order, views, to_cpu([each.cells for each in views]), strict=True):
-            outputs[at] = with_tiled_view(outputs[at], view._replace(cells=cells), self.tiles)
+        tile_sizes = [input_size(self.inputs, *as_pixels(image).shape[:2]) for image in small]
+        order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
+        tiled = (TiledImage.of(images[index], tile_sizes[index], self.tiles) for index in order)
+        with torch.no_grad():
+            cells = [
+                self.segmenter.instance_cells([maps[None]])[0] for maps in self.extractor.of_tiles(tiled)
+            ]
+        for index, of_image in zip(order, to_cpu(cells), strict=True):
+            outputs[index] = with_tiled_view(outputs[index], View.of(of_image.numpy()), self.tiles)
         return outputs
+
+    @property
+    def extractor(self) -> FeatureExtractor:
+        """Runs the backbone alone, with this finder's precision and batch size."""
+        return FeatureExtractor(self.segmenter, self.resolved_precision, self._images_at_once, self.progress)
 
     @property
     def downscaler(self) -> Downscaler:
@@ -281,13 +287,12 @@ class ObjectFinder:
         decision: VideoDecision | None,
         flow: FrameFlow | None,
         features: Features,
-        *,
-        with_score: bool = True,
+        contents: Sequence[Content] | None,
     ) -> list[NetworkOutput]:
-        """Runs one pass of the network, without crop refinement; the results stay on the device."""
-        probe = self.segmenter.object_probe if with_score else None
+        """Runs one pass of the network; probabilities stay on the device. Crops, without `contents`, get no objects."""
+        probe = self.segmenter.object_probe if contents else None
         with_views = (
-            with_score and decision is None and self.with_instances and self.segmenter.finds_instances
+            bool(contents) and decision is None and self.with_instances and self.segmenter.finds_instances
         )
         with_maps = features == "all" or probe is not None or with_views
 
@@ -303,13 +308,14 @@ class ObjectFinder:
             kept = torch.empty(len(indices), 0) if features == "none" else compared
             scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
             kept_maps = maps if features == "all" else []
-            with torch.inference_mode():
-                cells = self.segmenter.instance_cells(maps) if with_views else ()
-            seen = [(View(each, calibration=self.segmenter.calibration),) for each in cells]
-            views: Sequence[tuple[View, ...]] = seen or [()] * len(indices)
+            views: Sequence[HeadViews | None] = [None] * len(indices)
+            if contents and with_views:
+                views = whole_views(self.segmenter, maps, [contents[index].window for index in indices])
             rows = zip(indices, scores, views, regions, kept, objects, *kept_maps, strict=True)
             return {
-                index: NetworkOutput(masks, own, probability, tuple(own_maps), object_score=score, views=view)
+                index: NetworkOutput(
+                    masks, own, probability, tuple(own_maps), object_score=score, raw_objects=view
+                )
                 for index, score, view, masks, own, probability, *own_maps in rows
             }
 
@@ -325,7 +331,7 @@ class ObjectFinder:
         factor = CROP_SCALE if decision is None else 1.0
         closer = replace(self, input_scales=[factor * scale for scale in self.input_scales], cached_logits={})
         resized = [closer.resize(each, still=decision is None, shapes=CROP_SHAPES) for each in crops]
-        outputs = closer._predict_coarse(resized, decision, None, "none", with_score=False)
+        outputs = closer._predict_coarse(resized, decision, None, "none", contents=None)
         return [output.probability for output in outputs]
 
     def _cached(self, resized: Sequence[Resized]) -> dict[int, NetworkOutput]:
@@ -470,9 +476,15 @@ def load_object_finder(name: Path | str, device: torch.device | str = "cpu") -> 
 
     `name` is a folder that `gwm train` wrote, or else a repository on the Hugging Face hub.
     """
-    segmenter = Segmenter.from_pretrained(name, device=device)
-    tiles = segmenter.calibration.learned_tiles
-    return ObjectFinder(segmenter=segmenter, batch_size=default_batch_size(device), tiles=tiles)
+    return default_finder(Segmenter.from_pretrained(name, device=device))
+
+
+def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto") -> ObjectFinder:
+    """Returns the finder with which `gwm segment write_objects=true` runs a segmenter by default."""
+    batch_size = default_batch_size(next(segmenter.parameters()).device)
+    return ObjectFinder(
+        segmenter=segmenter, batch_size=batch_size, precision=precision, tiles=segmenter.default_tiles
+    )
 
 
 def default_batch_size(device: torch.device | str) -> int:

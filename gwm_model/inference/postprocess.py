@@ -19,8 +19,8 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.detector.decoding import View
-from gwm_model.detector.merging import find_instances
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.interface import NetworkOutput as NetworkOutput
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
@@ -30,28 +30,6 @@ from gwm_model.postprocessing.upsampling import upsample
 
 SURE, POSSIBLE = 0.8, 0.2
 """The probabilities above which `quality_of` counts a pixel as surely, and as possibly, part of the object."""
-
-
-@dataclass(frozen=True, slots=True)
-class NetworkOutput:
-    """Coarse probabilities of one image, on their way from `ObjectFinder.predict` to `postprocess`."""
-
-    regions: Float[Tensor, "K h w"]
-    """Region probabilities on the network's grid."""
-    features: Float[Tensor, "C i j"]
-    """The feature map by which patches are compared; empty unless features were asked for."""
-    probability: Float[Tensor, "g l"]
-    """The object's probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
-    maps: tuple[Tensor, ...] = ()
-    """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
-    is_refined: bool = False
-    """Whether `probability` follows the image's edges already, and has only to be enlarged."""
-    object_score: Float[Tensor, ""] | None = None
-    """How strongly the image resembles the trained objects, 0 to 1; None for models without an object probe."""
-    views: tuple[View, ...] = ()
-    """The instance head's outputs for the whole image and then for its tiles; empty if the head did not run."""
-    tiles: int = 1
-    """The number of tiles along each side of the image."""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -135,18 +113,19 @@ def postprocess(
         within: where the object may be; None for anywhere.
         min_confidence: objects with a lower confidence are left out.
     """
-    is_read = config.needs_image and (with_regions or bool(output.views) or not output.is_refined)
+    is_read = config.needs_image and (with_regions or output.raw_objects is not None or not output.is_refined)
     pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
     refined = (
         coarse.numpy() if output.is_refined else _refined(only_near(coarse, within), pixels, config, device)
     )
     probability, regions, instances = _enlarged(refined, size_px), None, None
-    if output.views:
+    if output.raw_objects is not None:
         lowest = min(min_confidence, MIN_CONFIDENCE) if output.tiles > 1 else min_confidence
         sam = load_sam(device, QUICK_SIDE_PX) if config.method == "sam2" else None
-        instances = find_instances(
-            output.views, size_px, pixels, within=within, min_confidence=lowest, sam=sam
+        request = DecodingRequest(
+            size_px=size_px, image=pixels, within=within, min_confidence=lowest, sam=sam
         )
+        instances = output.raw_objects.decode(request)
     if instances and output.tiles > 1:  # the mask gains the small objects, whatever `min_confidence` is
         for each in instances:
             probability[each.place][each.mask & (each.confidence >= MIN_CONFIDENCE)] = 1.0

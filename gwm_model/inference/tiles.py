@@ -1,26 +1,32 @@
-"""Tiled inference: N x N overlapping parts of an image pass the network too, so that small objects become large."""
+"""What tiles add to the output for a whole image: the instance head's view of them, or else parts of their masks."""
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import cast
 
 import cv2
 import numpy as np
 import torch
 from torch.nn import functional as F
 
-from gwm_model.detector.decoding import MIN_OBJECTNESS, View, Window, pixels_of
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.decoding.views import View
+from gwm_model.detector.interface import NetworkOutput
+from gwm_model.detector.network import CELLS_PER_PATCH
 from gwm_model.images import Downscaled, Image, as_pixels, tile_zoom
-from gwm_model.inference.postprocess import NetworkOutput
 from gwm_model.networks.object_probe import IMAGE_GATE, score_of
+from gwm_model.postprocessing.boxes import Window, pixels_of
 
 
 def with_tiled_view(whole: NetworkOutput, view: View, tiles: int) -> NetworkOutput:
     """Adds what the instance head sees in an image's tiles to its output; objects there raise its `object_score`."""
-    if not view.cells.isfinite().all():
-        raise FloatingPointError("the instance head returned values that are not finite")
-    of_objects = F.max_pool2d(view.cells[6:] * (view.cells[5] > MIN_OBJECTNESS), 2).view(1, 1, -1)
-    score = None if whole.object_score is None else whole.object_score.maximum(score_of(of_objects)[0, 0])
-    return replace(whole, views=(*whole.views, view), tiles=tiles, object_score=score)
+    views = replace(cast("HeadViews", whole.raw_objects), tiled=view)
+    score = whole.object_score
+    if score is not None:
+        is_object = view.objectness > views.settings.decoding.min_objectness
+        patch_likeness = F.max_pool2d(torch.from_numpy(view.likeness * is_object)[None], CELLS_PER_PATCH)
+        score = score.maximum(score_of(patch_likeness.view(1, 1, -1))[0, 0])
+    return replace(whole, raw_objects=views, tiles=tiles, object_score=score)
 
 
 def tile_windows(tiles: int) -> list[Window]:

@@ -24,14 +24,12 @@ def outputs_on_cpu(outputs: Sequence[NetworkOutput]) -> list[NetworkOutput]:
     regions = to_cpu([each.regions for each in outputs])
     probabilities = to_cpu([each.probability for each in outputs])
     scores = iter(to_cpu([each.object_score for each in outputs if each.object_score is not None]))
-    cells = iter(to_cpu([view.cells for each in outputs for view in each.views]))
     return [
         replace(
             each,
             regions=own,
             probability=probability,
             object_score=next(scores, None),
-            views=tuple(view._replace(cells=next(cells)) for view in each.views),
         )
         for each, own, probability in zip(outputs, regions, probabilities, strict=True)
     ]

@@ -44,10 +44,6 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
         output,
         regions=torch.cat([1 - others.sum(0, keepdim=True), others]),
         probability=_placed(output.probability[None], content)[0],
-        views=tuple(
-            each._replace(window=(content.left, content.top, content.right, content.bottom))
-            for each in output.views
-        ),
         features=_placed(output.features, content) if output.features.numel() else output.features,
     )
 

@@ -22,15 +22,15 @@ from gwm_model.config import (
     CONFIG_FILE,
     WEIGHTS_FILE,
     BackboneConfig,
-    Calibration,
     SegmenterConfig,
     Supervision,
 )
 from gwm_model.cores import survive_fork
 from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.errors import first_line
 from gwm_model.images import InputSize, scaled_size
-from gwm_model.networks.appearance import Appearance, unit_patches
+from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
@@ -174,23 +174,33 @@ class Segmenter(nn.Module):
         return head.prototypes is not None or (self.object_probe is not None and self.supervision is None)
 
     @property
-    def calibration(self) -> Calibration:
+    def head_settings(self) -> HeadSettings:
         """How the instance head's output is read; the defaults for a model without one."""
-        return (
-            self.instance_head.calibration if self.instance_head and self.finds_instances else Calibration()
-        )
+        if self.instance_head is None or not self.finds_instances:
+            return HeadSettings()
+        return self.instance_head.settings
+
+    @property
+    def calibration(self) -> Calibration:
+        """The instance head's threshold and scale."""
+        return self.head_settings.calibration
+
+    @property
+    def default_tiles(self) -> int:
+        """The number of tiles with which every caller finds this model's objects, unless the user gives another."""
+        return self.calibration.tiles
+
+    @property
+    def is_fitted_to_boxes(self) -> bool:
+        """Whether the instance head was fitted to a user's example boxes."""
+        return self.head_settings.labels == "examples"
 
     def instance_cells(self, features: list[Tensor]) -> Float[Tensor, "B 7 h w"]:
-        """Returns 7 maps: 4 distances to the box, expected IoU, objectness, and similarity to trained objects."""
-        if (head := self.instance_head) is None or self.backbone is None:
+        """Runs the instance head on the backbone's feature maps; `View.of` names the channels of the result."""
+        if self.instance_head is None:
             raise ValueError("this segmenter has no instance head")
-        maps = joined(features).float()
-        distances, logits = torch.split(head(maps), [4, 2], 1)
-        known = head.prototypes, self.object_probe.prototypes[0] if self.object_probe else None
-        prototypes = torch.cat([each for each in known if each is not None])
-        likeness = (unit_patches(maps[:, -self.backbone.channels[-1] :]) @ prototypes.T).amax(2)
-        likeness = F.interpolate(likeness.reshape(maps[:, :1].shape), scale_factor=2.0)
-        return torch.cat([distances, logits.sigmoid(), likeness], 1)
+        moving_prototypes = self.object_probe.prototypes[0] if self.object_probe else None
+        return self.instance_head.cells(joined(features).float(), moving_prototypes)
 
     def finds_objects(self, *, still: bool) -> bool:
         """Returns whether the two regions already are background and object, for `still` images or video frames."""
@@ -280,8 +290,8 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     description = {"format_version": FORMAT_VERSION, "segmenter": asdict(segmenter.config)}
     if segmenter.supervision is not None:
         description["examples"] = asdict(segmenter.supervision)
-    if segmenter.calibration != Calibration():
-        description["calibration"] = asdict(segmenter.calibration)
+    if segmenter.finds_instances:
+        description |= segmenter.head_settings.description()
     if segmenter.class_name:
         description["class_name"] = segmenter.class_name
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
@@ -296,7 +306,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         description = json.loads(path.read_text())
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
         Supervision.of(description)
-        Calibration(**description.get("calibration", {}))
+        HeadSettings.from_description(description)
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -352,7 +362,7 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
     description = json.loads((Path(path) / CONFIG_FILE).read_text())
     segmenter.supervision, segmenter.class_name = Supervision.of(description), description.get("class_name")
     if segmenter.instance_head is not None:
-        segmenter.instance_head.calibration = Calibration(**description.get("calibration", {}))
+        segmenter.instance_head.settings = HeadSettings.from_description(description)
     return segmenter.to(device).eval()
 
 
@@ -366,7 +376,7 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
         raise ValueError(first_line(error)) from error
     other.supervision, other.class_name = segmenter.supervision, segmenter.class_name
     if other.instance_head is not None:
-        other.instance_head.calibration = segmenter.calibration
+        other.instance_head.settings = segmenter.head_settings
     return other.eval()
 
 

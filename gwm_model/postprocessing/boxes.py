@@ -4,6 +4,9 @@ import numpy as np
 from jaxtyping import Float
 
 Boxes = Float[np.ndarray, "... 4"]
+Window = tuple[float, float, float, float]
+"""A box in fractions of the image's width and height."""
+WHOLE_IMAGE: Window = (0.0, 0.0, 1.0, 1.0)
 
 
 def area(boxes: Boxes) -> np.ndarray:
@@ -51,3 +54,13 @@ def gaps(some: Boxes, others: Boxes) -> np.ndarray:
     """Returns the gap between paired boxes, divided by the larger one's `size`; negative where they overlap."""
     sides = np.maximum(some[..., :2], others[..., :2]) - np.minimum(some[..., 2:], others[..., 2:])
     return np.asarray(sides.max(-1) / np.maximum(size(some), size(others)))
+
+
+def pixels_of(window: Window, size_px: tuple[int, ...]) -> tuple[slice, slice]:
+    """The rows and columns that a window covers in an image of this size; at least one pixel."""
+    height, width = size_px[:2]
+    left = min(round(window[0] * width), width - 1)
+    top = min(round(window[1] * height), height - 1)
+    right = max(left + 1, round(window[2] * width))
+    bottom = max(top + 1, round(window[3] * height))
+    return slice(top, bottom), slice(left, right)

@@ -517,7 +517,7 @@ class SegmentConfig:
     tiles: int | Literal["auto"] | None = None
     """Also look at N x N overlapping tiles of each image, to find small objects; up to 8. It takes about N x N times as
     long. auto chooses N once for an output, from a sample of its images. The default is 1, or with write_objects=true
-    auto if the model has learned small objects."""
+    the number that the model was trained with."""
     tracks: TracksConfig = TracksConfig()
     """Options of write_objects. Changing them reruns tracking, without recomputing the masks."""
     write_alpha: bool = False

@@ -68,7 +68,10 @@ class Separator(nn.Module):
             maps, targets = (torch.from_numpy(np.stack(each)) for each in batch)
             inside = targets[..., 4] > 0
             distances, weights = targets[inside][:, :4], targets[inside][:, 4]
-            loss = (vote_losses(self(maps)[inside], distances) * weights).sum() / (weights.sum() + 1e-6)
+            votes = self(maps)[inside]
+            loss = (vote_losses(votes[:, :4], votes[:, 4], distances) * weights).sum() / (
+                weights.sum() + 1e-6
+            )
             optimizer.zero_grad()
             loss.backward()  # type: ignore[no-untyped-call]
             scheduled = rate * min((step + 1) / 10, 1, 1.5 * (1 - step / steps))

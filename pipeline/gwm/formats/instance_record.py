@@ -11,7 +11,9 @@ from gwm.io import storage
 
 FILE = "instance_head.json"
 PICTURES = ("instance labels", "objects")
-LEAST_AP50 = 0.25
+MIN_AP50 = 0.25
+"""A head that scores lower on the labels of held-out frames gets a warning."""
+SHARE_DECIMALS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +23,9 @@ class InstanceRecord:
     labels: Literal["auto", "components", "sam2"] = "components"
     """`auto` until the two kinds have been compared."""
     agreement: float | None = None
-    """The share of the moving area whose component is one of SAM 2's objects, if that was measured."""
+    """Of the components that were compared with SAM 2's objects, the share by area that matches one; else None."""
+    too_small: float = 0.0
+    """The share of the moving area whose components are too small to be compared."""
     scale: tuple[int, float, int] | None = None
     """The `Scale` at which the head learns SAM 2's labels."""
     ap50: float | None = None
@@ -29,23 +33,42 @@ class InstanceRecord:
     frames: Sequence[tuple[str, int]] = ()
     """The video and the frame index of each held-out frame that has pictures."""
 
+    @staticmethod
+    def of_comparison(matching: float, differing: float, too_small: float) -> "InstanceRecord":
+        """Returns the record of labels from components, given the areas of the three kinds of them."""
+        compared = matching + differing
+        return InstanceRecord(
+            agreement=round(matching / compared, SHARE_DECIMALS) if compared else None,
+            too_small=round(too_small / (compared + too_small), SHARE_DECIMALS) if too_small else 0.0,
+        )
+
     def summary(self) -> dict[str, Any]:
         """Returns the fields that the training's summary shows."""
         return {"labels": self.labels, "agreement": self.agreement, "held_out_ap50": self.ap50}
 
     def choice(self) -> str:
-        """Returns a sentence that says which labels the head learns from, and why."""
+        """Returns sentences that say which labels the head learns from, and how the two kinds compare."""
         kind = (
             "the objects that SAM 2 outlines"
             if self.labels == "sam2"
             else "the connected components of motion"
         )
-        why = f": in {100 * (self.agreement or 0):.0f} % of the moving area, a component is one of SAM 2's objects"
-        return f"The instance head learns from {kind}{why * (self.agreement is not None)}."
+        sentences = [f"The instance head learns from {kind}."]
+        if self.too_small:
+            sentences.append(
+                f"In {100 * self.too_small:.0f} % of the moving area, the components are too small to be compared with "
+                "SAM 2's objects."
+            )
+        if self.agreement is not None:
+            area = "rest" if self.too_small else "moving area"
+            sentences.append(
+                f"In {100 * self.agreement:.0f} % of the {area}, a component is one of SAM 2's objects."
+            )
+        return " ".join(sentences)
 
     def warning(self) -> str:
         """Returns a warning if the head disagrees with the labels of held-out frames, else ""."""
-        if self.ap50 is None or self.ap50 >= LEAST_AP50:
+        if self.ap50 is None or self.ap50 >= MIN_AP50:
             return ""
         return (
             f"The instance head disagrees with its labels on held-out frames (box AP50 {100 * self.ap50:.0f}), so do "

@@ -94,9 +94,9 @@ class Model:
         return self._finds_instances
 
     @property
-    def needs_tiles(self) -> bool:
-        """Whether the instance head learned from objects that are too small to be found without tiles."""
-        return self._loaded().calibration.tiles > 1
+    def default_tiles(self) -> int:
+        """The number of tiles with which the model's objects are found, unless the user gives another."""
+        return self._loaded().default_tiles
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
@@ -279,7 +279,7 @@ def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, dev
         input_scales=config.input_scales,
         batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
-        tiles=int(config.tiles or model.segmenter(device).calibration.learned_tiles),
+        tiles=int(config.tiles or model.default_tiles),
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
 

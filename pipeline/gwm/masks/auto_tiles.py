@@ -1,17 +1,17 @@
-"""Resolves `tiles=auto`: chooses into how many tiles to split images for inference, by trials on a few of them."""
+"""Resolves the option `tiles` to a number: the model's default, or for `auto` the best in trials on a few images."""
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
 from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from gwm.common.console import Progress, say
+from gwm.common.console import Progress, inform, say
 from gwm.common.errors import UnitError
-from gwm.config import SegmentConfig
+from gwm.config import FrameSelection, SegmentConfig
 from gwm.engine.planning import check_size
 from gwm.engine.resolve import with_original_decoding
 from gwm.formats.model import Model, open_object_finder
@@ -19,125 +19,136 @@ from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.sources import find_images, unpacked
+from gwm.masks.chunks import LoadedImages
 from gwm.masks.load_chunk import load_frames_as_stills, load_stills
 from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import Mask
 from gwm.media.video import close_video, probe
 from gwm.roi import RegionsOfInterest
-from gwm_model.config import MAX_TILES, MIN_CONFIDENCE, RefineConfig
-from gwm_model.images import Downscaled, anchor_positions, as_pixels, tile_zoom
+from gwm_model.config import MAX_TILES, RefineConfig
+from gwm_model.detector.scale import TileChoice, Trial, choose_tiles
+from gwm_model.images import Downscaled, anchor_positions, as_pixels
 from gwm_model.postprocessing.boxes import size
 from gwm_model.stills import Downscaler
 
-LISTED, SAMPLED = 1024, 6
-"""The sample has the second number of images, spread over the first number of inputs."""
-CHOICES = (1, 2, 4, 6, 8)
-SAME_SIZE = 1.4
-"""A head that has learned at one scale keeps its tiles unless the objects differ in size by more than this factor."""
-LEAST_GAIN, FEW_OBJECTS = 1.25, 0.25
-"""More tiles are chosen if they find this many times as many objects in an image, and the second number more."""
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.detector.interface import Detector
 
-Sample = tuple[Downscaled, tuple[int, int], Mask | None]
-"""An image, its original size, and its region of interest if it has one."""
+NUM_LISTED = 1024
+"""The sample is spread over this many of the first inputs."""
+NUM_SAMPLED = 6
+"""The number of images in the sample."""
+
+
+class SampleImage(NamedTuple):
+    """An image or a frame on which numbers of tiles are tried."""
+
+    image: Downscaled
+    size_px: tuple[int, int]
+    watched: Mask | None
+    """Its region of interest, if it has one."""
 
 
 def with_chosen_tiles(
     config: SegmentConfig, model: Model | None, existing: DatasetRecord | None, inputs: Iterable[Source] = ()
 ) -> SegmentConfig:
-    """Returns the config with a number of tiles: the given one, an earlier run's, or the best on a few images."""
+    """Returns the config with a number of tiles: the given one, an earlier run's, the model's, or that of `auto`."""
     if isinstance(config.tiles, int):
         return config
-    tiles, reason, is_asked = 1, "", config.tiles == "auto"
     if existing is not None:
-        tiles, reason = existing.number("tiles") or 1, "the output was started with it" * is_asked
-    elif model is not None and is_asked and not model.finds_instances:
-        reason = "only a model with an instance head, as from gwm train, can compare several numbers"
-    elif model is not None and (is_asked or (config.write_objects and model.needs_tiles)):
-        if not is_asked:
-            say("gwm: this model has learned small objects, so tiles=auto is the default; tiles=1 is faster.")
-        tiles, reason = _tried_on_sample(with_original_decoding(config, inputs, None), model)
-    if reason:
-        say(f"gwm: tiles=auto chose tiles={tiles}: {reason}.")
-    return replace(config, tiles=tiles)
+        choice = TileChoice(existing.number("tiles") or 1, "the output was started with it")
+    elif model is None:
+        return replace(config, tiles=1)
+    elif config.tiles is None:
+        return replace(config, tiles=_default_tiles(config, model))
+    elif model.finds_instances:
+        choice = _best_on_sample(with_original_decoding(config, inputs, None), model)
+    else:
+        choice = TileChoice(
+            1, "only a model with an instance head, as from gwm train, can compare several numbers"
+        )
+    if config.tiles == "auto":
+        say(f"gwm: tiles=auto chose tiles={choice.tiles}: {choice.reason}.")
+    return replace(config, tiles=choice.tiles)
 
 
-def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[Sample]:
-    """Yields a few images and frames of the first inputs. All parts of a job pick the same."""
-    decode, roi = config.decode, RegionsOfInterest.given(config.decode)
-    listed = islice(find_images(config.images, frames=config.frames, archives=True, limits=decode), LISTED)
-    first = islice(unpacked(listed, decode, LISTED, frames=config.frames), LISTED)
-    sources = [each for each in first if each.kind == "image" or config.allows_head_on_frames]
-    for place in anchor_positions(len(sources), SAMPLED):
-        with suppress(UnitError):  # the masks job reports it
-            if (source := sources[place]).kind == "image":
-                loaded = load_stills(FrameList(kind="files", urls=(source.url,)), decode, downscaler)
-            else:
-                index = sandboxed(decode, probe, source)
-                check_size(source, *(size_px := (index.height_px, index.width_px)), decode)
-                kept = index.selected(decode)
-                numbers = kept[anchor_positions(len(kept), math.ceil(SAMPLED / len(sources)))].tolist()
-                loaded = load_frames_as_stills(
-                    all_frames(source, index).pick(numbers), size_px, decode, downscaler
-                )
-                sandboxed(decode, close_video)
-            for image, size_px in zip(loaded.pictures, loaded.readable(loaded.sizes_px), strict=True):
-                yield image, size_px, roi.watched(source.name, size_px)
+def _default_tiles(config: SegmentConfig, model: Model) -> int:
+    """Returns the model's own tiles if its objects are wanted; a foreground mask alone needs none."""
+    tiles = model.default_tiles if config.write_objects else 1
+    if tiles > 1:
+        inform(
+            f"gwm: this model has learned small objects, so its default is tiles={tiles}. For objects of another size "
+            "than in its training, give tiles=auto."
+        )
+    return tiles
 
 
-def _tried_on_sample(config: SegmentConfig, model: Model) -> tuple[int, str]:
-    """Segments a few images with several numbers of tiles; returns the best number, and why."""
-    from gwm_model.detector.merging import MAX_TAKEN
-    from gwm_model.detector.tiles import MAX_ENLARGEMENT, usual_size  # it imports torch
+def _best_on_sample(config: SegmentConfig, model: Model) -> TileChoice:
+    """Finds the objects of a few images with several numbers of tiles, and returns the best number."""
+    sample = [*_sample(config, Downscaler.of(model.inputs, config.refine, MAX_TILES))]
+    if not sample:
+        return TileChoice(
+            model.default_tiles, "the first inputs have no readable image for which tiles are used"
+        )
+    typical_size_px = sorted((image.size_px for image in sample), key=max)[len(sample) // 2]
+    shrinkage = max(typical_size_px) / max(model.inputs.for_image(*typical_size_px))
+    without_refinement = RefineConfig(method="none", remove_bars=config.refine.remove_bars)
+    on_driver = replace(config, precision="auto", batch_size=None, refine=without_refinement, flow=None)
 
-    if not (sample := [*_sample(config, Downscaler.of(model.inputs, config.refine, CHOICES[-1]))]):
-        return 1, "the first inputs have no readable image for which tiles are used"
-    quick = RefineConfig(method="none", remove_bars=config.refine.remove_bars)
-    plain = replace(
-        config, min_confidence=MIN_CONFIDENCE, precision="auto", batch_size=None, refine=quick, flow=None
-    )
-    usual = sorted((size_px for _, size_px, _ in sample), key=max)[len(sample) // 2]
-    learned = model.segmenter().calibration
-    most_zoom = MAX_ENLARGEMENT * max(usual) / max(model.inputs.for_image(*usual))
-    allowed = [
-        each
-        for each in range(1, MAX_TILES + 1)
-        if each <= learned.learned_tiles or tile_zoom(each) <= most_zoom
-    ]
-
-    @cache
-    def found(tiles: int) -> tuple[float, list[float]]:
-        """Returns the sum of an image's confidences, and each object's size as the network sees it without tiles."""
-        finder, total, sizes = open_object_finder(replace(plain, tiles=tiles), model, "cpu"), 0.0, []
-        for image, size_px, watched in sample:
-            (each,) = finder.segment([finder.downscaler(as_pixels(image))], [size_px])
-            if watched is not None and each.instances:
-                inside = [
-                    one for one in each.instances if watched[one.place][one.mask].mean() > 1 - MAX_TAKEN
-                ]
-                each = replace(each, instances=inside)
-            total += float(each.confidences.sum()) / len(sample)
-            sizes += (size(each.boxes) * model.inputs.side_px / math.prod(size_px) ** 0.5).tolist()
+    def trial(tiles: int) -> Trial:
+        detector = open_object_finder(replace(on_driver, tiles=tiles), model, "cpu")
+        found = _find_objects(detector, sample, model.inputs.side_px)
         progress.advance()
-        return total, sizes
+        return found
 
     with Progress("choosing tiles", unit="trials") as progress:
-        if learned.object_px and (sizes := found(learned.tiles)[1]):
-            size_px = usual_size(np.array(sizes))
-            misfit = {each: abs(math.log(size_px * tile_zoom(each) / learned.object_px)) for each in allowed}
-            best = (
-                learned.tiles
-                if misfit[learned.tiles] < math.log(SAME_SIZE)
-                else min(allowed, key=misfit.__getitem__)
-            )
-            return best, "with it, the objects of a sample are nearest to the size that the model has learned"
-        counts, best = dict[int, float](), 1
-        for tiles in filter(allowed.__contains__, CHOICES):
-            counts[tiles] = found(tiles)[0]
-            if counts[tiles] > LEAST_GAIN * counts[best] + FEW_OBJECTS:
-                best = tiles
-            elif tiles > 1 and counts[tiles] > 2 * FEW_OBJECTS:  # with fewer, they may be too small as yet
-                break
-    if not any(counts.values()):
-        return learned.learned_tiles, "a sample of the images shows no object"
-    listed = ", ".join(f"{count:.1f} with tiles={tiles}" for tiles, count in counts.items())
-    return best, f"weighted by their confidence, the objects of a sample image number {listed}"
+        return choose_tiles(model.segmenter().calibration, shrinkage, trial)
+
+
+def _find_objects(detector: "Detector", sample: Sequence[SampleImage], input_side_px: float) -> Trial:
+    """Returns the objects of the default confidence in the regions of interest of a sample."""
+    from gwm_model.detector.interface import DecodingRequest  # it imports torch
+
+    sizes = []
+    total_confidence = 0.0
+    for image, size_px, watched in sample:
+        (output,) = detector.predict([detector.downscaler(as_pixels(image))])
+        request = DecodingRequest(size_px=size_px, within=watched)
+        for found in output.raw_objects.decode(request) if output.raw_objects else ():
+            sizes.append(size(np.array(found.box)) * input_side_px / math.prod(size_px) ** 0.5)
+            total_confidence += found.confidence
+    return Trial(np.array(sizes), total_confidence)
+
+
+def _sample(config: SegmentConfig, downscaler: Downscaler) -> Iterator[SampleImage]:
+    """Yields a few images and frames of the first inputs. All parts of a job pick the same."""
+    limits = config.decode
+    regions = RegionsOfInterest.given(limits)
+    listed = islice(
+        find_images(config.images, frames=config.frames, archives=True, limits=limits), NUM_LISTED
+    )
+    first_inputs = islice(unpacked(listed, limits, NUM_LISTED, frames=config.frames), NUM_LISTED)
+    sources = [source for source in first_inputs if source.kind == "image" or config.allows_head_on_frames]
+    for index in anchor_positions(len(sources), NUM_SAMPLED):
+        source = sources[index]
+        with suppress(UnitError):  # the masks job reports it
+            if source.kind == "image":
+                loaded = load_stills(FrameList(kind="files", urls=(source.url,)), limits, downscaler)
+            else:
+                loaded = _load_some_frames(source, math.ceil(NUM_SAMPLED / len(sources)), limits, downscaler)
+            for image, size_px in zip(loaded.pictures, loaded.readable(loaded.sizes_px), strict=True):
+                yield SampleImage(image, size_px, regions.watched(source.name, size_px))
+
+
+def _load_some_frames(
+    video: Source, count: int, selection: FrameSelection, downscaler: Downscaler
+) -> LoadedImages:
+    """Reads frames that are spread evenly over those of a video that the job will segment."""
+    index = sandboxed(selection, probe, video)
+    size_px = index.height_px, index.width_px
+    check_size(video, *size_px, selection)
+    selected = index.selected(selection)
+    numbers = selected[anchor_positions(len(selected), count)].tolist()
+    loaded = load_frames_as_stills(all_frames(video, index).pick(numbers), size_px, selection, downscaler)
+    sandboxed(selection, close_video)
+    return loaded

@@ -5,7 +5,7 @@ ImageChunk | VideoChunk  ->  LoadedChunk  ->  PredictedChunk  ->  MaskedChunk
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +23,9 @@ from gwm.media.video import Frames
 from gwm.resume.units import Unit, WithData
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import Downscaled, Image
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.detector.interface import RawObjects
 
 T = TypeVar("T")
 
@@ -156,8 +159,8 @@ class Regions:
     """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()
     """Each image's `object_score`; empty if the model computes none."""
-    views: Sequence[Sequence[tuple[Any, ...]]] = ()
-    """For each image, the fields of the instance head's `View`s; empty where that head did not run."""
+    raw_objects: Sequence["RawObjects | None"] = ()
+    """Each image's separate objects, still to be decoded; None where no detector ran."""
 
 
 @dataclass(slots=True)

@@ -32,7 +32,7 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
-from gwm_model.detector.decoding import View
+from gwm_model.detector.interface import Detector, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.object_finder import ObjectFinder
@@ -91,7 +91,7 @@ class ModelNetwork:
             not is_refined
             or config.write_segments
             or (config.write_alpha and not loaded.for_alpha)
-            or any(each.views for each in outputs)
+            or any(output.raw_objects is not None for output in outputs)
         )
         pictures = loaded.pictures if is_read else []
         kept = LoadedImages(
@@ -106,12 +106,9 @@ class ModelNetwork:
 
     def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
-        outputs, tiles = list[NetworkOutput](), self._finder.tiles
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
-            at_once = TILES_AT_ONCE // tiles**2 if tiles > 1 else len(loaded.errors)
-            for own in (slice(start, start + at_once) for start in range(0, len(images), at_once)):
-                outputs += self._finder.predict([*map(as_pixels, images[own])], within=watched[own])
-            return outputs
+            return predict_stills(self._finder, images, watched)
+        outputs: list[NetworkOutput] = []
         for own, decision in self._decisions(chunk, loaded):
             flow = loaded.flow and loaded.flow.pick(own)
             outputs += self._finder.predict(
@@ -135,13 +132,25 @@ class ModelNetwork:
             yield slice(start, stop), decisions[shot]
 
 
+def predict_stills(
+    detector: Detector, images: Sequence[Downscaled], watched: Sequence[Mask | None]
+) -> list[NetworkOutput]:
+    """Runs a detector on a chunk's still images. With tiles, only some of them are decompressed at a time."""
+    at_once = TILES_AT_ONCE // detector.tiles**2 if detector.tiles > 1 else max(1, len(images))
+    outputs = []
+    for start in range(0, len(images), at_once):
+        group = slice(start, start + at_once)
+        outputs += detector.predict([*map(as_pixels, images[group])], within=watched[group])
+    return outputs
+
+
 def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) -> Regions:
     """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
     return Regions(
         masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
         object_probability=[each.probability.numpy() for each in outputs],
         object_scores=[float(each.object_score) for each in outputs if each.object_score is not None],
-        views=[[(view.cells.numpy(), *view[1:]) for view in each.views] for each in outputs],
+        raw_objects=[output.raw_objects for output in outputs],
     )
 
 
@@ -156,9 +165,8 @@ def postprocess_chunk(
         )
         for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
     ]
-    for place, views in enumerate(regions.views if chunk.as_stills else ()):
-        own = tuple(View(torch.from_numpy(cells), *others) for cells, *others in views)
-        outputs[place] = replace(outputs[place], views=own, tiles=int(config.tiles or 1))
+    for place, raw_objects in enumerate(regions.raw_objects if chunk.as_stills else ()):
+        outputs[place] = replace(outputs[place], raw_objects=raw_objects, tiles=int(config.tiles or 1))
     for place, score in enumerate(regions.object_scores):
         outputs[place] = replace(outputs[place], object_score=torch.tensor(score))
         if score < (config.min_object_score or 0.0):
@@ -181,8 +189,8 @@ def postprocess_chunk(
 
 
 def _emptied(output: NetworkOutput) -> NetworkOutput:
-    views = tuple(view._replace(cells=view.cells * 0) for view in output.views)
-    return replace(output, probability=output.probability * 0, views=views)
+    raw_objects = None if output.raw_objects is None else NoObjects()
+    return replace(output, probability=output.probability * 0, raw_objects=raw_objects)
 
 
 def object_masks(

@@ -1,4 +1,4 @@
-"""The stage that labels frames for the instance head, with components of motion or with SAM 2's objects.
+"""Labels frames for the instance head, with components of motion or with SAM 2's objects.
 
 Each rank labels its share of a round's frames on its own device, and all ranks then exchange them. SAM's labels are
 stored frame by frame until the training has finished, so that a rerun goes on with the very same ones.
@@ -8,7 +8,7 @@ import json
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -23,47 +23,63 @@ from gwm.io import storage
 from gwm.training.batches import BatchLoader, Share, without_bars
 from gwm.training.ranks import gathered
 from gwm_model.cores import in_lists, one_thread_each
-from gwm_model.detector.labels import Cutout, LabelledFrame, objects_of
-from gwm_model.detector.objects import Instance
-from gwm_model.detector.sam_labels import (
+from gwm_model.detector.labels.components import component_sizes, label_components
+from gwm_model.detector.labels.frames import Cutout, LabelledFrame
+from gwm_model.detector.labels.sam import (
+    Agreement,
     Crop,
-    Outlined,
-    Teacher,
+    CropLabeller,
+    Outlines,
     agreement,
-    component_sizes,
     crop_around_motion,
 )
+from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, digest_of, downscaled_size, resize_image
 from gwm_model.learning.pseudo_labels import NO_LABEL
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 
-ROUND_CROPS = 48
-"""The number of frames in a round of which SAM labels one crop each."""
-LEAST_AGREEMENT = 0.67
-"""With less agreement between components and SAM's objects, SAM teaches; with more, it gains little or loses much."""
-COMPARED_AT_ONCE, CLEAR_ERRORS = 16, 3.0
-"""The comparison ends early once the agreement is this many standard errors from that limit."""
-PASTED_QUANTILE = 0.4
-"""SAM's objects with a score below this quantile are not pasted."""
 
-Detector = Callable[[LabelledFrame], list[Instance]]
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabellingSettings:
+    """The tuned values of how much SAM labels, and of when its labels are preferred to components."""
+
+    crops_per_round: int = 48
+    """The number of frames in a round of which SAM labels one crop each."""
+    max_frame_side_px: int = 4 * QUICK_SIDE_PX
+    """Larger frames are shrunk before they are cropped."""
+    max_differing_share: float = 0.33
+    """SAM's labels are used if they differ from the components in more of the moving area; else they gain little."""
+    crops_per_comparison: int = 16
+    """The two kinds of labels are compared in groups of this many crops."""
+    decisive_z_score: float = 3.0
+    """The comparison ends early once the differing share is this many standard errors from its limit."""
+    min_pasted_quantile: float = 0.4
+    """SAM's objects with a score below this quantile are not pasted."""
+
+
+LABELLING = LabellingSettings()
+
+FrameDetector = Callable[[LabelledFrame], list[Instance]]
 
 
 class Labels(NamedTuple):
     """The instance labels of some frames."""
 
-    ids: list[int]
+    frame_ids: list[int]
     frames: list[LabelledFrame]
     cutouts: list[list[Cutout]]
     """The objects that are fit to be pasted, by video."""
 
 
-def teacher_of(config: TrainConfig, *, may_use: bool) -> Sam | None:
+def load_sam_for_labels(config: TrainConfig, *, may_use: bool) -> Sam | None:
     """Loads SAM 2 if a training may need it, and at its first start records which labels it can have."""
-    record, sam = read_instance_record(config.output), None
-    labels = record.labels if record else config.instance_labels if may_use else "components"
+    record = read_instance_record(config.output)
+    allowed = config.instance_labels if may_use else "components"
+    labels = record.labels if record else allowed
+    sam = None
     try:
-        sam = None if labels == "components" else load_sam("cpu", QUICK_SIDE_PX)
+        if labels != "components":
+            sam = load_sam("cpu", QUICK_SIDE_PX)
     except ValueError as error:
         if record or labels == "sam2":
             raise GwmError(
@@ -80,6 +96,11 @@ def teacher_of(config: TrainConfig, *, may_use: bool) -> Sam | None:
     return sam
 
 
+def prefers_sam(total: Agreement) -> bool:
+    """Returns whether SAM's objects differ from the components in so much of the moving area that they are better."""
+    return total.differing > LABELLING.max_differing_share * sum(total)
+
+
 class InstanceLabeller:
     """One rank's part in labelling frames. Every rank must make the same calls, and gets the same results."""
 
@@ -92,142 +113,197 @@ class InstanceLabeller:
         report: Callable[[int, int], None],
     ) -> None:
         """`folder` keeps SAM's labels, and `report` is told how many of how many frames SAM has labelled."""
-        self.loader, self._share, self._sam, self._folder, self._report = loader, share, sam, folder, report
-        self._teachers: dict[str, Teacher] = {}
+        self._loader = loader
+        self._share = share
+        self._sam = sam
+        self._folder = folder
+        self._report = report
+        self._crop_labellers: dict[str, CropLabeller] = {}
         """They keep SAM's embeddings of the latest round's crops, for a round that labels these again."""
 
-    def components(self, ids: Sequence[int]) -> Labels:
+    def components(self, frame_ids: Sequence[int]) -> Labels:
         """Takes each connected component of the frames' pseudo-labels for one object."""
-        own = self._pseudo_labels(ids).items()
-        found = gathered({frame_id: objects_of(*each) for frame_id, each in own}, self._share)
-        return self._labels({each: found[each] for each in ids if each in found})
-
-    def with_motion(self, of_rounds: Iterable[list[int]]) -> list[int]:
-        """Returns the frames in which something moves, of as many rounds as it takes to find ROUND_CROPS of them."""
-        found = dict[int, np.ndarray]()
-        for ids in of_rounds:
-            found |= self._moving(ids)
-            if len(found) >= ROUND_CROPS:
-                break
-        return [*found]
-
-    def agreement(self, ids: Sequence[int]) -> float | None:
-        """Returns the share of the moving area whose component is one of SAM's objects; None if nothing moves."""
-        crops, rows, share = self._crops(ids), list[tuple[float, float]](), None
-        for some in in_lists(crops, COMPARED_AT_ONCE):
-            outlined = self._outlined({each: crops[each] for each in some}, 0, None)
-            rows += [agreement(crops[each], outlined[each].objects) for each in some]
-            agreeing, moving = np.transpose(rows)
-            share = round(float(agreeing.sum() / max(moving.sum(), 1e-9)), 3)
-            if abs(share - LEAST_AGREEMENT) * moving.sum() > CLEAR_ERRORS * np.linalg.norm(
-                agreeing - share * moving
-            ):
-                break
-        return share
-
-    def outlines(
-        self, ids: Sequence[int], zoom: float, number: int = 0, detect: Detector | None = None
-    ) -> Labels:
-        """Lets SAM outline what moves in crops of some of the frames, and what the head of round `number` detects."""
-        crops = self._crops(ids)
-        outlined, found = self._outlined(crops, number, detect), {}
-        least = np.quantile(
-            [score for each in outlined.values() for score in each.scores] or [0], PASTED_QUANTILE
-        )
-        for frame_id, crop in crops.items():
-            frame = self._frame(crop, outlined[frame_id])
-            good = (at for at, score in enumerate(outlined[frame_id].scores, 1) if score >= least)
-            if frame.objects.max() > 0:
-                found[frame_id] = frame, frame.cutouts(good, zoom)
-        return self._labels(found)
-
-    def _labels(self, found: dict[int, tuple[LabelledFrame, list[Cutout]]]) -> Labels:
-        by_video = defaultdict[int, list[Cutout]](list)
-        for (_, cutouts), video in zip(found.values(), self.loader.videos_of([*found]).tolist(), strict=True):
-            by_video[video] += cutouts
-        return Labels([*found], [frame for frame, _ in found.values()], [*filter(None, by_video.values())])
-
-    def _pseudo_labels(self, ids: Sequence[int]) -> dict[int, tuple[Image, np.ndarray]]:
-        """Returns the image and the pseudo-label of those of this rank's frames that have one."""
-        found = {}
-        for some in in_lists(self._share.part(ids), self.loader.config.batch_size):
-            batch = self.loader.batch(some)
-            for frame_id, image, label in zip(
-                some, batch.images, cast("Tensor", batch.pseudo_labels), strict=True
-            ):
-                if label.min() != NO_LABEL:
-                    found[frame_id] = image.permute(1, 2, 0).contiguous().numpy(), label.numpy()
-        return found
-
-    def _moving(self, ids: Sequence[int]) -> dict[int, np.ndarray]:
-        """Returns those of the frames' pseudo-labels that have a component."""
-        own = {at: label for at, (_, label) in self._pseudo_labels(ids).items() if component_sizes(label)}
-        labels = gathered(own, self._share)
-        return {each: labels[each] for each in ids if each in labels}
-
-    def _crops(self, ids: Sequence[int]) -> dict[int, Crop]:
-        """Crops the first frames in which something moves, at the resolution that the flow shards have."""
-        loader, sizes = self.loader, defaultdict[int, list[float]](list)
-        labels, crops = self._moving(ids), {}
-        videos = dict(zip(labels, loader.videos_of([*labels]).tolist(), strict=True))
-        for frame_id, label in labels.items():
-            sizes[videos[frame_id]] += component_sizes(label)
-        for frame_id in self._share.part(chosen := [*labels][:ROUND_CROPS]):
-            image, _ = without_bars(frame := loader.reader.read(frame_id), loader.config)
-            image = resize_image(image, *downscaled_size(len(image), image.shape[1], 4 * QUICK_SIDE_PX))
-            usual, random = float(np.median(sizes[videos[frame_id]])), np.random.default_rng(frame_id)
-            crops[frame_id] = crop_around_motion(
-                image, labels[frame_id], loader.watched(frame_id, frame), usual, random
-            )
-        crops = gathered(crops, self._share)
-        self._teachers = {
-            key: self._teachers[key] for key in map(_key, crops.items()) if key in self._teachers
+        of_this_rank = {
+            frame_id: label_components(image, pseudo_label)
+            for frame_id, (image, pseudo_label) in self._pseudo_labels(frame_ids).items()
         }
-        return {each: crops[each] for each in chosen}
+        labelled = gathered(of_this_rank, self._share)
+        return self._grouped({frame_id: labelled[frame_id] for frame_id in frame_ids if frame_id in labelled})
 
-    def _frame(self, crop: Crop, outlined: Outlined) -> LabelledFrame:
-        scale = self.loader.segmenter.inputs().side_px / crop.frame_side_px
-        return LabelledFrame(crop.image, outlined.objects, scale=scale)
+    def frames_with_motion(self, frames_by_round: Iterable[list[int]]) -> list[int]:
+        """Returns the frames in which something moves, of as many rounds as it takes to fill one round's crops."""
+        moving: dict[int, np.ndarray] = {}
+        for frame_ids in frames_by_round:
+            moving |= self._with_motion(frame_ids)
+            if len(moving) >= LABELLING.crops_per_round:
+                break
+        return [*moving]
 
-    def _outlined(self, crops: dict[int, Crop], number: int, detect: Detector | None) -> dict[int, Outlined]:
-        sam = cast("Sam", self._sam).to(str(self.loader.device))
+    def agreement(self, frame_ids: Sequence[int]) -> Agreement:
+        """Compares components with SAM's objects in crops of these frames; returns the sums over the crops."""
+        crops = self._crops(frame_ids)
+        agreements = [Agreement(0.0, 0.0, 0.0)]
+        for group in in_lists(crops, LABELLING.crops_per_comparison):
+            outlines = self._outlines({frame_id: crops[frame_id] for frame_id in group})
+            agreements += [agreement(crops[frame_id], outlines[frame_id].objects) for frame_id in group]
+            if _is_decisive(agreements):
+                break
+        return Agreement(*np.sum(agreements, axis=0).tolist())
 
-        def label(frame_id: int) -> Outlined:
-            key = _key((frame_id, crop := crops[frame_id]))
-            teacher = self._teachers.setdefault(key, Teacher(sam, crop))
-            moving = self._stored(f"{key}-moving", crop, teacher.moving_objects)
+    def sam_labels(
+        self,
+        frame_ids: Sequence[int],
+        zoom: float,
+        round_number: int = 0,
+        detect: FrameDetector | None = None,
+    ) -> Labels:
+        """Lets SAM outline what moves in crops of some of the frames, and what the head of a round detects there."""
+        crops = self._crops(frame_ids)
+        outlines = self._outlines(crops, round_number, detect)
+        scores = [score for of_crop in outlines.values() for score in of_crop.scores]
+        min_pasted_score = np.quantile(scores or [0], LABELLING.min_pasted_quantile)
+        labelled = {}
+        for frame_id, crop in crops.items():
+            frame = self._frame(crop, outlines[frame_id])
+            numbered_scores = enumerate(outlines[frame_id].scores, 1)
+            pasted = [number for number, score in numbered_scores if score >= min_pasted_score]
+            if frame.objects.max() > 0:
+                labelled[frame_id] = frame, frame.cutouts(pasted, zoom)
+        return self._grouped(labelled)
+
+    def sam_labels_for_scoring(self, frame_ids: Sequence[int]) -> Labels:
+        """Lets SAM outline only what moves, so that the head has no say in the labels by which it is scored."""
+        crops = self._crops(frame_ids)
+        outlines = self._outlines(crops)
+        frames = [self._frame(crop, outlines[frame_id]) for frame_id, crop in crops.items()]
+        return Labels([*crops], frames, cutouts=[])
+
+    def _grouped(self, labelled: dict[int, tuple[LabelledFrame, list[Cutout]]]) -> Labels:
+        videos = self._loader.videos_of([*labelled]).tolist()
+        cutouts_by_video = defaultdict[int, list[Cutout]](list)
+        for (_, cutouts), video in zip(labelled.values(), videos, strict=True):
+            cutouts_by_video[video] += cutouts
+        frames = [frame for frame, _ in labelled.values()]
+        return Labels([*labelled], frames, [cutouts for cutouts in cutouts_by_video.values() if cutouts])
+
+    def _pseudo_labels(self, frame_ids: Sequence[int]) -> dict[int, tuple[Image, np.ndarray]]:
+        """Returns the image and the pseudo-label of those of this rank's frames that have one."""
+        labelled = {}
+        for batch_ids in in_lists(self._share.part(frame_ids), self._loader.config.batch_size):
+            batch = self._loader.batch(batch_ids)
+            pseudo_labels = cast("Tensor", batch.pseudo_labels)
+            for frame_id, image, pseudo_label in zip(batch_ids, batch.images, pseudo_labels, strict=True):
+                if pseudo_label.min() != NO_LABEL:
+                    labelled[frame_id] = image.permute(1, 2, 0).contiguous().numpy(), pseudo_label.numpy()
+        return labelled
+
+    def _with_motion(self, frame_ids: Sequence[int]) -> dict[int, np.ndarray]:
+        """Returns those of the frames' pseudo-labels that have a component."""
+        of_this_rank = {
+            frame_id: pseudo_label
+            for frame_id, (_, pseudo_label) in self._pseudo_labels(frame_ids).items()
+            if component_sizes(pseudo_label)
+        }
+        pseudo_labels = gathered(of_this_rank, self._share)
+        return {frame_id: pseudo_labels[frame_id] for frame_id in frame_ids if frame_id in pseudo_labels}
+
+    def _crops(self, frame_ids: Sequence[int]) -> dict[int, Crop]:
+        """Crops the first frames in which something moves."""
+        pseudo_labels = self._with_motion(frame_ids)
+        videos = dict(zip(pseudo_labels, self._loader.videos_of([*pseudo_labels]).tolist(), strict=True))
+        sizes_by_video = defaultdict[int, list[float]](list)
+        for frame_id, pseudo_label in pseudo_labels.items():
+            sizes_by_video[videos[frame_id]] += component_sizes(pseudo_label)
+        chosen = [*pseudo_labels][: LABELLING.crops_per_round]
+        of_this_rank = {
+            frame_id: self._crop(frame_id, pseudo_labels[frame_id], sizes_by_video[videos[frame_id]])
+            for frame_id in self._share.part(chosen)
+        }
+        crops = gathered(of_this_rank, self._share)
+        names = {_crop_name(frame_id, crop) for frame_id, crop in crops.items()}
+        self._crop_labellers = {name: kept for name, kept in self._crop_labellers.items() if name in names}
+        return {frame_id: crops[frame_id] for frame_id in chosen}
+
+    def _crop(self, frame_id: int, pseudo_label: np.ndarray, sizes_in_video: Sequence[float]) -> Crop:
+        """Crops a frame at the resolution that the flow shards have."""
+        frame = self._loader.reader.read(frame_id)
+        image, _ = without_bars(frame, self._loader.config)
+        height, width = image.shape[:2]
+        image = resize_image(image, *downscaled_size(height, width, LABELLING.max_frame_side_px))
+        watched = self._loader.watched(frame_id, frame)
+        typical_size = float(np.median(sizes_in_video))
+        return crop_around_motion(image, pseudo_label, watched, typical_size, np.random.default_rng(frame_id))
+
+    def _frame(self, crop: Crop, outlines: Outlines) -> LabelledFrame:
+        scale = self._loader.segmenter.inputs().side_px / crop.frame_side_px
+        return LabelledFrame(crop.image, outlines.objects, scale=scale)
+
+    def _outlines(
+        self, crops: dict[int, Crop], round_number: int = 0, detect: FrameDetector | None = None
+    ) -> dict[int, Outlines]:
+        """Returns SAM's labels of some crops. Those that an earlier run has stored are read."""
+        sam = cast("Sam", self._sam).to(str(self._loader.device))
+        computed_urls = []
+
+        def stored(name: str, crop: Crop, compute: Callable[[], Outlines]) -> Outlines:
+            url = storage.join(self._folder, f"{name}.bin")
+            outlines = _read_outlines(url, crop)
+            if outlines is None:
+                outlines = compute()
+                _write_outlines(url, outlines)
+                computed_urls.append(url)
+            return outlines
+
+        def label(frame_id: int) -> Outlines:
+            crop = crops[frame_id]
+            name = _crop_name(frame_id, crop)
+            labeller = self._crop_labellers.setdefault(name, CropLabeller(sam, crop))
+            moving = stored(f"{name}-moving", crop, labeller.moving_objects)
             if detect is None:
                 return moving
-            return self._stored(
-                f"{key}-round-{number}",
+            frame = self._frame(crop, moving)
+            return stored(
+                f"{name}-round-{round_number}",
                 crop,
-                lambda: teacher.with_resting_objects(moving, detect(self._frame(crop, moving))),
+                lambda: labeller.with_resting_objects(moving, detect(frame)),
             )
 
-        own, found = self._share.part([*crops]), {}
-        self._has_computed = False
+        rank_ids = self._share.part([*crops])
+        of_this_rank = {}
         with one_thread_each(torch.device("cpu")) as on_cores:
-            for frame_id, outlined in zip(own, on_cores(label, own), strict=True):
-                found[frame_id] = outlined
-                if self._has_computed:  # reading stored labels is no work to show
-                    self._report(len(found) * len(crops) // len(own), len(crops))
-        return gathered(found, self._share)
-
-    def _stored(self, name: str, crop: Crop, compute: Callable[[], Outlined]) -> Outlined:
-        """Reads a crop's labels, or computes and writes them if they are missing or damaged."""
-        url = storage.join(self._folder, f"{name}.bin")
-        with suppress(zlib.error):  # zlib has a checksum
-            scores, _, pixels = zlib.decompress(storage.read_if_present(url) or b"").partition(b"\n")
-            return Outlined(
-                np.frombuffer(pixels, np.int32).reshape(crop.moving.shape).copy(), json.loads(scores)
-            )
-        found, self._has_computed = compute(), True
-        storage.write_bytes(
-            url, zlib.compress(json.dumps(found.scores).encode() + b"\n" + found.objects.tobytes())
-        )
-        return found
+            for frame_id, outlines in zip(rank_ids, on_cores(label, rank_ids), strict=True):
+                of_this_rank[frame_id] = outlines
+                if computed_urls:  # reading stored labels is no work to show
+                    self._report(len(of_this_rank) * len(crops) // len(rank_ids), len(crops))
+        return gathered(of_this_rank, self._share)
 
 
-def _key(of_frame: tuple[int, Crop]) -> str:
+def _is_decisive(agreements: Sequence[Agreement]) -> bool:
+    """Returns whether more crops are unlikely to change what `prefers_sam` says of these."""
+    differing = np.array([of_crop.differing for of_crop in agreements])
+    moving = np.sum(agreements, axis=1)
+    if not moving.any():
+        return False
+    share = differing.sum() / moving.sum()
+    standard_error = np.linalg.norm(differing - share * moving) / moving.sum()
+    return bool(abs(share - LABELLING.max_differing_share) > LABELLING.decisive_z_score * standard_error)
+
+
+def _crop_name(frame_id: int, crop: Crop) -> str:
     """Names a crop; another round may crop the same frame differently."""
-    return f"{of_frame[0]}-{digest_of(of_frame[1].image)}"
+    return f"{frame_id}-{digest_of(crop.image)}"
+
+
+def _read_outlines(url: str, crop: Crop) -> Outlines | None:
+    """Reads a crop's stored labels; None if they are missing, or damaged by zlib's checksum."""
+    try:
+        content = zlib.decompress(storage.read_if_present(url) or b"")
+    except zlib.error:
+        return None
+    scores, _, pixels = content.partition(b"\n")
+    return Outlines(np.frombuffer(pixels, np.int32).reshape(crop.moving.shape).copy(), json.loads(scores))
+
+
+def _write_outlines(url: str, outlines: Outlines) -> None:
+    content = json.dumps(outlines.scores).encode() + b"\n" + outlines.objects.tobytes()
+    storage.write_bytes(url, zlib.compress(content))

@@ -2,17 +2,17 @@
 
 Training goes in rounds. Each takes the next frames that the segmenter was trained on, cuts out their objects and makes
 new composites. So memory is that of one round, and more steps see more of the dataset. A round follows from the seed
-and its number, and each of its samples belongs to one place of the batch. So a resumed training is exact, and each rank
-prepares only the samples of its own places.
+and its number, and each of its samples belongs to one slot of the batch. So a resumed training is exact, and each rank
+prepares only the samples of its own slots.
 
 With SAM 2's labels, the first frames get a further round, and from then on the head's own objects prompt SAM.
 """
 
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, chain, islice
-from typing import cast
 
 import numpy as np
 import torch
@@ -20,30 +20,21 @@ import torch
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.formats.checkpoints import Checkpoints, TrainingState, from_bytes
-from gwm.formats.instance_record import InstanceRecord, picture_urls, read_instance_record
+from gwm.formats.instance_record import InstanceRecord, read_instance_record
 from gwm.formats.validation import GUIDE
 from gwm.io import storage
-from gwm.media.pictures import encode_jpeg, overlay_objects
 from gwm.training.batches import BatchLoader, Share
-from gwm.training.instance_labels import LEAST_AGREEMENT, InstanceLabeller, Labels
+from gwm.training.instance_check import calibrate_head
+from gwm.training.instance_labels import InstanceLabeller, Labels, prefers_sam
 from gwm.training.log import Event
 from gwm.training.ranks import Ranks, gathered, summed
-from gwm_model.config import Calibration
 from gwm_model.cores import in_lists
 from gwm_model.detector.augmentation import composite, scaled_composite
-from gwm_model.detector.calibration import (
-    Matches,
-    Scale,
-    average_precision,
-    features_at,
-    objects_in,
-    scale_for,
-    threshold_for_new_scenes,
-)
-from gwm_model.detector.labels import IGNORED, LabelledFrame, sizes_of
-from gwm_model.detector.loss import cell_targets
-from gwm_model.detector.objects import Instance
-from gwm_model.detector.tiles import FeatureExtractor, usual_size, view_of
+from gwm_model.detector.inference import detect_in_frame
+from gwm_model.detector.labels.frames import LabelledFrame, sizes_of
+from gwm_model.detector.scale import Scale, training_scale
+from gwm_model.detector.settings import Calibration, HeadSettings
+from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
     HeadTrainer,
     Sample,
@@ -52,53 +43,71 @@ from gwm_model.detector.training import (
     make_samples,
     new_head,
     object_patches,
+    targets_of,
 )
 from gwm_model.images import anchor_positions, tile_zoom
 from gwm_model.inference.object_finder import default_batch_size
-from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import joined
 from gwm_model.networks.precision import inference_precision
 from gwm_model.postprocessing.sam import Sam
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundSettings:
+    """The tuned values of the rounds."""
+
+    samples_drawn: int = 2400
+    """A round lasts for about this many samples, which is 300 steps of the default batch size."""
+    num_frames: int = 256
+    """A round cuts its objects from this many frames, and trains on up to half of them beside the composites."""
+    num_composites: int = 256
+    min_cutouts: int = 8
+    """With fewer objects to paste in all rounds together, no head is trained on components."""
+    min_sam_objects: int = 16
+    """With fewer objects from SAM, its labels are not chosen automatically."""
+    further_sam_rounds: int = 1
+    """With SAM's labels, the first frames get this many further rounds."""
+    max_held_out_frames: int = 32
+    """The head is calibrated and scored on this many frames that it has not seen."""
+    max_held_out_share: float = 1 / 8
+    """Without held-out videos, no larger share of the training frames is taken for that."""
+    max_enlargement: float = 3.0
+    """The head learns at no scale that enlarges the frames of flow shards by more."""
+
+
+ROUNDS = RoundSettings()
+
 FOLDER = "instances"
 """In a training's output, until it has finished: the instance head's checkpoints, and SAM's labels."""
-ROUND_DRAWS = 2400
-"""A round lasts for about this many samples, which is 300 steps of the default batch size."""
-ROUND_FRAMES, ROUND_COMPOSITES = 256, 256
-"""Objects are cut from the first number of frames. Up to half of these are trained on, beside the composites."""
-MIN_CUTOUTS = 8
-"""With fewer objects to paste in all rounds together, no head is trained."""
-HELD_OUT_FRAMES, HELD_OUT_SHARE = 32, 1 / 8
-"""The head is checked and calibrated on so many frames that it has not seen, but on no larger share of all."""
-FURTHER_ROUNDS = 1
-STORED_ENLARGEMENT = 3.0
-"""The head learns at no scale that enlarges the frames of flow shards by more."""
-SMALL_OBJECTS = 0.08
-"""A head of components needs tiles if a usual one has less than this share of the input's side."""
 NO_OUTLINES = "warning: instance_labels=sam2 has no effect, because SAM 2 outlines no moving object."
+NOT_CALIBRATED = "No held-out frame shows an object, so the instance head is not calibrated."
 NO_OBJECTS = (
     "No instance head was trained, because the pseudo-labels show too few whole, moving objects. With this model, "
     "gwm segment with write_objects=true takes the connected components of each mask. Train on videos in which objects "
     f"move apart from each other, and lie wholly inside the frame, or give a few images with boxes ({GUIDE})."
 )
 
+SamplesBySlot = dict[int, list[Sample]]
+"""The samples from which each of a rank's slots in the batch is filled."""
 
-def _num_steps(config: TrainConfig) -> int:
+
+def _planned_steps(config: TrainConfig) -> int:
     return config.num_steps if config.instance_steps is None else config.instance_steps
 
 
 def num_rounds(config: TrainConfig) -> int:
-    """Returns the number of rounds in which the instance head is trained."""
-    return max(1, _num_steps(config) * config.batch_size // ROUND_DRAWS)
+    """Returns the number of rounds with new frames in which the instance head is trained."""
+    return max(1, _planned_steps(config) * config.batch_size // ROUNDS.samples_drawn)
 
 
 def round_frames(loader: BatchLoader, number: int) -> list[int]:
     """Returns the ids of the frames from which one round cuts its objects, and of as many more as may be held out."""
     config = loader.config
-    first = number * config.num_steps // num_rounds(config)
-    steps = min(config.num_steps - first, -(-ROUND_DRAWS // config.batch_size))
-    drawn = chain.from_iterable(islice(loader.frame_ids(config.batch_size, first), steps))
-    return [*dict.fromkeys(drawn)][: ROUND_FRAMES + HELD_OUT_FRAMES]
+    first_step = number * config.num_steps // num_rounds(config)
+    num_steps = min(config.num_steps - first_step, math.ceil(ROUNDS.samples_drawn / config.batch_size))
+    batches = islice(loader.frame_ids(config.batch_size, first_step), num_steps)
+    distinct_ids = [*dict.fromkeys(chain.from_iterable(batches))]
+    return distinct_ids[: ROUNDS.num_frames + ROUNDS.max_held_out_frames]
 
 
 class InstanceTraining:
@@ -113,59 +122,56 @@ class InstanceTraining:
         *,
         holds_out: bool,
     ) -> None:
-        """Settles the labels, builds the head unless the segmenter has one, and resumes from any checkpoint."""
-        self._loader, self._share, self._sam, self._tell = loader, ranks.share, sam, tell
-        config, segmenter = loader.config, loader.segmenter
-        self._config, self._reported = config, -1
+        """Chooses the labels, builds the head unless the segmenter has one, and resumes from any checkpoint."""
+        self._loader = loader
+        self._config = config = loader.config
+        self._share = ranks.share
+        self._sam = sam
+        self._tell = tell
+        self._reported_per_cent = -1
         self._ending_round: int | None = None
         """The number of the round of SAM's labels that the next step ends."""
-        self._channels = cast("Backbone", segmenter.backbone).channels
-        precision = inference_precision(segmenter, loader.device, config.precision)
-        self._extractor = FeatureExtractor(segmenter, precision, default_batch_size(loader.device))
+        precision = inference_precision(loader.segmenter, loader.device, config.precision)
+        self._extractor = FeatureExtractor(loader.segmenter, precision, default_batch_size(loader.device))
         # An extended training draws other frames, and so must not find these files.
         self._folder = storage.join(config.output, FOLDER, str(config.num_steps))
-        self._labeller, first = self._labeller_of(loader, ranks.share), round_frames(loader, 0)
-        self._held_out = first[::-1][: holds_out * min(HELD_OUT_FRAMES, int(HELD_OUT_SHARE * len(first)))]
-        self._record = self._settled_record()
-        self._scale = self._record.scale and Scale(*self._record.scale)
-        self._rounds = self._usable_rounds()
+        self._labeller = self._labeller_of(loader, ranks.share)
+        self._held_out_ids = _held_out_frames(loader) if holds_out else []
+        self._record = self._shared_record()
+        self._sam_scale = Scale(*self._record.scale) if self._record.scale else None
+        """The scale at which the head learns SAM's labels; None if it learns from components."""
+        self._frame_sets = self._usable_frame_sets()
         """For each round, the number under which `round_frames` lists its frames."""
-        self.num_steps, self.state = _num_steps(config) * bool(self._rounds), TrainingState()
-        if self._scale and config.instance_steps is None:
-            self.num_steps += FURTHER_ROUNDS * self.num_steps // num_rounds(config)
-        if not self._rounds:
-            return
-        head = segmenter.instance_head = segmenter.instance_head or new_head(self._channels, config.seed)
-        head.calibration = Calibration()
-        if self._scale:
-            head.calibration = Calibration(tiles=self._scale.tiles, object_px=self._scale.object_px)
-            head.add_prototypes(self._channels[-1])
-        self._trainer = HeadTrainer(head, loader.device, self.num_steps, config.batch_size, config.seed)
-        self._checkpoints = Checkpoints(self._folder)
-        if checkpoint := ranks.newest_checkpoint(self._checkpoints)[0]:
-            self.state = from_bytes(checkpoint.content, head, self._trainer.optimizer)
-        self._trainer.module = ranks.wrap(self._trainer.module)
+        self.state = TrainingState()
+        self.num_steps = 0
+        if self._frame_sets:
+            self.num_steps = _planned_steps(config) + self._further_steps()
+            self._begin(ranks)
 
-    def batches(self) -> Iterator[dict[int, list[Sample]]]:
-        """Yields, for each step that is left, the samples of this rank's places of the batch."""
-        for number in range(len(self._rounds)):
-            start, stop = (each * self.num_steps // len(self._rounds) for each in (number, number + 1))
+    def batches(self) -> Iterator[SamplesBySlot]:
+        """Yields the samples of its round for each step that is left."""
+        total_rounds = len(self._frame_sets)
+        for number in range(total_rounds):
+            start = number * self.num_steps // total_rounds
+            stop = (number + 1) * self.num_steps // total_rounds
             if self.state.step >= stop:
                 continue
-            if self._scale:
+            if self._sam_scale:
                 self.write_checkpoint()  # this head prompts SAM, also in a rerun
-            samples = self._round(number, stop - start)
+            samples = self._round_samples(number, stop - start)
             for step in range(self.state.step, stop):
-                self._ending_round = number if self._scale and step == stop - 1 else None
+                self._ending_round = number if self._sam_scale and step == stop - 1 else None
                 yield samples
-                self._report(number + (1 + (step + 1 - start) / (stop - start)) / 2)
+                self._report(number, samples_made=1.0, steps_taken=(step + 1 - start) / (stop - start))
             samples.clear()
 
-    def update(self, samples: dict[int, list[Sample]]) -> dict[str, float]:
+    def update(self, samples: SamplesBySlot) -> dict[str, float]:
         """Updates the head once, and at the end of a round its prototypes; returns the loss and the gradient norm."""
         if self._ending_round is not None:
-            own = {place: object_patches(each, self._channels[-1]) for place, each in samples.items()}
-            patches = torch.cat([each for _, each in sorted(gathered(own, self._share).items())])
+            channels = self._extractor.backbone.channels[-1]
+            of_this_rank = {slot: object_patches(of_slot, channels) for slot, of_slot in samples.items()}
+            by_slot = gathered(of_this_rank, self._share)
+            patches = torch.cat([by_slot[slot] for slot in sorted(by_slot)])
             learn_prototypes(self._trainer.head, patches, self._ending_round)
         return self._trainer.step(self.state.step, samples)
 
@@ -174,35 +180,47 @@ class InstanceTraining:
         if self._share.rank == 0 and self.state.step:
             self._checkpoints.write(self._trainer.head, self._trainer.optimizer, self.state)
 
-    def calibrate(self, of_other_videos: BatchLoader | None) -> None:
-        """On rank 0, calibrates the head on held-out videos or else frames, and records its fit to their labels."""
-        head, loader, ids = self._trainer.head, of_other_videos or self._loader, self._held_out
-        if of_other_videos is not None:
-            ids = anchor_positions(loader.flow.num_frames, HELD_OUT_FRAMES)
-        ids, frames, _ = self._labels(self._labeller_of(loader, Share()), ids, len(self._rounds))
-        if not len(sizes := sizes_of(frames)):
-            self._tell({"said": "No held-out frame shows an object, so the instance head is not calibrated."})
-            replace(self._record, ap50=None, frames=()).write(self._config.output)
-            return
-        if not self._scale and usual_size(sizes) < SMALL_OBJECTS * loader.segmenter.inputs().side_px:
-            head.calibration = Calibration(tiles=2)
-        found = [*map(self._detect, frames)]
-        matches = [*map(Matches.of, found, frames)]
-        head.calibration = replace(head.calibration, threshold=threshold_for_new_scenes(matches))
-        order = sorted(
-            (at for at, each in enumerate(matches) if each.num_true),
-            key=lambda at: average_precision([matches[at]]),
+    def calibrate(self, held_out_videos: BatchLoader | None) -> None:
+        """On rank 0, calibrates the head on held-out videos or else frames, and records its score on their labels."""
+        loader = held_out_videos or self._loader
+        frame_ids = self._held_out_ids
+        if held_out_videos is not None:
+            frame_ids = anchor_positions(loader.flow.num_frames, ROUNDS.max_held_out_frames)
+        labeller = self._labeller_of(loader, Share())
+        labels = (
+            labeller.sam_labels_for_scoring(frame_ids) if self._sam_scale else labeller.components(frame_ids)
         )
-        shown = [order[place] for place in anchor_positions(len(order), self._config.report.num_samples // 2)]
-        for number, at in enumerate(shown):
-            kept = [each for each in found[at] if each.confidence >= head.calibration.threshold]
-            for url, picture in zip(
-                picture_urls(self._config.output, number), _pictures(frames[at], kept), strict=True
-            ):
-                storage.write_bytes(url, picture)
-        names = [(loader.flow.sources([ids[at]])[0], loader.reader.read_image(ids[at])[1]) for at in shown]
-        record = replace(self._record, ap50=round(average_precision(matches), 4), frames=names)
+        if len(sizes_of(labels.frames)):
+            record = calibrate_head(self._trainer.head, self._extractor, labels, loader, self._record)
+        else:
+            self._tell({"said": NOT_CALIBRATED})
+            record = replace(self._record, ap50=None, frames=())
         record.write(self._config.output)
+
+    def _begin(self, ranks: Ranks) -> None:
+        """Sets up the head and its trainer, and restores both from the newest checkpoint."""
+        config = self._config
+        segmenter = self._loader.segmenter
+        channels = self._extractor.backbone.channels
+        head = segmenter.instance_head or new_head(channels, config.seed)
+        segmenter.instance_head = head
+        head.settings = HeadSettings.for_labels("components", Calibration())
+        if self._sam_scale:
+            calibration = Calibration(tiles=self._sam_scale.tiles, object_px=self._sam_scale.object_px)
+            head.settings = HeadSettings.for_labels("sam2", calibration)
+            head.add_prototypes(channels[-1])
+        self._trainer = HeadTrainer(head, self._loader.device, self.num_steps, config.batch_size, config.seed)
+        self._checkpoints = Checkpoints(self._folder)
+        checkpoint, _ = ranks.newest_checkpoint(self._checkpoints)
+        if checkpoint is not None:
+            self.state = from_bytes(checkpoint.content, head, self._trainer.optimizer)
+        self._trainer.module = ranks.wrap(self._trainer.module)
+
+    def _further_steps(self) -> int:
+        """Returns the steps of the further rounds with SAM's labels, unless the user has given a total."""
+        if self._sam_scale is None or self._config.instance_steps is not None:
+            return 0
+        return ROUNDS.further_sam_rounds * _planned_steps(self._config) // num_rounds(self._config)
 
     def _labeller_of(self, loader: BatchLoader, share: Share) -> InstanceLabeller:
         def report(done: int, total: int) -> None:
@@ -210,97 +228,117 @@ class InstanceTraining:
 
         return InstanceLabeller(loader, share, self._sam, f"{self._folder}-labels", report)
 
-    def _frames(self, number: int) -> list[int]:
-        usable = [each for each in round_frames(self._loader, number) if each not in self._held_out]
-        return usable[:ROUND_FRAMES]
+    def _training_frames(self, frame_set: int) -> list[int]:
+        frame_ids = round_frames(self._loader, frame_set)
+        return [frame_id for frame_id in frame_ids if frame_id not in self._held_out_ids][: ROUNDS.num_frames]
 
-    def _settled_record(self) -> InstanceRecord:
-        """Chooses the kind of labels and the scale, by the first frames with motion, unless an earlier run has."""
-        own = {} if self._share.rank else {0: read_instance_record(self._config.output) or InstanceRecord()}
-        record = gathered(own, self._share)[0]
+    def _shared_record(self) -> InstanceRecord:
+        """Returns the record of the head's labels on all ranks. The labels are chosen unless an earlier run has."""
+        of_this_rank = {}
+        if self._share.rank == 0:
+            of_this_rank[0] = read_instance_record(self._config.output) or InstanceRecord()
+        record = gathered(of_this_rank, self._share)[0]
         if record.labels != "components" and record.scale is None:
-            ids = self._labeller.with_motion(map(self._frames, range(num_rounds(self._config))))
-            agreement, frames = self._labeller.agreement(ids), []
-            if record.labels == "sam2" or (agreement is not None and agreement < LEAST_AGREEMENT):
-                frames = self._labeller.outlines(ids, 1.0).frames
-            is_enough = len(sizes := sizes_of(frames)) >= (1 if record.labels == "sam2" else 2 * MIN_CUTOUTS)
-            if record.labels == "sam2" and not is_enough:
-                self._tell({"said": NO_OUTLINES})
-            record = InstanceRecord(agreement=agreement)
-            if is_enough:
-                max_zoom = STORED_ENLARGEMENT / float(np.median([each.scale for each in frames]))
-                scale = scale_for(sizes, max_zoom, self._loader.segmenter.inputs())
-                record = replace(record, labels="sam2", scale=scale)
+            record = self._choose_labels(is_sam_asked=record.labels == "sam2")
             if self._share.rank == 0:
                 record.write(self._config.output)
         self._tell({"said": record.choice()})
         return record
 
-    def _usable_rounds(self) -> list[int]:
-        """Numbers the rounds' frames; there is no round if all of them together have too few objects."""
-        numbers = [*range(num_rounds(self._config))]
-        if self._scale:
-            return [0] * FURTHER_ROUNDS + numbers
-        counts = (sum(map(len, self._labeller.components(self._frames(each)).cutouts)) for each in numbers)
-        return numbers if any(total >= MIN_CUTOUTS for total in accumulate(counts)) else []
+    def _choose_labels(self, *, is_sam_asked: bool) -> InstanceRecord:
+        """Compares the two kinds of labels in the first frames with motion; for SAM's, it also chooses the scale."""
+        frame_ids = self._labeller.frames_with_motion(
+            map(self._training_frames, range(num_rounds(self._config)))
+        )
+        agreement = self._labeller.agreement(frame_ids)
+        record = InstanceRecord.of_comparison(*agreement)
+        if not is_sam_asked and not prefers_sam(agreement):
+            return record
+        frames = self._labeller.sam_labels(frame_ids, zoom=1.0).frames
+        sizes = sizes_of(frames)
+        if is_sam_asked and not len(sizes):
+            self._tell({"said": NO_OUTLINES})
+            return record
+        if not is_sam_asked and len(sizes) < ROUNDS.min_sam_objects:
+            return record
+        max_zoom = ROUNDS.max_enlargement / float(np.median([frame.scale for frame in frames]))
+        return replace(
+            record, labels="sam2", scale=training_scale(sizes, max_zoom, self._loader.segmenter.inputs())
+        )
 
-    def _labels(self, labeller: InstanceLabeller, ids: list[int], number: int) -> Labels:
-        if self._scale is None:
-            return labeller.components(ids)
-        return labeller.outlines(ids, tile_zoom(self._scale.tiles), number, self._detect if number else None)
+    def _usable_frame_sets(self) -> list[int]:
+        """Lists each round's set of frames; there is no round if all of them together have too few objects."""
+        frame_sets = [*range(num_rounds(self._config))]
+        if self._sam_scale:
+            return [0] * ROUNDS.further_sam_rounds + frame_sets
+        labels = (self._labeller.components(self._training_frames(frame_set)) for frame_set in frame_sets)
+        totals = accumulate(sum(map(len, of_set.cutouts)) for of_set in labels)
+        return frame_sets if any(total >= ROUNDS.min_cutouts for total in totals) else []
 
-    def _detect(self, frame: LabelledFrame) -> list[Instance]:
-        calibration = self._trainer.head.calibration
-        view = view_of(self._loader.segmenter, features_at(self._extractor, frame, calibration.tiles))
-        return objects_in(frame, [view], calibration)
+    def _round_labels(self, number: int) -> Labels:
+        """Labels the frames of a round. If they show no object, it takes those of the next rounds."""
+        for frame_set in self._frame_sets[number:] + self._frame_sets[:number]:
+            frame_ids = self._training_frames(frame_set)
+            if self._sam_scale is None:
+                labels = self._labeller.components(frame_ids)
+                is_usable = bool(labels.cutouts)
+            else:
+                detect = partial(detect_in_frame, self._extractor) if number > 0 else None
+                labels = self._labeller.sam_labels(
+                    frame_ids, tile_zoom(self._sam_scale.tiles), number, detect
+                )
+                is_usable = bool(labels.frames)
+            if is_usable:
+                return labels
+        raise GwmError("The frames of these steps show no object: run gwm train with a larger num_steps.")
 
-    def _round(self, number: int, num_steps: int) -> dict[int, list[Sample]]:
-        """Computes a round's samples, by their place in the batch. Frames without objects are passed over."""
-        size, scale = self._config.batch_size, self._scale
-        for of_frames in self._rounds[number:] + self._rounds[:number]:
-            ids, frames, cutouts = self._labels(self._labeller, self._frames(of_frames), number)
-            if frames and (scale or cutouts):
-                break
-        else:
-            raise GwmError("The frames of these steps show no object: run gwm train with a larger num_steps.")
-        num_real = 0 if scale else min(len(frames), ROUND_FRAMES // 2, num_steps * size // 2)
+    def _round_samples(self, number: int, num_steps: int) -> SamplesBySlot:
+        """Computes this rank's samples of a round: first any whole frames, and then the composites."""
+        batch_size = self._config.batch_size
+        labels = self._round_labels(number)
+        num_drawn = num_steps * batch_size
+        num_whole = 0 if self._sam_scale else min(len(labels.frames), ROUNDS.num_frames // 2, num_drawn // 2)
+        num_composites = batch_size * math.ceil(min(ROUNDS.num_composites, num_drawn) / batch_size)
+        slots = self._share.part(range(batch_size))
+        indices = [index for index in range(num_whole + num_composites) if index % batch_size in slots]
 
-        def drawn(index: int) -> LabelledFrame:
-            random = np.random.default_rng([self._config.seed, 2, number, index])
-            if scale is None:
-                return composite(frames, cutouts, random)
-            return scaled_composite(
-                frames[index % len(frames)], cutouts, tile_zoom(scale.tiles), scale.side_px, random
-            )
-
-        places, samples = self._share.part(range(size)), list[Sample]()
-        each_place = -(-min(ROUND_COMPOSITES, num_steps * size) // size)
-        own = [index for index in range(num_real + each_place * size) if index % size in places]
-        for some in in_lists((index for index in own if index < num_real), size):
-            maps = joined(self._loader.batch([ids[index] for index in some]).features)
-            targets = (
-                cell_targets(frames[index].objects, (2 * maps.shape[2], 2 * maps.shape[3])) for index in some
-            )
-            samples += map(Sample.of, maps.to(self._loader.device), targets)
-        for sample in make_samples(self._extractor, drawn, own[len(samples) :]):
+        samples = [*self._whole_frame_samples(labels, [index for index in indices if index < num_whole])]
+        draw = partial(self._composite, labels, number)
+        for sample in make_samples(self._extractor, draw, indices[len(samples) :]):
             samples.append(sample)
-            self._report(number + len(samples) / len(own) / 2)
-        if scale:
+            self._report(number, samples_made=len(samples) / len(indices), steps_taken=0.0)
+        if self._sam_scale:
             ignore_lookalikes(samples, partial(summed, share=self._share))
-        return {place: samples[first :: len(places)] for first, place in enumerate(places)}
+        return {slot: samples[first :: len(slots)] for first, slot in enumerate(slots)}
 
-    def _report(self, rounds: float) -> None:
-        if (done := int(100 * rounds / len(self._rounds))) != self._reported:
-            self._tell({"instances": done})
-        self._reported = done
+    def _whole_frame_samples(self, labels: Labels, indices: Sequence[int]) -> Iterator[Sample]:
+        """Yields the samples of unchanged frames, whose features the segmenter's training has cached."""
+        for batch_indices in in_lists(indices, self._config.batch_size):
+            batch = self._loader.batch([labels.frame_ids[index] for index in batch_indices])
+            for index, features in zip(
+                batch_indices, joined(batch.features).to(self._loader.device), strict=True
+            ):
+                yield Sample.of(features, targets_of(labels.frames[index], features.shape[1:]))
+
+    def _composite(self, labels: Labels, round_number: int, index: int) -> LabelledFrame:
+        random = np.random.default_rng([self._config.seed, 2, round_number, index])
+        scale = self._sam_scale
+        if scale is None:
+            return composite(labels.frames, labels.cutouts, random)
+        frame = labels.frames[index % len(labels.frames)]
+        return scaled_composite(frame, labels.cutouts, tile_zoom(scale.tiles), scale.side_px, random)
+
+    def _report(self, round_number: int, *, samples_made: float, steps_taken: float) -> None:
+        """Reports the progress from the shares of a round's samples and steps that are done, which count alike."""
+        rounds_done = round_number + (samples_made + steps_taken) / 2
+        per_cent = int(100 * rounds_done / len(self._frame_sets))
+        if per_cent != self._reported_per_cent:
+            self._tell({"instances": per_cent})
+        self._reported_per_cent = per_cent
 
 
-def _pictures(frame: LabelledFrame, found: list[Instance]) -> Iterator[bytes]:
-    """Yields a JPEG of a frame's labels, in which ignored pixels are dark, and one of the head's objects."""
-    objects = np.zeros_like(frame.objects)
-    for number, each in enumerate(found, 1):
-        objects[each.place][each.mask] = number
-    for numbers in (frame.objects, objects):
-        picture = overlay_objects(frame.image, np.where(numbers > 0, 1 + numbers % 255, 0).astype(np.uint8))
-        picture[numbers == IGNORED] //= 2
-        yield encode_jpeg(picture)
+def _held_out_frames(loader: BatchLoader) -> list[int]:
+    """Returns the last frames of the first round, on which the head is not trained."""
+    frame_ids = round_frames(loader, 0)
+    count = min(ROUNDS.max_held_out_frames, int(ROUNDS.max_held_out_share * len(frame_ids)))
+    return frame_ids[::-1][:count]

@@ -26,7 +26,7 @@ from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
 from gwm.training import instances, label_store
 from gwm.training.initial import initial_segmenter
-from gwm.training.instance_labels import teacher_of
+from gwm.training.instance_labels import load_sam_for_labels
 from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.loop import TrainJob, published_state, set_up_training, train_worker
@@ -53,7 +53,7 @@ class Training:
     def trains_instances(self) -> bool:
         """Whether to train an instance head: only with a frozen backbone, a linear probe and `instance_steps` not 0."""
         is_default = self.segmenter.object_probe is not None and self.segmenter.config.backbone.frozen
-        has_examples = self.segmenter.calibration.is_of_examples  # motion must not overrule the user's boxes
+        has_examples = self.segmenter.is_fitted_to_boxes  # motion must not overrule the user's boxes
         return is_default and not has_examples and self.job.config.instance_steps != 0
 
     @property
@@ -80,7 +80,7 @@ def begin_training(config: TrainConfig, *, adds_probe: bool = True) -> Training:
             "gwm: warning: the initial model's instance head cannot be kept, because its backbone is trained too."
         )
         segmenter.instance_head = segmenter.class_name = None
-    elif segmenter.calibration.is_of_examples:
+    elif segmenter.is_fitted_to_boxes:
         say("gwm: the initial model's instance head was fitted to examples, and is kept as it is.")
     elif existing is not None and not existing.may_use_teacher:
         segmenter.instance_head = None  # the version that started this training made a new one
@@ -247,7 +247,9 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             events=Listener(log.take),
             split=split,
             trains_instances=(with_head := running.is_main and training.trains_instances),
-            sam=teacher_of(job.config, may_use=job.output.record.may_use_teacher) if with_head else None,
+            sam=load_sam_for_labels(job.config, may_use=job.output.record.may_use_teacher)
+            if with_head
+            else None,
             calibrates=job.output.record.may_use_teacher,
         )
         with log.nested:

@@ -1,8 +1,9 @@
-"""Fits a model to example masks, or its instance head to boxes: the methods are in `gwm_model/extras/adapt/`."""
+"""Fits a model to example masks, or its instance head to boxes, and records what to expect of it."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -32,9 +33,11 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
-from gwm_model.detector.examples import BoxedImage, fit_to_boxes
+from gwm_model.detector.examples import fit_to_boxes
+from gwm_model.detector.labels.boxes import BoxedImage
 from gwm_model.extras.adapt.examples import Example, ExampleLearner
 from gwm_model.images import encode_image
+from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import Segmenter
 
 WITHOUT_EXAMPLES = "without-examples"
@@ -46,6 +49,10 @@ SIDE_PX = 2048
 PARTIAL = (
     "The examples seem to be labelled only in part, and an object without a box teaches the model to miss such "
     f"objects: label all objects of each image, as {GUIDE} says."
+)
+STARTS_FROM_BUILTIN = (
+    f"the given model was fitted to examples before, and this copy of it lacks the folder {WITHOUT_EXAMPLES}, so the fit "
+    "starts from the built-in model. To keep what it has learned from videos, give the output of gwm train as model=."
 )
 NO_OUTLINES = (
     "SAM 2 could not be loaded, so the model has learned ellipses as the masks of the boxes: for outlines, install it "
@@ -67,8 +74,10 @@ def without_examples(model: Model) -> Segmenter:
     if storage.exists(storage.join(earlier, CONFIG_FILE)):
         inform(f"gwm: the fit starts from {earlier}, so earlier examples count only if they are given again.")
         return Model.open(earlier).segmenter()
-    has_seen_labels = read_supervision(model.url) is not None or model.segmenter().calibration.is_of_examples
-    return builtin_segmenter() if has_seen_labels else model.segmenter()
+    if read_supervision(model.url) is None and not model.segmenter().is_fitted_to_boxes:
+        return model.segmenter()
+    say(f"gwm: warning: {STARTS_FROM_BUILTIN}")
+    return builtin_segmenter()
 
 
 def example_learner(
@@ -88,7 +97,7 @@ def example_learner(
 def fit_to_examples(
     job: Job[AdaptConfig], start: Segmenter, examples: Mapping[Picture, Example], inputs: Sequence[Source]
 ) -> Segmenter:
-    """The model that the examples make of `start`; the output gets what must lie beside it."""
+    """Fits a model's foreground to example masks, and writes the scores of the fit into the output."""
     config, url = job.config, job.output.url
     inform(f"gwm: fitting the model to {counted(len(examples), 'example')}.")
     device = _begin_fit(job, start)
@@ -128,43 +137,56 @@ def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfi
 
 
 def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits) -> BoxedImage:
-    of_objects = ["crowd" if each.is_crowd else "object" for each in labels.objects]
-    kinds = np.array(of_objects + ["other"] * len(labels.others), str)
+    """Reads an example's image, and sorts its boxes into objects, crowds and objects of other classes."""
+    kinds = ["crowd" if labelled.is_crowd else "object" for labelled in labels.objects]
+    kinds += ["other"] * len(labels.others)
     subject = printable(f"The example {labels.path} cannot be used with {picture.title}")
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), subject):
         image, size_px = picture.read(limits, SIDE_PX)
-        every = labels._replace(objects=[*labels.objects, *labels.others], url=picture.file)
-        shares, masks = sandboxed(limits, cropped_objects, every, size_px)
-    boxes = (shares * np.tile(image.shape[1::-1], 2)).astype(np.float32)
+        all_labels = labels._replace(objects=[*labels.objects, *labels.others], url=picture.file)
+        box_fractions, masks = sandboxed(limits, cropped_objects, all_labels, size_px)
+    boxes = (box_fractions * np.tile(image.shape[1::-1], 2)).astype(np.float32)
+    kind_of_box = np.array(kinds, str)
     return BoxedImage(
         image=encode_image(image),
-        boxes=boxes[kinds == "object"],
+        boxes=boxes[kind_of_box == "object"],
         masks=[mask for mask, kind in zip(masks, kinds, strict=True) if kind == "object"],
-        ignored=boxes[kinds == "crowd"],
-        others=boxes[kinds == "other"],
+        ignored=boxes[kind_of_box == "crowd"],
+        others=boxes[kind_of_box == "other"],
     )
 
 
 def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedExamples) -> Segmenter:
-    """The model that the examples make of `start`; the output gets what must lie beside it."""
+    """Fits a model's instance head to example boxes, and writes the scores of the fit into the output."""
     inform(f"gwm: fitting the instance head to {examples.truth.in_words()}")
     device = _begin_fit(job, start)
+    finder_of = partial(default_finder, precision=job.config.precision)
     with as_gwm_error(ValueError), Progress("examples", unit="per cent", total=100) as progress:
+        extractor = finder_of(start.to(device)).extractor
         fitted, expected = fit_to_boxes(
-            start.to(device),
-            examples.images,
-            lambda done: progress.reach(round(100 * done)),
-            job.config.precision,
+            extractor, examples.images, finder_of, lambda done: progress.reach(round(100 * done))
         )
     start.cpu()
-    name, *more = examples.truth.counts
-    fitted.class_name = None if more or name == UNNAMED or name.isdecimal() else name
+    fitted.class_name = _class_name(examples.truth)
     record = {"num_examples": len(examples.images), **examples.truth.summary(), **asdict(expected)}
-    warning = " ".join([PARTIAL] * expected.seems_partial + [NO_OUTLINES] * (not expected.has_outlines))
-    _record_fit(job, {"examples": record} | ({"warning": warning} if warning else {}), examples.inputs)
-    if warning:
-        say(f"gwm: {warning}")
+    validation: dict[str, Any] = {"examples": record}
+    warnings = []
+    if expected.seems_partial:
+        warnings.append(PARTIAL)
+    if not expected.has_outlines:
+        warnings.append(NO_OUTLINES)
+    if warnings:
+        validation["warning"] = " ".join(warnings)
+    _record_fit(job, validation, examples.inputs)
+    if warnings:
+        say(f"gwm: {validation['warning']}")
     return fitted.cpu()
+
+
+def _class_name(truth: ObjectTruth) -> str | None:
+    """Returns what the examples call their objects, if these are of one class that has a name."""
+    name, *others = truth.counts
+    return None if others or name == UNNAMED or name.isdecimal() else name
 
 
 def _begin_fit(job: Job[AdaptConfig], start: Segmenter) -> str:

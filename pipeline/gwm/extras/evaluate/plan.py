@@ -77,7 +77,7 @@ def evaluation_job(
         model = Model.open(folder, config.input_scales)
         check_finder(config, merges=lambda: model is not None and model.needs_anchors)
         refine = replace(config.refine, method=refinement_for(folder, config.refine).method)
-        tiles = config.tiles or (model.segmenter().calibration.learned_tiles if of_objects else 1)
+        tiles = config.tiles or (model.default_tiles if of_objects else 1)
         if tiles > (config.tiles or 1):
             say(f"gwm: this model has learned small objects, so it is scored with tiles={tiles}.")
         config = replace(config, model=folder, refine=refine, tiles=tiles)

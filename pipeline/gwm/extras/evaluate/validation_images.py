@@ -164,7 +164,7 @@ def _score_objects(
     compared: dict[str, list[ComparedImage]] = {name: [] for name in finders}
     urls, with_masks, likeness = [each.path for each in truth.images], truth.has_masks, []
     tiled = (
-        replace(finder, min_confidence=0.0, tiles=finder.segmenter.calibration.learned_tiles)
+        replace(finder, min_confidence=0.0, tiles=finder.segmenter.default_tiles)
         for finder in finders.values()
     )
     rows = [segmented(finder, urls, limits) for finder in tiled]

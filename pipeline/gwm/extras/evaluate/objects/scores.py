@@ -1,17 +1,12 @@
 """Scores found objects against true ones: average precision by pycocotools, and F1. All categories count as one."""
 
-import io
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import redirect_stdout
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
-import numpy as np
 from PIL import UnidentifiedImageError
 from pycocotools import mask as coco
-from pycocotools.coco import COCO
-from pycocotools.cocoeval import COCOeval
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
@@ -23,24 +18,17 @@ from gwm.media.frames import FrameList
 from gwm.media.images import Size
 from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.metrics import Annotation, Comparison, average_precisions, count_error, match_boxes
 from gwm_model.postprocessing.components import separate_objects
 
 COUNTS = ("true_objects", "found_objects", "matched_objects")
-MAX_DETECTIONS = 100
-"""AP counts this many objects of an image, as COCO does, unless some image has more true ones."""
-
-Annotation = dict[str, Any]
-"""An object as pycocotools takes it, but without its IDs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ComparedImage:
-    """The true and the found objects of one image, in its pixels."""
+class ComparedImage(Comparison):
+    """The true and the found objects of one image of the ground truth."""
 
     url: str
-    size_px: Size
-    true: Sequence[Annotation]
-    found: Sequence[Annotation]
     has_confidences: bool
     """If not, the objects are the mask's components, each with the mask's quality as its score."""
 
@@ -106,79 +94,39 @@ def _annotations(
 
 def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> ObjectScores:
     """Scores all images together. Objects that are found in a crowd count neither as right nor as wrong."""
-    rows, wanted, recalled = [], Counter[str](), Counter[str]()
+    rows = []
+    true_by_class = Counter[str]()
+    matched_by_class = Counter[str]()
     for image in images:
-        own = [each["class"] for each in image.true if not each["iscrowd"]]
-        num_found, matches = _matches(image)
-        rows.append((len(own), num_found, len(matches)))
-        wanted.update(own)
-        recalled.update(matches)
-    true, found, matched = np.sum(rows, axis=0).tolist()
-    means = _average_precisions(_evaluated(images, "bbox"))
-    means |= {
-        "f1": _f1(true, found, matched),
-        "precision": matched / max(found, 1),
-        "recall": matched / max(true, 1),
-        "count_error": float(np.mean([abs(count - right) / max(right, 1) for right, count, _ in rows])),
+        matches = [match for match in match_boxes(image) if image.counts(match.score)]
+        matched = [image.true[match.true_index] for match in matches if match.true_index is not None]
+        rows.append((image.num_true, len(matches), len(matched)))
+        true_by_class.update(annotation["class"] for annotation in image.true if not annotation["iscrowd"])
+        matched_by_class.update(annotation["class"] for annotation in matched)
+    true_counts, found_counts, matched_counts = zip(*rows, strict=True)
+    num_true = sum(true_counts)
+    num_found = sum(found_counts)
+    num_matched = sum(matched_counts)
+    box_aps = average_precisions(images)
+    means = {
+        "ap": float(box_aps.mean()),
+        "ap50": float(box_aps[0]),
+        "f1": _f1(num_true, num_found, num_matched),
+        "precision": num_matched / max(num_found, 1),
+        "recall": num_matched / max(num_true, 1),
+        "count_error": count_error(found_counts, true_counts),
     }
     if with_masks:
-        means |= {f"mask_{name}": ap for name, ap in _average_precisions(_evaluated(images, "segm")).items()}
-    classes = {name: {"true_objects": n, "recall": recalled[name] / n} for name, n in wanted.most_common()}
+        mask_aps = average_precisions(images, "segm")
+        means |= {"mask_ap": float(mask_aps.mean()), "mask_ap50": float(mask_aps[0])}
     return ObjectScores(
-        means, [{**dict(zip(COUNTS, row, strict=True)), "f1": _f1(*row)} for row in rows], classes
+        means=means,
+        images=[{**dict(zip(COUNTS, row, strict=True)), "f1": _f1(*row)} for row in rows],
+        classes={
+            name: {"true_objects": count, "recall": matched_by_class[name] / count}
+            for name, count in true_by_class.most_common()
+        },
     )
-
-
-def _evaluated(images: Sequence[ComparedImage], kind: Literal["bbox", "segm"]) -> COCOeval:
-    with redirect_stdout(io.StringIO()):  # pycocotools prints its progress
-        true, found = (_indexed(images, side) for side in ("true", "found"))
-        evaluation = COCOeval(true, found, kind)
-        evaluation.params.areaRng = evaluation.params.areaRng[:1]  # objects of all sizes
-        evaluation.params.maxDets = [max(MAX_DETECTIONS, *(len(image.true) for image in images))]
-        evaluation.evaluate()
-        evaluation.accumulate()
-    return evaluation
-
-
-def _indexed(images: Sequence[ComparedImage], side: str) -> COCO:
-    objects = ((number, each) for number, image in enumerate(images) for each in getattr(image, side))
-    index = COCO()
-    index.dataset = {
-        "categories": [{"id": 1}],
-        "images": [
-            {"id": number, "height": image.size_px[0], "width": image.size_px[1]}
-            for number, image in enumerate(images)
-        ],
-        "annotations": [  # no score depends on the area
-            {"id": own, "image_id": number, "category_id": 1, "area": 1, **each}
-            for own, (number, each) in enumerate(objects, 1)
-        ],
-    }
-    index.createIndex()
-    return index
-
-
-def _average_precisions(evaluation: COCOeval) -> dict[str, float]:
-    by_iou = evaluation.eval["precision"][:, :, 0, 0, 0].clip(0)  # -1 if there is no true object
-    return {"ap": float(by_iou.mean()), "ap50": float(by_iou[0].mean())}
-
-
-def _matches(image: ComparedImage) -> tuple[int, list[str]]:
-    """Matches all boxes that count at an IoU of 0.5, as COCO does; returns their number, and each match's class."""
-    found = sorted(
-        (each for each in image.found if image.counts(each["score"])), key=lambda each: -each["score"]
-    )
-    is_crowd = np.array([each["iscrowd"] for each in image.true], np.bool_)
-    is_free, num_found, classes = ~is_crowd, len(found), []
-    boxes = ([each["bbox"] for each in side] for side in (found, image.true))
-    for overlaps in coco.iou(*boxes, is_crowd.tolist()):
-        best = len(overlaps) - 1 - int((overlaps * is_free)[::-1].argmax())  # the last of equal ones
-        if is_free[best] and overlaps[best] >= 0.5:
-            is_free[best] = False
-            classes.append(image.true[best]["class"])
-        elif (overlaps[is_crowd] >= 0.5).any():
-            num_found -= 1
-    return num_found, classes
 
 
 def _f1(true: int, found: int, matched: int) -> float:

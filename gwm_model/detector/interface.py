@@ -1,0 +1,94 @@
+"""The interface between a detector and its callers, from a batch of images to their objects.
+
+It has two steps, because they run on different workers where there is a GPU. `Detector.predict` runs the network, and
+`RawObjects.decode` makes objects of its output on a CPU. `ObjectFinder` implements the first step for the instance
+head, which shares its backbone with the foreground mask, and `HeadViews` the second.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+from jaxtyping import Bool, Float
+from torch import Tensor
+
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.objects import Instance
+from gwm_model.images import Downscaled, Image
+from gwm_model.postprocessing.sam import Sam
+from gwm_model.stills import Downscaler
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DecodingRequest:
+    """The image whose objects are wanted, and the user's options for them."""
+
+    size_px: tuple[int, int]
+    """The image's height and width, which are those of the objects' coordinates."""
+    image: Image | None = None
+    """The downscaled image, if masks are to follow its edges."""
+    within: Bool[np.ndarray, "H W"] | None = None
+    """Where objects may be; None for anywhere."""
+    min_confidence: float = MIN_CONFIDENCE
+    """Objects with a lower confidence are left out. This changes the mask of no other object."""
+    sam: Sam | None = None
+    """If given, it redraws each object from its box."""
+
+
+class RawObjects(Protocol):
+    """A detector's output for one image. It holds no tensors, so that it can be sent to another machine."""
+
+    def decode(self, request: DecodingRequest) -> list[Instance]:
+        """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
+        ...
+
+
+class NoObjects:
+    """The `RawObjects` of an image that is known to be empty."""
+
+    def decode(self, request: DecodingRequest) -> list[Instance]:  # noqa: ARG002
+        """Returns no object."""
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkOutput:
+    """A network's output for one image, on its way from `Detector.predict` to `postprocess`."""
+
+    regions: Float[Tensor, "K h w"]
+    """Region probabilities on the network's grid."""
+    features: Float[Tensor, "C i j"]
+    """The feature map by which patches are compared; empty unless features were asked for."""
+    probability: Float[Tensor, "g l"]
+    """The foreground probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
+    maps: tuple[Tensor, ...] = ()
+    """All feature maps of the segmenter, from shallow to deep, if they were asked for."""
+    is_refined: bool = False
+    """Whether `probability` follows the image's edges already, and has only to be enlarged."""
+    object_score: Float[Tensor, ""] | None = None
+    """How strongly the image resembles the trained objects, 0 to 1; None for models without an object probe."""
+    raw_objects: RawObjects | None = None
+    """The separate objects; None if the model has no detector, or if it did not run."""
+    tiles: int = 1
+    """The number of tiles along each side of the image."""
+
+
+class Detector(Protocol):
+    """A network that finds the separate objects of still images."""
+
+    @property
+    def tiles(self) -> int:
+        """The number of tiles along each side of an image."""
+        ...
+
+    @property
+    def downscaler(self) -> Downscaler:
+        """Shrinks an image to the size that `predict` needs. It runs where images are decoded, without torch."""
+        ...
+
+    def predict(
+        self, images: Sequence[Downscaled], *, within: Sequence[Bool[np.ndarray, "H W"] | None] = ()
+    ) -> list[NetworkOutput]:
+        """Runs the network on downscaled images of any shapes; `within` has each one's region of interest."""
+        ...

@@ -1,0 +1,97 @@
+"""Labels from a user's boxes: each gets the mask that came with it, or SAM's outline, or else an ellipse."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+from jaxtyping import Bool, Float
+
+from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
+from gwm_model.images import LONGEST_SHAPE, Downscaled, as_pixels, resize_image, resize_map, scaled_size
+from gwm_model.postprocessing.boxes import Boxes, area, pixels_of, size
+from gwm_model.postprocessing.sam import Outline, Sam
+
+MIN_OUTLINED_PX = 20
+"""SAM is not asked about a smaller box."""
+MIN_OUTLINE_FILL = 0.15
+"""An outline that fills a smaller share of its box has missed the object."""
+MIN_MASK_COVERAGE = 0.4
+"""A pixel belongs to a resized mask that covers this share of it. It is below one half, so that thin parts stay."""
+ELLIPSE_RADIUS = 1.03
+"""An ellipse is slightly larger than its box, so that it reaches all four sides."""
+
+
+class BoxedImage(NamedTuple):
+    """An example: an image, and the boxes of its objects as x1, y1, x2, y2 in its pixels."""
+
+    image: Downscaled
+    boxes: Float[np.ndarray, "N 4"]
+    masks: Sequence[np.ndarray | None]
+    """For each box, its object's mask cropped to it and at any resolution, or None."""
+    ignored: Float[np.ndarray, "M 4"]
+    """Regions, such as crowds, that are neither objects nor background."""
+    others: Float[np.ndarray, "K 4"]
+    """Objects of other categories, which are background."""
+
+
+def label_boxes(
+    example: BoxedImage, input_side_px: float, max_side_px: float, sam: Sam | None
+) -> LabelledFrame:
+    """Draws an example's objects, the small ones in front.
+
+    Args:
+        example: the image and its boxes.
+        input_side_px: the root of the area at which the network sees an image without tiles.
+        max_side_px: the root of the largest area that training needs; a larger image is shrunk.
+        sam: it outlines the boxes that came without a mask.
+    """
+    image = as_pixels(example.image)
+    height, width = image.shape[:2]
+
+    def as_fractions(boxes: Boxes) -> Boxes:
+        return (np.reshape(boxes, (-1, 4)) / ([width, height] * 2)).clip(0, 1)
+
+    stretch = np.clip(height / width, 1 / LONGEST_SHAPE, LONGEST_SHAPE) ** 0.5  # as inference sees a panorama
+    shape = scaled_size((stretch, 1 / stretch), min((height * width) ** 0.5, max_side_px), 1)
+    objects = np.zeros(shape, np.int32)
+    for region in as_fractions(example.ignored):
+        objects[pixels_of(region, shape)] = IGNORED
+    for region in as_fractions(example.others):
+        objects[pixels_of(region, shape)] = 0
+
+    boxes = as_fractions(example.boxes)
+    largest_first = [
+        int(index) for index in np.argsort(-area(boxes), kind="stable") if area(boxes[index]) > 0
+    ]
+    outlines: dict[int, Outline] = {}
+    if sam is not None:
+        unmasked = [index for index in largest_first if example.masks[index] is None]
+        prompted = [index for index in unmasked if size(example.boxes[index]) >= MIN_OUTLINED_PX]
+        outlines = dict(zip(prompted, sam.outlines(image, boxes[prompted]), strict=True))
+    for index in largest_first:
+        place = pixels_of(boxes[index], shape)
+        objects[place][_mask_in_box(place, shape, example.masks[index], outlines.get(index))] = index + 1
+    return LabelledFrame(
+        image=resize_image(image, *shape),
+        objects=objects,
+        boxes={index + 1: boxes[index] * (shape[::-1] * 2) for index in largest_first},
+        scale=input_side_px / objects.size**0.5,
+    )
+
+
+def _mask_in_box(
+    place: tuple[slice, slice], shape: tuple[int, int], given: np.ndarray | None, outline: Outline | None
+) -> Bool[np.ndarray, "h w"]:
+    """Returns an object's mask within the rows and columns of its box, in an image of this shape."""
+    height, width = (span.stop - span.start for span in place)
+    if given is not None and given.any():
+        return resize_map(given, (height, width)) >= MIN_MASK_COVERAGE
+    if outline is not None:
+        outlined = np.zeros(shape, np.bool_)
+        window = pixels_of(outline.window.tolist(), shape)
+        outlined[window] = cv2.resize(outline.logits, outlined[window].shape[::-1]) > 0
+        if outlined[place].mean() >= MIN_OUTLINE_FILL:
+            return outlined[place]
+    y, x = ((2 * np.arange(side) + 1) / side - 1 for side in (height, width))
+    return np.asarray(np.hypot(y[:, None], x) < ELLIPSE_RADIUS)

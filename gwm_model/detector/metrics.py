@@ -1,0 +1,133 @@
+"""Scores found objects against true ones. `gwm evaluate`, validation and calibration all use these definitions."""
+
+import io
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+from jaxtyping import Float
+from pycocotools import mask as coco_masks
+from pycocotools.coco import COCO
+from pycocotools.cocoeval import COCOeval
+
+from gwm_model.detector.objects import Instance
+from gwm_model.postprocessing.boxes import Boxes
+
+MAX_DETECTIONS = 100
+"""AP counts this many objects of an image, as COCO does, unless some image has more true ones."""
+MIN_MATCH_IOU = 0.5
+
+Annotation = dict[str, Any]
+"""An object as pycocotools takes it, but without its IDs. A true one has `iscrowd`, and a found one a `score`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The true and the found objects of one image, in its pixels."""
+
+    size_px: tuple[int, int]
+    true: Sequence[Annotation]
+    found: Sequence[Annotation]
+
+    @staticmethod
+    def of_boxes(
+        size_px: tuple[int, int], true: Boxes, ignored: Boxes, found: Sequence[Instance]
+    ) -> "Comparison":
+        """Compares objects with true boxes. One that matches none and lies in an ignored region does not count."""
+        return Comparison(
+            size_px=size_px,
+            true=[
+                *({"bbox": _coco_box(box), "iscrowd": 0} for box in true.tolist()),
+                *({"bbox": _coco_box(box), "iscrowd": 1} for box in ignored.tolist()),
+            ],
+            found=[{"bbox": _coco_box(instance.box), "score": instance.confidence} for instance in found],
+        )
+
+    @property
+    def num_true(self) -> int:
+        """The number of true objects, without crowds."""
+        return sum(not annotation["iscrowd"] for annotation in self.true)
+
+
+class Match(NamedTuple):
+    """A found object that counts, and the true one that it has matched."""
+
+    score: float
+    true_index: int | None
+    """The index in `Comparison.true`; None for a false object."""
+
+
+def match_boxes(image: Comparison) -> list[Match]:
+    """Matches boxes at an IoU of 0.5 as COCO does, the most confident first, and leaves out those in crowds."""
+    found = sorted(image.found, key=lambda annotation: -annotation["score"])
+    if not image.true:
+        return [Match(annotation["score"], None) for annotation in found]
+    is_crowd = np.array([annotation["iscrowd"] for annotation in image.true], np.bool_)
+    found_boxes = [annotation["bbox"] for annotation in found]
+    true_boxes = [annotation["bbox"] for annotation in image.true]
+    is_free = ~is_crowd
+    matches = []
+    for annotation, ious in zip(
+        found, coco_masks.iou(found_boxes, true_boxes, is_crowd.tolist()), strict=True
+    ):
+        best = len(ious) - 1 - int((ious * is_free)[::-1].argmax())  # the last of equal ones
+        if is_free[best] and ious[best] >= MIN_MATCH_IOU:
+            is_free[best] = False
+            matches.append(Match(annotation["score"], best))
+        elif not (ious[is_crowd] >= MIN_MATCH_IOU).any():
+            matches.append(Match(annotation["score"], None))
+    return matches
+
+
+def average_precisions(
+    images: Sequence[Comparison], kind: Literal["bbox", "segm"] = "bbox"
+) -> Float[np.ndarray, " 10"]:
+    """Returns COCO's average precision at each IoU from 0.5 to 0.95, in steps of 0.05."""
+    with redirect_stdout(io.StringIO()):  # pycocotools prints its progress
+        true = _indexed(images, [image.true for image in images])
+        found = _indexed(images, [image.found for image in images])
+        evaluation = COCOeval(true, found, kind)
+        evaluation.params.areaRng = evaluation.params.areaRng[:1]  # objects of all sizes
+        evaluation.params.maxDets = [max(MAX_DETECTIONS, *(len(image.true) for image in images))]
+        evaluation.evaluate()
+        evaluation.accumulate()
+    precisions = evaluation.eval["precision"][:, :, 0, 0, 0].clip(0)  # -1 if there is no true object
+    return np.asarray(precisions.mean(1))
+
+
+def ap50(images: Sequence[Comparison]) -> float:
+    """Returns the average precision of boxes at an IoU of 0.5."""
+    return float(average_precisions(images)[0])
+
+
+def count_error(found_counts: Sequence[int], true_counts: Sequence[int]) -> float:
+    """Returns the mean error of an image's count, as a share of its true count, or of 1 in an empty image."""
+    errors = [abs(found - true) / max(true, 1) for found, true in zip(found_counts, true_counts, strict=True)]
+    return float(np.mean(errors))
+
+
+def _coco_box(box: Sequence[float]) -> list[float]:
+    left, top, right, bottom = box
+    return [left, top, right - left, bottom - top]
+
+
+def _indexed(images: Sequence[Comparison], annotations_by_image: Sequence[Sequence[Annotation]]) -> COCO:
+    """Builds a COCO dataset of one category. No score depends on the areas that it demands."""
+    annotations = [
+        {"image_id": image_id, "category_id": 1, "area": 1, **annotation}
+        for image_id, of_image in enumerate(annotations_by_image)
+        for annotation in of_image
+    ]
+    index = COCO()
+    index.dataset = {
+        "categories": [{"id": 1}],
+        "images": [
+            {"id": image_id, "height": image.size_px[0], "width": image.size_px[1]}
+            for image_id, image in enumerate(images)
+        ],
+        "annotations": [{"id": number, **annotation} for number, annotation in enumerate(annotations, 1)],
+    }
+    index.createIndex()
+    return index

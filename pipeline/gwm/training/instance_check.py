@@ -1,0 +1,79 @@
+"""Calibrates a trained instance head on held-out frames, scores it against their labels, and draws both."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from gwm.formats.instance_record import InstanceRecord, picture_urls
+from gwm.io import storage
+from gwm.media.pictures import encode_jpeg, overlay_objects
+from gwm.training.batches import BatchLoader
+from gwm.training.instance_labels import Labels
+from gwm_model.detector.calibration import calibrated_threshold, compare_with_frame
+from gwm_model.detector.inference import detect_in_frame
+from gwm_model.detector.labels.frames import IGNORED, LabelledFrame, sizes_of
+from gwm_model.detector.metrics import Comparison, ap50
+from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.objects import Instance
+from gwm_model.detector.scale import default_tiles_for_all_sizes
+from gwm_model.detector.tiles import FeatureExtractor
+from gwm_model.images import Image, anchor_positions
+
+NUM_COLOURS = 255
+
+
+def calibrate_head(
+    head: InstanceHead,
+    extractor: FeatureExtractor,
+    held_out: Labels,
+    loader: BatchLoader,
+    record: InstanceRecord,
+) -> InstanceRecord:
+    """Gives the extractor's head its threshold, writes pictures of some frames, and returns the record with its score.
+
+    At least one of the `held_out` frames, which are those of `loader`, must show an object.
+    """
+    if head.settings.labels == "components":
+        tiles = default_tiles_for_all_sizes(sizes_of(held_out.frames), extractor.segmenter.inputs())
+        head.settings = head.settings.calibrated(tiles=tiles)
+    detections = [detect_in_frame(extractor, frame) for frame in held_out.frames]
+    comparisons = [*map(compare_with_frame, detections, held_out.frames)]
+    threshold = calibrated_threshold(comparisons)
+    head.settings = head.settings.calibrated(threshold=threshold)
+
+    shown_frames = []
+    num_shown = loader.config.report.num_samples // 2
+    for number, index in enumerate(_from_worst_to_best(comparisons, num_shown)):
+        kept = [found for found in detections[index] if found.confidence >= threshold]
+        urls = picture_urls(loader.config.output, number)
+        for url, picture in zip(urls, _pictures(held_out.frames[index], kept), strict=True):
+            storage.write_bytes(url, picture)
+        frame_id = held_out.frame_ids[index]
+        (video,) = loader.flow.sources([frame_id])
+        _, frame_index, *_ = loader.reader.read_image(frame_id)
+        shown_frames.append((video, frame_index))
+    return replace(record, ap50=round(ap50(comparisons), 4), frames=shown_frames)
+
+
+def _from_worst_to_best(comparisons: Sequence[Comparison], count: int) -> list[int]:
+    """Returns the indices of some images with objects, spread evenly over their ranking by AP50."""
+    scores = {index: ap50([image]) for index, image in enumerate(comparisons) if image.num_true}
+    ranking = sorted(scores, key=scores.__getitem__)
+    return [ranking[rank] for rank in anchor_positions(len(ranking), count)]
+
+
+def _pictures(frame: LabelledFrame, detections: Sequence[Instance]) -> tuple[bytes, bytes]:
+    """Returns a JPEG of a frame's labels, and one of the head's objects."""
+    detected = np.zeros_like(frame.objects)
+    for number, found in enumerate(detections, 1):
+        detected[found.place][found.mask] = number
+    return _picture(frame.image, frame.objects), _picture(frame.image, detected)
+
+
+def _picture(image: Image, objects: np.ndarray) -> bytes:
+    """Colours each object of an image, and darkens the ignored pixels."""
+    colours = np.where(objects > 0, 1 + objects % NUM_COLOURS, 0).astype(np.uint8)
+    picture = overlay_objects(image, colours)
+    picture[objects == IGNORED] //= 2
+    return encode_jpeg(picture)
