@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from gwm_model.released import add_former_modules
 
 if TYPE_CHECKING:
+    from gwm_model.detector.decoding.merging import objects_from_graph
     from gwm_model.flow.estimator import load_flow_estimator
     from gwm_model.flow.motion import fit_motion
     from gwm_model.inference.merge import choose_foreground, merge_regions
@@ -38,12 +39,14 @@ __all__ = [
     "load_segmenter",
     "merge_regions",
     "motion_loss",
+    "objects_from_graph",
     "postprocess",
     "read_image",
     "save_segmenter",
 ]
 
 _MODULES = {
+    "detector.decoding.merging": ("objects_from_graph",),
     "inference.merge": ("choose_foreground", "merge_regions"),
     "flow.motion": ("fit_motion",),
     "inference.object_finder": ("ObjectFinder", "load_object_finder", "read_image"),

@@ -59,7 +59,7 @@ class Targets(NamedTuple):
 def cell_targets(
     objects: Int32[np.ndarray, "H W"], grid: tuple[int, int], boxes: Mapping[int, Boxes] | None = None
 ) -> Targets:
-    """Returns the targets on a grid for a map of object numbers. Without `boxes`, each is that of its visible pixels."""
+    """Returns the targets on a grid for a map of object numbers. Without `boxes`, those of their pixels count."""
     distances = np.ones((4, *grid), np.float32)
     box_weight = np.zeros(grid, np.float32)
     owner_share = np.zeros(

@@ -42,7 +42,7 @@ class DecodingSettings:
     """The tuned values that turn a head's cells into objects. They were chosen with infra/benchmarks/objects.py.
 
     A model stores them, so retuning changes only new models. Older models have stored none and use these defaults:
-    keep a copy for them in `HeadSettings.from_description` when you retune.
+    keep a copy for them in `HeadSettings.of_older_model` when you retune.
     """
 
     min_objectness: float = 0.2
@@ -149,14 +149,14 @@ class HeadSettings:
         """Reads what `description` has written. Raises KeyError, TypeError or ValueError if it is damaged."""
         calibration = Calibration(**description.get("calibration", {}))
         if "detector" not in description:
-            return HeadSettings.for_labels(_labels_of_older_model(calibration), calibration)
+            return HeadSettings.of_older_model(calibration)
         detector = description["detector"]
         decoding = DecodingSettings(**detector["decoding"])
         return HeadSettings(labels=detector["labels"], calibration=calibration, decoding=decoding)
 
-
-def _labels_of_older_model(calibration: Calibration) -> LabelSource:
-    """Infers the labels of a model that has stored only its calibration."""
-    if calibration.voted_share > 0:
-        return "examples"
-    return "sam2" if calibration.object_px > 0 else "components"
+    @staticmethod
+    def of_older_model(calibration: Calibration) -> "HeadSettings":
+        """Returns the settings of a model that has stored only its calibration, from which its labels follow."""
+        if calibration.voted_share > 0:
+            return HeadSettings.for_labels("examples", calibration)
+        return HeadSettings.for_labels("sam2" if calibration.object_px > 0 else "components", calibration)

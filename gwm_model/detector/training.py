@@ -163,7 +163,7 @@ class HeadTrainer:
         self._seed = seed
 
     def step(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> dict[str, float]:
-        """Updates the head with one sample for each of this rank's slots in the batch; returns loss and gradient norm."""
+        """Updates the head with a sample for each of this rank's slots in the batch; returns loss and gradient norm."""
         features, targets = self._batch(step, samples_by_slot)
         self.optimizer.zero_grad()
         loss = self.module(features, targets)

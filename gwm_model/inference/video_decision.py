@@ -7,7 +7,7 @@ import torch
 from jaxtyping import Bool, Float, Int64
 from torch import Tensor
 
-from gwm_model.inference.flow_refinement import explain_flow
+from gwm_model.flow.flow_refinement import explain_flow
 from gwm_model.inference.merge import foreground_probability
 from gwm_model.inference.stray_parts import StrayParts, remove_stray_parts
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.config import RefineConfig
-from gwm_model.inference.flow_refinement import LEAST_PROBABILITY, flow_likelihood
+from gwm_model.flow.flow_refinement import LEAST_PROBABILITY, flow_likelihood
 from gwm_model.postprocessing.upsampling import guided_upsample
 
 

@@ -68,6 +68,7 @@ MOVED = {
     ("gwm_model.cameras", "gwm_model.extras.cameras"): "quick_model teacher teaching",
     ("gwm_model.inference", "gwm_model.extras"): "export",
     ("gwm_model.inference", "gwm_model.extras.cameras"): "student",
+    ("gwm_model.inference", "gwm_model.flow"): "flow_refinement",
     ("gwm_model.learning", "gwm_model.extras.adapt"): "examples",
     ("gwm_model.learning", "gwm_model.extras.cameras"): "distillation fitting",
     ("gwm_model.postprocessing", "gwm_model.inference"): "postprocess",
@@ -105,15 +106,15 @@ MODULES = {
     "gwm.stages.track_objects": "gwm.extras.recordings.tracks.stages",
     "gwm_model.cut_out": "gwm_model.postprocessing.matting",
     "gwm_model.cuts": "gwm_model.flow.shots",
-    "gwm_model.flow_refine": "gwm_model.inference.flow_refinement",
+    "gwm_model.flow_refine": "gwm_model.flow.flow_refinement",
     "gwm_model.labels": "gwm_model.postprocessing.components",
     "gwm_model.learning.linear_probe": "gwm_model.extras.adapt.still_image_probe",
     "gwm_model.newer_flow": "gwm_model.flow.ptlflow_networks",
     "gwm_model.objects": "gwm_model.released.tracking",
     "gwm_model.optical_flow": "gwm_model.flow.estimator",
     "gwm_model.photographs": "gwm_model.extras.adapt.still_image_probe",
-    "gwm_model.postprocessing.instances": "gwm_model.detector.merging",
-    "gwm_model.postprocessing.votes": "gwm_model.detector.decoding",
+    "gwm_model.postprocessing.instances": "gwm_model.released.objects",
+    "gwm_model.postprocessing.votes": "gwm_model.released.objects",
     "gwm_model.refine": "gwm_model.postprocessing.upsampling",
     "gwm_model.second_look": "gwm_model.inference.crop_refinement",
     "gwm_model.tensor_files": "gwm_model.networks.weights",
@@ -133,6 +134,7 @@ def _moved(module: str, names: str) -> dict[str, str]:
 
 
 NAMES = {
+    "gwm_model.config": _moved("gwm_model.detector.settings", "Calibration"),
     "gwm_model.images": {
         "GUIDE_SIDE_PX": "DOWNSCALED_SIDE_PX",
         "encode_guide": "encode_downscaled",
@@ -144,7 +146,7 @@ NAMES = {
         "PART_SCALE": "CROP_SCALE",
         "look_again": "refine_by_crops",
     },
-    "gwm_model.inference.flow_refinement": _moved(
+    "gwm_model.flow.flow_refinement": _moved(
         "gwm_model.learning.self_training", "self_training_loss sharpened"
     ),
     "gwm_model.inference.object_finder": {

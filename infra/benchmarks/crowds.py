@@ -16,8 +16,10 @@ from common import report, run_cases
 from gwm.common.torch_setup import set_up_torch
 from gwm.formats.masks import instance_columns, mask_columns
 from gwm_model.config import RefineConfig
-from gwm_model.detector.decoding import View
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.decoding.views import View
 from gwm_model.detector.loss import cell_targets
+from gwm_model.detector.settings import HeadSettings
 from gwm_model.images import scaled_size, tile_zoom
 from gwm_model.inference.postprocess import NetworkOutput, postprocess
 
@@ -34,16 +36,20 @@ def crowd(count: int, radius: int) -> np.ndarray:
     return objects
 
 
-def cells_of(objects: np.ndarray, grid: tuple[int, int]) -> torch.Tensor:
-    targets = torch.from_numpy(cell_targets(objects, grid))
-    votes = targets[:4] * (1 + 0.05 * torch.randn(4, *grid, generator=torch.Generator().manual_seed(0)))
-    return torch.cat([votes, 0.9 * (targets[4:5] > 0), targets[5:6], torch.ones(1, *grid)])
-
-
-def views_of(objects: np.ndarray, tiles: int) -> tuple[View, ...]:
-    return tuple(
-        View(cells_of(objects, scaled_size(GRID, tile_zoom(each), 2))) for each in sorted({1, tiles})
+def view_of(objects: np.ndarray, tiles: int) -> View:
+    targets = cell_targets(objects, scaled_size(GRID, tile_zoom(tiles), 2))
+    noise = torch.randn(targets.distances.shape, generator=torch.Generator().manual_seed(0))
+    return View(
+        distances=(targets.distances * (1 + 0.05 * noise)).numpy(),
+        expected_iou=(0.9 * (targets.box_weight > 0)).numpy(),
+        objectness=targets.objectness.numpy(),
+        likeness=np.ones(targets.objectness.shape, np.float32),
     )
+
+
+def views_of(objects: np.ndarray, tiles: int) -> HeadViews:
+    tiled = view_of(objects, tiles) if tiles > 1 else None
+    return HeadViews(settings=HeadSettings(), whole=view_of(objects, 1), tiled=tiled)
 
 
 def rows(_: Path) -> None:
@@ -55,7 +61,7 @@ def rows(_: Path) -> None:
         image = cv2.resize(image, min(SIZE, scaled_size(INPUT, tile_zoom(tiles), 1))[::-1])
         mask = torch.from_numpy(cv2.resize((objects > 0).astype(np.float32), INPUT[::-1]))
         output = NetworkOutput(
-            mask[None], mask, mask, is_refined=True, views=views_of(objects, tiles), tiles=tiles
+            mask[None], mask, mask, is_refined=True, raw_objects=views_of(objects, tiles), tiles=tiles
         )
         while len(seconds) < 2 or sum(seconds) < 1:
             began = time.process_time()

@@ -106,7 +106,7 @@ def objects_from_graph(
     image: Image,
     min_confidence: float = MIN_CONFIDENCE,
 ) -> list[Instance]:
-    """Returns an image's objects from the `cells` that an exported graph gave for it, and from that graph's metadata."""
+    """Returns an image's objects from an exported graph's output `cells` for it, and that graph's metadata."""
     if GRAPH_METADATA_KEY not in metadata:
         raise ValueError("This graph has no calibration of an instance head: export the model again.")
     settings = HeadSettings.from_description(json.loads(metadata[GRAPH_METADATA_KEY]))

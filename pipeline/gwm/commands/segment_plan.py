@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
 from gwm.config import SegmentConfig
@@ -21,7 +22,7 @@ from gwm.formats.model import Model, check_finder, check_refinement
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
-from gwm.masks.job import masks_job, own_model
+from gwm.masks.job import begins_with_video, masks_job, own_model
 from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
@@ -139,6 +140,13 @@ def _contents(config: SegmentConfig, inputs: JobInputs, begun: Dataset | None) -
     examples_sha256 = read_examples(config).digest
     if config.makes_model:
         check_examples(config, begun or Dataset.found(own_model(config)), examples_sha256)
+    has_boxes = str(examples_sha256).startswith(OF_OBJECTS)
+    if has_boxes and not config.allows_head_on_frames and begins_with_video(inputs):
+        option = "fast_path=true" if config.fast_path else "refine.use_flow=true"
+        say(
+            f"gwm: warning: examples= has no effect on videos, because with {option} their objects are parts of the "
+            "foreground mask: leave that option out."
+        )
     contents: dict[str, Scalar] = {} if config.examples is None else {"examples_sha256": examples_sha256}
     if begun.record.number("direct") if begun else trains_per_camera(config, inputs, own_model(config)):
         contents["direct"] = True

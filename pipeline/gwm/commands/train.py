@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.bottleneck import of_training
@@ -14,7 +15,7 @@ from gwm.engine.workload import Workload
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import read_comparison
-from gwm.formats.instance_record import read_instance_record
+from gwm.formats.instance_record import UNCHECKED, read_instance_record
 from gwm.formats.model import Model, describe_backbone
 from gwm.formats.validation import (
     IMAGES_FILE,
@@ -134,5 +135,7 @@ def summarise(
         **checked,
         **others,
     )
+    if record and "objects" not in others.get("validation", {}):
+        say(f"gwm: {UNCHECKED}")
     write_training_report(job.config, summary, comparison, state.history, samples)
     return summary

@@ -14,6 +14,10 @@ PICTURES = ("instance labels", "objects")
 MIN_AP50 = 0.25
 """A head that scores lower on the labels of held-out frames gets a warning."""
 SHARE_DECIMALS = 3
+UNCHECKED = (
+    "This model's objects have not been checked against true ones: draw boxes around all objects of three images, and "
+    f"run gwm evaluate MODEL boxes.json ({GUIDE})."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

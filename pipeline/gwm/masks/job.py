@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from gwm.common.console import Progress
@@ -15,6 +16,7 @@ from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import open_flow_dataset
 from gwm.formats.model import Model, model_description, refinement_for
 from gwm.formats.record import DatasetRecord, read_record
+from gwm.inputs.files import READ_AT_ONCE
 from gwm.io import storage
 from gwm.masks.image_files import FileWriter, WriteLostFiles
 from gwm.masks.load_chunk import LoadChunk
@@ -45,7 +47,10 @@ def masks_job(
         config = replace(config, examples=storage.absolute(config.examples))
     existing = read_record(config.output)
     config = replace(config, tiles=config.tiles or 1)
-    contents = {**contents, **_values_of_head(config, None if "direct" in contents else model, existing)}
+    contents = {
+        **contents,
+        **_values_of_head(config, images, None if "direct" in contents else model, existing),
+    }
     if "frames_as_stills" in contents:
         config = replace(config, fast_path=bool(config.fast_path))
     refine = with_original_refinement(config.refine, existing)
@@ -59,16 +64,27 @@ def masks_job(
 
 
 def _values_of_head(
-    config: SegmentConfig, model: Model | None, existing: DatasetRecord | None
+    config: SegmentConfig, images: JobInputs, model: Model | None, existing: DatasetRecord | None
 ) -> dict[str, Scalar]:
     """Returns what an output records of its model's instance head: whether it sees video frames, and its class."""
-    sees_frames, class_name = (existing.frames_as_stills, existing.class_name) if existing else (False, "")
-    if existing is None and model is not None and model.finds_instances:
-        sees_frames = (config.write_objects or config.tiles != 1) and config.allows_head_on_frames
-        with model_description(model.url) as description:
-            class_name = str(description.get("class_name") or "")
-    values: dict[str, Scalar] = {"frames_as_stills": sees_frames, "class_name": class_name}
+    values: dict[str, Scalar] = {}
+    if existing is not None:
+        values["frames_as_stills"] = existing.frames_as_stills
+        values["class_name"] = existing.class_name
+    elif model is not None and model.finds_instances:
+        values["frames_as_stills"] = (
+            config.write_objects or config.tiles != 1
+        ) and config.allows_head_on_frames
+        # The foreground mask, and the parts into which it falls, are not of the head's class.
+        if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
+            with model_description(model.url) as description:
+                values["class_name"] = str(description.get("class_name") or "")
     return {key: value for key, value in values.items() if value}
+
+
+def begins_with_video(images: JobInputs) -> bool:
+    """Returns whether there is a video among the first inputs."""
+    return any(source.kind in ("video", "frames") for source in islice(images, READ_AT_ONCE))
 
 
 def with_fast_path(config: SegmentConfig, existing: DatasetRecord | None) -> SegmentConfig:

@@ -148,9 +148,9 @@ def _instances_block(model: str, record: InstanceRecord) -> Block:
     return Block(
         title="Objects in held-out frames",
         text=f"{record.choice()} These frames were not trained on, and the head has a box AP50 of "
-        f"{100 * (record.ap50 or 0):.0f} against their labels. Dark regions are left out of the loss, and the worst "
-        "frame comes first. If the labels are not the objects that you mean, give gwm segment a few images with boxes "
-        "as examples=.",
+        f"{100 * (record.ap50 or 0):.0f} against their labels, which come from motion and can be wrong too. Dark "
+        "regions do not count, and the worst frame comes first. If the labels are not the objects that you mean, give "
+        "gwm segment a few images with boxes as examples=.",
         samples=[
             Sample(
                 name=video, frame_index=index, pictures=dict(zip(PICTURES, filter(None, own), strict=True))

@@ -1,6 +1,7 @@
 """`gwm train` adds an instance head to the default model: the same one however the training is run or interrupted."""
 
 import filecmp
+import math
 import signal
 import subprocess
 import sys
@@ -27,11 +28,11 @@ from gwm.formats.record import read_record
 from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import gates, instance_labels, instances
-from gwm_model import Prediction, load_object_finder
+from gwm_model import load_object_finder
+from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.loss import InstanceLoss
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.objects import Instance
-from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.postprocessing.sam import Sam
 from tests import default_model
 from tests.pipeline.conftest import StagesOfPrepare
@@ -78,7 +79,7 @@ def assert_alike(config: TrainConfig, expected: TrainConfig) -> None:
 def test_without_usable_objects_training_says_so_and_the_foreground_model_is_the_same(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(instances, "MIN_CUTOUTS", 1000)
+    monkeypatch.setattr(instances, "ROUNDS", replace(instances.ROUNDS, min_cutouts=1000))
     summary = train(config := replace(trained, output=str(tmp_path / "model")))
     assert not summary["instance_head"]
     assert instances.NO_OBJECTS in summary["warning"]
@@ -92,8 +93,7 @@ def test_without_usable_objects_training_says_so_and_the_foreground_model_is_the
 def test_an_interrupted_head_resumes_exactly_and_each_round_has_new_composites(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(instances, "ROUND_DRAWS", 8)
-    monkeypatch.setattr(instances, "MIN_CUTOUTS", 1)
+    monkeypatch.setattr(instances, "ROUNDS", replace(instances.ROUNDS, samples_drawn=8, min_cutouts=1))
     step, composite, steps, made = instances.InstanceTraining.update, instances.composite, [], []
 
     def interrupted(self: instances.InstanceTraining, batch: Any) -> Any:
@@ -154,7 +154,7 @@ def test_sam_teaches_a_crowd_and_a_rerun_keeps_to_its_labels(
 
     logged = dict[str, float]()
     monkeypatch.setattr(MlflowLogger, "log_metrics", lambda _, values, **__: logged.update(values))
-    monkeypatch.setattr(instances, "MIN_CUTOUTS", 2)
+    monkeypatch.setattr(instances, "ROUNDS", replace(instances.ROUNDS, min_sam_objects=4))
     summary = run("whole", DiscSam())
     assert summary["instances"]["labels"] == "sam2"
     assert "learns from the objects that SAM 2 outlines" in capsys.readouterr().err
@@ -194,17 +194,19 @@ def test_without_sam_a_new_training_says_so_and_keeps_to_components(
     config = TrainConfig(flow="flow", output=str(tmp_path))
     monkeypatch.setattr(instance_labels, "load_sam", no_sam)
     with pytest.raises(GwmError, match="needs SAM 2"):
-        instance_labels.teacher_of(replace(config, instance_labels="sam2"), may_use=True)
-    assert instance_labels.teacher_of(config, may_use=True) is None
+        instance_labels.load_sam_for_labels(replace(config, instance_labels="sam2"), may_use=True)
+    assert instance_labels.load_sam_for_labels(config, may_use=True) is None
     assert "will learn from connected components" in capsys.readouterr().err
     monkeypatch.setattr(instance_labels, "load_sam", lambda *_: DiscSam())
-    assert instance_labels.teacher_of(config, may_use=True) is None
+    assert instance_labels.load_sam_for_labels(config, may_use=True) is None
 
 
 def test_bad_batches_of_the_head_end_the_training(
     trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(InstanceLoss, "forward", lambda self, maps, _: self.head(maps).sum() * torch.nan)
+    monkeypatch.setattr(
+        InstanceLoss, "forward", lambda self, maps, _: self.head(maps).distances.sum() * torch.nan
+    )
     with pytest.raises(GwmError, match=r"max_bad_batches=2 .* instance head"):
         train(replace(trained, output=str(tmp_path / "model"), max_bad_batches=2))
     assert not (tmp_path / "model/segmenter.json").exists()
@@ -232,16 +234,20 @@ def test_auto_chooses_the_tiles_once_for_an_output(
 ) -> None:
     tried = set[int]()
 
-    def segment(self: ObjectFinder, images: Any, sizes_px: Any) -> list[Prediction]:
+    def decode(views: HeadViews, _: Any) -> list[Instance]:
         """Stands for a scene whose objects are all found from four tiles on."""
-        tried.add(self.tiles)
-        found = [Instance(np.ones((1, 1), np.bool_), 0, 0, 0.5)] * {1: 0, 2: 2}.get(self.tiles, 10)
-        return [Prediction(np.zeros(sizes_px[0], np.bool_), 0.0, instances=found)]
+        tiles = (
+            1
+            if views.tiled is None
+            else math.ceil(views.tiled.objectness.shape[1] / views.whole.objectness.shape[1])
+        )
+        tried.add(tiles)
+        return [Instance(np.ones((1, 1), np.bool_), 0, 0, 0.5)] * {1: 0, 2: 2}.get(tiles, 10)
 
-    monkeypatch.setattr(ObjectFinder, "segment", segment)
+    monkeypatch.setattr(HeadViews, "decode", decode)
     (images := tmp_path / "images").mkdir()
     command = ["segment", str(images), str(tmp_path / "masks"), f"model={trained.output}", "tiles=auto"]
-    for seed, expected in enumerate([{1, 2, 4, 6}, set()]):
+    for seed, expected in enumerate([{1, 2, 4, 6}, {4}]):
         tried.clear()
         frame = render_scene(seed, num_frames=1, height_px=256, width_px=384).frames[0]
         (images / f"{'ab'[seed]}.jpg").write_bytes(encode_jpeg(frame))

@@ -51,8 +51,9 @@ PARTIAL = (
     f"objects: label all objects of each image, as {GUIDE} says."
 )
 STARTS_FROM_BUILTIN = (
-    f"the given model was fitted to examples before, and this copy of it lacks the folder {WITHOUT_EXAMPLES}, so the fit "
-    "starts from the built-in model. To keep what it has learned from videos, give the output of gwm train as model=."
+    f"the given model was fitted to examples before, and this copy of it lacks the folder {WITHOUT_EXAMPLES}, so "
+    "the fit starts from the built-in model. To keep what was learned from videos, give the output of gwm train as "
+    "model=."
 )
 NO_OUTLINES = (
     "SAM 2 could not be loaded, so the model has learned ellipses as the masks of the boxes: for outlines, install it "

@@ -44,12 +44,17 @@ def write_network(config: ExportConfig) -> Counter[str]:
     import torch
 
     from gwm.formats.model import Model
-    from gwm_model.extras.export import export_onnx, export_program
+    from gwm_model.extras.export import export_onnx, export_program, graph_metadata
 
     segmenter = Model.open(str(config.model)).segmenter()
+    if (tiles := segmenter.default_tiles) > 1:
+        say(
+            f"gwm: warning: this model finds its objects with tiles={tiles}, and the exported graph has no tiles. On "
+            "whole images it will miss small objects that gwm segment, gwm.load and the servers find."
+        )
     if config.format == "torch_export":
         with storage.open_write(config.output) as file:
-            torch.export.save(export_program(segmenter), file)
+            torch.export.save(export_program(segmenter), file, extra_files=graph_metadata(segmenter))
         return Counter()
     try:
         storage.write_bytes(config.output, export_onnx(segmenter))

@@ -23,7 +23,7 @@ from gwm.formats.masks import decode_mask, encode_mask
 from gwm.inputs.sources import find_images
 from gwm.report.samples import varied_rows
 from gwm_model import load_segmenter
-from gwm_model.detector.examples import Expectation
+from gwm_model.detector.examples import FIT, Expectation
 from gwm_model.images import as_pixels
 from tests.pipeline.extras.evaluate.test_datasets import BOX, IMAGES, LABELS, LAYOUTS, coco
 from tests.pipeline.extras.evaluate.test_objects_of_masks import corners, drawn, row_of, scored
@@ -141,8 +141,7 @@ def test_three_images_with_boxes_make_a_detector(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("MLFLOW_TRACKING_URI", "none")
-    monkeypatch.setattr("gwm_model.detector.examples.COMPOSITES", 24)
-    monkeypatch.setattr("gwm_model.detector.examples.STEPS", 60)
+    monkeypatch.setattr("gwm_model.detector.examples.FIT", replace(FIT, num_composites=24, num_steps=60))
     scenes = {f"{name}.jpg": spotted(seed) for seed, name in enumerate("abcdef")}
     labels = [(name, {cv2.boundingRect(mask.astype(np.uint8)): "pig"}) for name, (_, mask) in scenes.items()]
     write(tmp_path / "photos", {name: image for name, (image, _) in scenes.items()})
@@ -160,8 +159,8 @@ def test_three_images_with_boxes_make_a_detector(
     with pytest.raises(GwmError, match="was made with other examples"):
         gwm.segment("photos", "out", **options | {"examples": "rest.json"})
 
-    def fit_again(start: Any, *_: Any) -> tuple[Any, Expectation]:
-        assert not start.finds_instances  # it has not seen the examples
+    def fit_again(extractor: Any, *_: Any) -> tuple[Any, Expectation]:
+        assert not extractor.segmenter.finds_instances  # it has not seen the examples
         scores = {"ap50_before": 0.2, "ap50_after": 0.6, "count_error_before": 0.5, "count_error_after": 0.1}
         return load_segmenter("out/model"), Expectation(**scores, seems_partial=True, has_outlines=True)
 

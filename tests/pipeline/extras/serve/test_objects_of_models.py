@@ -28,6 +28,7 @@ from gwm.tracking.mlflow_models import _save
 from gwm_model import Segmenter, save_segmenter
 from gwm_model.config import BackboneConfig, SegmenterConfig
 from gwm_model.detector.network import InstanceHead
+from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.extras.export import export_onnx
 
 HEIGHT, WIDTH = 960, 1440
@@ -119,13 +120,14 @@ async def served(find: Any, image: bytes) -> dict[str, Any]:
         return dict(await (await client.post("/object", data=image)).json())
 
 
-@pytest.mark.parametrize("options", [{}, {"tiles": 2, "min_confidence": 0.1}])
-def test_every_way_gives_the_objects_of_the_command(
-    options: dict[str, Any], model: str, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_every_way_takes_the_options_of_the_command(
+    model: str, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # So many pixels are kept as a JPEG.
     monkeypatch.setattr(
-        "gwm_model.images.InputSize.downscaled_side_px", lambda _, tiles: 854 + 200 * (tiles - 1)
+        "gwm_model.images.InputSize.downscaled_side_px", lambda _, tiles: 854 + 280 * (tiles - 1)
     )
+    options: dict[str, Any] = {"tiles": 3, "min_confidence": 0.1}
     photo = folder / "images/a.png"
     gwm.segment(
         str(photo), str(tmp_path), model=model, write_objects=True, report={"num_samples": 1}, **options
@@ -211,14 +213,17 @@ def test_mlflow_returns_objects_and_takes_their_options(model: str, folder: Path
 
 
 @pytest.mark.slow
-def test_the_onnx_graph_has_the_cells_of_the_head() -> None:
+def test_the_onnx_graph_has_the_cells_and_the_calibration_of_the_head() -> None:
     import onnxruntime
 
     segmenter = tiny_segmenter()
     assert segmenter.object_probe is not None
     segmenter.object_probe.prototypes.normal_(std=0.1)
+    segmenter.instance_head.settings = HeadSettings.for_labels("sam2", Calibration(threshold=0.1))
     session = onnxruntime.InferenceSession(export_onnx(segmenter), providers=["CPUExecutionProvider"])
     assert [each.name for each in session.get_outputs()] == ["masks", "object", "cells"]
+    stored = json.loads(session.get_modelmeta().custom_metadata_map["gwm_instance_head"])
+    assert HeadSettings.from_description(stored) == segmenter.head_settings
     for shape in ((1, 3, 96, 144), (3, 3, 128, 96)):
         images = torch.randint(0, 256, shape, dtype=torch.uint8)
         with torch.no_grad():

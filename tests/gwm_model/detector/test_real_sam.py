@@ -12,14 +12,17 @@ import torch
 
 from gwm_model import load_object_finder, save_segmenter
 from gwm_model.config import RefineConfig
-from gwm_model.detector import examples as object_examples
-from gwm_model.detector.examples import BoxedImage, fit_to_boxes
+from gwm_model.detector import examples
+from gwm_model.detector.examples import fit_to_boxes
+from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.sam import Crop, CropLabeller, agreement
 from gwm_model.detector.objects import Instance
-from gwm_model.detector.sam_labels import Crop, Teacher, agreement
+from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from gwm_model.postprocessing.components import iou
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam
+from tests.discs import discs_and_squares
 from tests.pretended_gpu import pretended_gpu
 
 pytestmark = pytest.mark.slow
@@ -39,39 +42,33 @@ def test_sam_divides_a_group_and_adds_an_object_at_rest(device: str) -> None:
         cv2.circle(truth, centre, 20, number, -1)
     colours = np.array([(90, 110, 90), (240, 60, 60), (60, 60, 240), (240, 240, 60), (240, 60, 60)], np.uint8)
     crop = Crop(colours[truth], np.isin(truth, [1, 2, 3]).astype(np.float32), 200)
-    teacher = Teacher(Sam("cpu", QUICK_SIDE_PX).to(device), crop)
-    moving = teacher.moving_objects()
+    labeller = CropLabeller(Sam("cpu", QUICK_SIDE_PX).to(device), crop)
+    moving = labeller.moving_objects()
     assert len(moving.scores) == 3
-    assert agreement(crop, moving.objects)[0] == 0
-    found = teacher.with_resting_objects(moving, [Instance.of(truth == each, 0.6) for each in (1, 4)]).objects
+    assert agreement(crop, moving.objects).matching == 0
+    found = labeller.with_resting_objects(
+        moving, [Instance.of(truth == each, 0.6) for each in (1, 4)]
+    ).objects
     assert found.max() == 4
     for number in range(1, 5):
         assert iou(found == np.median(found[truth == number]), truth == number) > 0.85
 
 
-def discs_and_squares(seed: int) -> BoxedImage:
-    """Five discs, which are meant, and four squares."""
-    random, image = np.random.default_rng(seed), np.full((180, 180, 3), 110, np.uint8)
-    centres = random.permutation(np.mgrid[30:180:60, 30:180:60].reshape(2, -1).T) + random.integers(
-        -9, 9, (9, 2)
-    )
-    for x, y in centres[:5].tolist():
-        cv2.circle(image, (x, y), 15, (230, 70, 50), -1)
-    for x, y in centres[5:].tolist():
-        image[y - 15 : y + 15, x - 15 : x + 15] = 40, 60, 220
-    boxes = np.c_[centres - 16.0, centres + 16.0]
-    return BoxedImage(image, boxes[:5], [None] * 5, NONE, boxes[5:])
+def boxed_discs(seed: int) -> BoxedImage:
+    image, discs, squares = discs_and_squares(seed, side_px=180, radius_px=15)
+    return BoxedImage(image, discs, [None] * len(discs), NONE, squares)
 
 
 def test_boxes_teach_which_objects_are_meant(
     device: str, dinov2_weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(object_examples, "COMPOSITES", 90)
-    monkeypatch.setattr(object_examples, "STEPS", 100)
-    start, new = general_segmenter().to(device), discs_and_squares(9)
+    monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=90, num_steps=100))
+    start, new = general_segmenter().to(device), boxed_discs(9)
     start.config = replace(start.config, height_px=140, width_px=140)
     empty = BoxedImage(np.full((90, 200, 3), 110, np.uint8), NONE, [], NONE, NONE)
-    fitted, expected = fit_to_boxes(start, [empty, *map(discs_and_squares, range(2))])
+    fitted, expected = fit_to_boxes(
+        default_finder(start).extractor, [empty, *map(boxed_discs, range(2))], default_finder
+    )
     assert start.instance_head is expected.ap50_before is None
     assert expected.ap50_after > 0.7
     assert not expected.seems_partial

@@ -2,6 +2,7 @@
 
 import tracemalloc
 from collections.abc import Sequence
+from typing import Any
 
 import cv2
 import numpy as np
@@ -10,16 +11,16 @@ import torch
 from torchvision.ops import nms
 
 from gwm.formats.masks import encode_box, encode_mask
-from gwm_model.config import Calibration, RefineConfig
-from gwm_model.detector.augmentation import composite, scaled_composite
-from gwm_model.detector.decoding import View
-from gwm_model.detector.labels import LabelledFrame, objects_of
-from gwm_model.detector.loss import cell_targets
-from gwm_model.detector.merging import find_instances
-from gwm_model.images import scaled_size, tile_zoom
+from gwm_model.config import RefineConfig
+from gwm_model.detector.decoding import boxes as box_decoding
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.decoding.views import View
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.loss import Targets, cell_targets
+from gwm_model.detector.settings import HeadSettings
+from gwm_model.images import resize_map, scaled_size, tile_zoom
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
 from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
-from gwm_model.postprocessing import votes
 from gwm_model.postprocessing.components import iou
 
 SIZE, GRID = (720, 1280), (36, 64)
@@ -34,29 +35,46 @@ def scene(*ellipses: tuple[int, int, int, int]) -> np.ndarray:
     return objects
 
 
+def view_of(targets: Targets, expected_iou: Any = 0.9, likeness: float = 1.0) -> View:
+    """The output of a head that predicts its targets exactly."""
+    has_box = targets.box_weight.numpy() > 0
+    return View(
+        distances=targets.distances.numpy(),
+        expected_iou=(expected_iou * has_box).astype(np.float32),
+        objectness=targets.objectness.numpy(),
+        likeness=np.full(has_box.shape, likeness, np.float32),
+    )
+
+
 def perfect_cells(
     objects: np.ndarray,
     quality: Sequence[float] = (0.9,) * 4,
     likeness: float = 1.0,
     grid: tuple[int, int] = GRID,
-) -> torch.Tensor:
-    targets = cell_targets(objects, grid)
-    shares = [cell_targets(objects * (objects == number), grid)[5] for number in range(1, len(quality) + 1)]
-    estimate = np.take(quality, np.argmax(shares, 0)) * (targets[4] > 0)
-    return torch.tensor(
-        np.stack([*targets[:4], estimate, targets[5], np.full(grid, likeness)]), dtype=torch.float32
-    )
+) -> View:
+    """The same for a scene, with an expected IoU for each of its objects."""
+    shares = [resize_map(objects == number, grid) for number in range(1, len(quality) + 1)]
+    return view_of(cell_targets(objects, grid), np.take(quality, np.argmax(shares, 0)), likeness)
 
 
-def predicted(objects: np.ndarray, whole: torch.Tensor, tiles: int = 1, **options: float) -> Prediction:
+def head_views(view: View, **calibration: float) -> HeadViews:
+    return HeadViews(settings=HeadSettings().calibrated(**calibration), whole=view)
+
+
+def predicted(objects: np.ndarray, whole: View, tiles: int = 1, **options: float) -> Prediction:
     """The prediction of a model with an empty foreground, whose head sees each tile perfectly."""
     nothing = torch.zeros(GRID)
     output = NetworkOutput(
-        nothing[None], nothing, nothing, is_refined=True, views=(View(whole),), object_score=torch.tensor(0.4)
+        nothing[None],
+        nothing,
+        nothing,
+        is_refined=True,
+        raw_objects=head_views(whole),
+        object_score=torch.tensor(0.4),
     )
     if tiles > 1:
         closer = perfect_cells(objects, grid=scaled_size(GRID, tile_zoom(tiles), 2))
-        output = with_tiled_view(output, View(closer), tiles)
+        output = with_tiled_view(output, closer, tiles)
     return postprocess(output, SIZE, COLOURS[objects], RefineConfig(), **options)
 
 
@@ -94,34 +112,22 @@ def test_things_unlike_the_trained_objects_get_none() -> None:
 
 def test_a_crowd_is_counted_whole() -> None:
     objects = scene(*((x, y, 10, 10) for x in range(20, 1270, 24) for y in range(20, 710, 24)))[::2, ::2]
-    targets = torch.from_numpy(cell_targets(objects, (90, 160)))
-    cells = torch.cat([targets[:4], 0.9 * (targets[4:5] > 0), targets[5:]])
-    assert len(find_instances([View(cells)], SIZE, None)) == objects.max() > 1500
+    views = head_views(view_of(cell_targets(objects, (90, 160))))
+    assert len(views.decode(DecodingRequest(size_px=SIZE))) == objects.max() > 1500
 
 
 def test_the_calibrated_threshold_becomes_the_default_confidence() -> None:
     cells = perfect_cells(scene((400, 300, 150, 110), (900, 330, 130, 160)), (0.1, 0.8))
-    view = View(cells, calibration=Calibration(threshold=0.1))
-    found = find_instances([view], SIZE, None, min_confidence=0.29)
+    found = head_views(cells, threshold=0.1).decode(DecodingRequest(size_px=SIZE, min_confidence=0.29))
     assert [each.confidence for each in found] == pytest.approx([0.94, 0.3], abs=0.01)
 
 
 def test_a_box_that_examples_have_taught_may_reach_beyond_the_mask() -> None:
     box = np.array([220, 180, 580, 430])
-    targets = torch.from_numpy(cell_targets(scene((400, 300, 150, 110)), GRID, {1: box}))
-    cells = torch.cat([targets[:4], 0.9 * (targets[4:5] > 0), targets[5:]])
-    (found,) = find_instances([View(cells, calibration=Calibration(voted_share=1))], SIZE, None)
+    targets = cell_targets(scene((400, 300, 150, 110)), GRID, {1: box})
+    (found,) = head_views(view_of(targets), voted_share=1).decode(DecodingRequest(size_px=SIZE))
     assert found.box == tuple(box)
     assert found.whole_mask(SIZE).any(0).argmax() > 235
-
-
-def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:
-    frame = LabelledFrame(COLOURS[objects := scene((400, 300, 90, 50))], objects, scale=0.3)
-    frame = frame._replace(boxes=frame.all_boxes())
-    for seed in range(12):
-        made = scaled_composite(frame, [frame.cutouts([1], 1)], 1, 168, np.random.default_rng(seed))
-        for number, visible in made._replace(boxes=None).all_boxes().items():
-            assert ((visible - made.boxes[number]) * [1, 1, -1, -1] > -6).all()
 
 
 def test_what_only_tiles_find_joins_the_mask_and_the_object_score() -> None:
@@ -143,19 +149,17 @@ def test_a_large_object_stays_whole_beside_the_small_ones_of_tiles() -> None:
 def test_objects_stay_within_the_region_of_interest() -> None:
     objects, within = scene((300, 300, 100, 100), (900, 300, 100, 100)), np.zeros(SIZE, np.bool_)
     within[:, :380] = True
-    (found,) = find_instances([View(perfect_cells(objects))], SIZE, COLOURS[objects], within=within)
+    request = DecodingRequest(size_px=SIZE, image=COLOURS[objects], within=within)
+    (found,) = head_views(perfect_cells(objects)).decode(request)
     assert found.box[2] == 380
 
 
 def test_many_objects_of_fifty_megapixels_take_little_more_memory_than_one_mask() -> None:
     objects = scene(*((x, y, 45, 45) for x in range(100, 1280, 120) for y in range(80, 720, 120)))
-    cells = torch.from_numpy(cell_targets(objects, GRID))
-    view, size = (
-        View(torch.cat([cells[:4], 0.9 * (cells[4:5] > 0), cells[5:6], torch.ones(1, *GRID)])),
-        (5300, 9430),
-    )
+    views = head_views(view_of(cell_targets(objects, GRID)))
+    size = 5300, 9430
     tracemalloc.start()
-    found = find_instances([view], size, None)
+    found = views.decode(DecodingRequest(size_px=size))
     rles = [encode_box(each.mask, each.left, each.top, size) for each in found]
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -189,19 +193,6 @@ def test_without_a_head_the_mask_gains_only_what_lies_wholly_inside_a_tile() -> 
     assert iou(small, objects == 1) > 0.85
 
 
-def test_composites_have_touching_objects_that_lie_where_their_labels_say() -> None:
-    objects = cv2.resize(scene((400, 300, 90, 70)), (224, 126), interpolation=cv2.INTER_NEAREST)
-    frame, cutouts = objects_of(COLOURS[objects], (100 * objects[::2, ::2]).astype(np.int8))
-    made = [composite([frame], [cutouts], np.random.default_rng(seed)) for seed in range(20)]
-    is_red = [image[..., 0] > 1.5 * image[..., 1] for image, *_ in made]
-    assert np.mean([iou(red, numbers > 0) for red, (_, numbers, *_) in zip(is_red, made, strict=True)]) > 0.85
-    touching = [
-        len(np.unique(each)) > cv2.connectedComponents((each > 0).view(np.uint8))[0] for _, each, *_ in made
-    ]
-    assert sum(touching) > 10
-    assert np.array_equal(frame.image, COLOURS[objects])
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_suppression_in_parts_keeps_the_boxes_that_torchvision_keeps(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -210,6 +201,17 @@ def test_suppression_in_parts_keeps_the_boxes_that_torchvision_keeps(
     y, x = np.mgrid[:40, :60] + 0.5
     boxes = np.dstack([x, y, x, y]) + random.lognormal(seed - 1, 1, (40, 60, 4)) * [-1, -1, 1, 1]
     weights = random.uniform(0.1, 1, 40 * 60)
-    monkeypatch.setattr(votes, "VOTES_AT_ONCE", 100)
+    monkeypatch.setattr(box_decoding, "VOTES_AT_ONCE", 100)
     expected = nms(torch.from_numpy(boxes).view(-1, 4), torch.from_numpy(weights), 0.3)
-    assert votes._unsuppressed(boxes, weights, np.arange(40 * 60), 0.3).tolist() == expected.tolist()
+    assert box_decoding.suppress_votes(boxes, weights, np.arange(40 * 60), 0.3).tolist() == expected.tolist()
+
+
+def test_the_former_recipe_for_exported_graphs_still_works() -> None:
+    from gwm_model.postprocessing.instances import find_instances
+    from gwm_model.postprocessing.votes import View as FormerView
+
+    objects = scene((400, 300, 150, 110))
+    view = perfect_cells(objects)
+    cells = np.stack([*view.distances, view.expected_iou, view.objectness, view.likeness])
+    (found,) = find_instances([FormerView(torch.from_numpy(cells))], SIZE, COLOURS[objects])
+    assert iou(found.whole_mask(SIZE), objects == 1) > 0.9

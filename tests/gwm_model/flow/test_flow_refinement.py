@@ -5,7 +5,7 @@ import torch
 from torch.nn import functional as F
 
 from gwm_model.config import ObjectiveConfig, SegmenterConfig
-from gwm_model.inference.flow_refinement import explain_flow
+from gwm_model.flow.flow_refinement import explain_flow
 from gwm_model.learning.objective import training_loss
 from gwm_model.learning.self_training import self_training_loss, sharpened
 from gwm_model.learning.training import SegmenterLoss, TrainBatch

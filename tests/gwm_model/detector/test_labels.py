@@ -1,0 +1,54 @@
+"""Labels are compared only where that is possible, and objects at rest are not learned as background."""
+
+import numpy as np
+import pytest
+import torch
+
+from gwm.formats.instance_record import InstanceRecord
+from gwm.training.instance_labels import prefers_sam
+from gwm_model.detector.labels.sam import Crop, agreement
+from gwm_model.detector.loss import cell_targets
+from gwm_model.detector.training import Sample, ignore_lookalikes
+
+SIDE_PX = 100
+
+
+def squares(*corners_and_sides: tuple[int, int, int]) -> np.ndarray:
+    objects = np.zeros((SIDE_PX, SIDE_PX), np.int32)
+    for number, (left, top, side) in enumerate(corners_and_sides, 1):
+        objects[top : top + side, left : left + side] = number
+    return objects
+
+
+def crop_of(moving: np.ndarray) -> Crop:
+    return Crop(np.zeros((SIDE_PX, SIDE_PX, 3), np.uint8), (moving > 0).astype(np.float32), SIDE_PX)
+
+
+def test_no_agreement_is_stated_for_components_that_are_too_small_to_compare() -> None:
+    compared = agreement(crop_of(squares((5, 5, 8), (50, 50, 8))), squares())
+    record = InstanceRecord.of_comparison(*compared)
+    assert not prefers_sam(compared)
+    assert record.summary()["agreement"] is None
+    assert "In 100 % of the moving area, the components are too small" in record.choice()
+    assert "is one of SAM" not in record.choice()
+
+
+def test_a_component_that_holds_several_objects_speaks_for_sam() -> None:
+    objects = squares((0, 0, 20), (20, 0, 20), (40, 0, 20), (10, 60, 20), (80, 80, 10))
+    compared = agreement(crop_of(objects), objects)
+    assert compared == pytest.approx((0.04, 0.12, 0.01))
+    assert prefers_sam(compared)
+    assert InstanceRecord.of_comparison(*compared).agreement == 0.25
+
+
+def test_background_that_looks_like_the_objects_is_left_out_of_the_loss() -> None:
+    features = torch.zeros(4, 10, 10)
+    features[0, 1:5, 1:5] = 3.0  # a labelled object
+    features[0, 7:9, 7:9] = 3.0  # its like, at rest
+    features[1, 7:9, 1:3] = 3.0  # something else
+    sample = Sample.of(features, cell_targets(squares((10, 10, 40)), (20, 20)))
+    ignore_lookalikes([sample], lambda moments: moments)
+    valid = sample.targets.valid
+    assert not valid[15:17, 15:17].any()
+    assert valid[:12].all()
+    assert valid[:, :12].all()
