@@ -47,6 +47,16 @@ def _skip_last_collection() -> None:
         gc.freeze()
 
 
+def flush_denormals() -> None:
+    """Rounds denormal numbers to zero. Call it before a training starts torch's threads, which keep their setting.
+
+    Saturated masks and activations have denormal gradients, which some CPUs compute very slowly.
+    """
+    import torch
+
+    torch.set_flush_denormal(True)
+
+
 @contextmanager
 def keeping_torch_settings() -> Iterator[None]:
     """Restores the caller's torch settings on exit: thread count, random state, denormal flushing and CUDA's flags."""

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from gwm.common.placement import WorkerPlacement
-from gwm.common.torch_setup import set_up_torch
+from gwm.common.torch_setup import flush_denormals, set_up_torch
 from gwm.config import TrainConfig
 from gwm.engine.resources import torch_device, torch_threads
 from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState, from_bytes, step_of
@@ -417,8 +417,7 @@ class Rank:
 def set_up_training(place: WorkerPlacement) -> None:
     """Configures torch for training. Call it before any computation, as running threads keep their old settings."""
     set_up_torch(torch_threads(place), torch_device(place))
-    # Saturated masks have denormal gradients, which a CPU computes very slowly.
-    torch.set_flush_denormal(True)
+    flush_denormals()
 
 
 def steps_between_validations(config: TrainConfig) -> int:

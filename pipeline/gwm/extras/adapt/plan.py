@@ -8,6 +8,7 @@ from itertools import chain, islice
 from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
+from gwm.common.torch_setup import flush_denormals
 from gwm.config import AdaptConfig, EstimateFlowConfig
 from gwm.engine.job import Job
 from gwm.engine.resolve import check_job_precision, resolve
@@ -87,6 +88,8 @@ def plan_learning(
     given = iter(inputs_of(config) if sources is None else sources)
     first = [*islice(given, READ_AT_ONCE)]
     masks, objects = labels = labels or read_examples(config)
+    if objects:
+        flush_denormals()  # before a model is loaded, which starts torch's threads
     job, objective = open_job(config, labels.digest, first)
     follow_inputs(job.output.url, config.images, first)
     job.check_output()
