@@ -124,10 +124,10 @@ def composite(frames: Sequence[LabelledFrame], cutouts: CutoutsByVideo, random: 
 
 
 def scaled_composite(
-    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, side_px: int, random: Generator
+    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, size_px: tuple[int, int], random: Generator
 ) -> LabelledFrame:
-    """Makes a square training image of about what tiles of this zoom show of a frame; most gain pasted objects."""
-    canvas = _square_crop(frame, _crop_size(frame, zoom, side_px, random), side_px, random)
+    """Makes an image of this height and width that shows a part of a frame at about a zoom; most gain objects."""
+    canvas = _aimed_crop(frame, _crop_size(frame, zoom, size_px, random), size_px, random)
     if random.random() < VIEWS.pasted_share:
         _paste_several(canvas, [canvas], cutouts, VIEWS.max_zoom, random)
     return canvas._replace(image=_recoloured(canvas.image, random))
@@ -174,22 +174,22 @@ def _resized_crop(
     return LabelledFrame(image[:, ::direction].copy(), objects[:, ::direction].astype(np.int32))
 
 
-def _crop_size(frame: LabelledFrame, zoom: float, side_px: int, random: Generator) -> np.ndarray:
+def _crop_size(frame: LabelledFrame, zoom: float, size_px: tuple[int, int], random: Generator) -> np.ndarray:
     """Draws the width and height of the part of a frame that a scaled composite shows."""
     jitter = random.uniform(-1, 1)
     if zoom > 1 and jitter < 2 * VIEWS.far_share - 1:
         jitter -= 1
-    side = side_px / (zoom * frame.scale * VIEWS.scale_jitter**jitter)
-    sides = side * VIEWS.max_stretch ** (random.uniform(-0.5, 0.5) * np.array([1, -1]))
+    sides = np.divide(size_px[::-1], zoom * frame.scale * VIEWS.scale_jitter**jitter)
+    sides *= VIEWS.max_stretch ** (random.uniform(-0.5, 0.5) * np.array([1, -1]))
     height, width = frame.objects.shape
     sides *= min(1, width / sides[0], height / sides[1])
     return np.asarray(sides.astype(int).clip(1))
 
 
-def _square_crop(
-    frame: LabelledFrame, crop_size: np.ndarray, side_px: int, random: Generator
+def _aimed_crop(
+    frame: LabelledFrame, crop_size: np.ndarray, size_px: tuple[int, int], random: Generator
 ) -> LabelledFrame:
-    """Crops a frame, mostly around an object, and resizes the crop to a square."""
+    """Crops a frame, mostly around an object, and resizes the crop to a height and width."""
     frame_size = frame.objects.shape[::-1]
     boxes = frame.all_boxes()
     if boxes and random.random() < VIEWS.aimed_share:
@@ -200,12 +200,16 @@ def _square_crop(
     left, top = corner.clip(0, frame_size - crop_size).astype(int)
     is_mirrored = random.choice([True, False])
     place = np.s_[top : top + crop_size[1], left : left + crop_size[0]]
-    crop = _resized_crop(frame, place, (side_px, side_px), is_mirrored=is_mirrored)
+    crop = _resized_crop(frame, place, size_px, is_mirrored=is_mirrored)
     if frame.boxes is None:
         return crop
-    moved = (np.reshape([*boxes.values()], (-1, 4)) - [left, top] * 2) * side_px / np.tile(crop_size, 2)
+    moved = (
+        (np.reshape([*boxes.values()], (-1, 4)) - [left, top] * 2)
+        * (size_px[::-1] * 2)
+        / np.tile(crop_size, 2)
+    )
     if is_mirrored:
-        moved[:, [0, 2]] = side_px - moved[:, [2, 0]]
+        moved[:, [0, 2]] = size_px[1] - moved[:, [2, 0]]
     return crop._replace(boxes=dict(zip(boxes, moved, strict=True)))
 
 

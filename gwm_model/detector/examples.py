@@ -25,7 +25,7 @@ from gwm_model.detector.labels.boxes import BoxedImage, label_boxes
 from gwm_model.detector.labels.frames import Cutout, LabelledFrame
 from gwm_model.detector.metrics import Comparison, ap50, average_precisions, count_error, match_boxes
 from gwm_model.detector.network import InstanceHead
-from gwm_model.detector.scale import SCALE, Scale, training_scale
+from gwm_model.detector.scale import SCALE, Scale, composite_size, training_scale
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
@@ -40,6 +40,7 @@ from gwm_model.images import InputSize, as_pixels, tile_zoom
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.boxes import area, intersections, size
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
+from gwm_model.stills import input_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,7 +167,7 @@ class _Fit:
         self._examples = examples
         self._folds = deal_folds(examples)
         self._left_out = folds_to_leave_out(self._folds)
-        self._scale = _scale_of(examples, self._segmenter.inputs())
+        self._scale, self._composite_px = _scale_of(examples, self._segmenter.inputs())
         self._effort = max(1.0, len(examples) / USUAL_NUM_EXAMPLES) ** FIT.growth
         self._earlier_head = self._segmenter.instance_head if self._segmenter.finds_instances else None
         self._final_steps = round(FIT.num_steps * self._effort)
@@ -220,7 +221,6 @@ class _Fit:
     def _samples_by_fold(self, sam: Sam | None) -> list[list[Sample]]:
         """Makes the samples one example at a time, so that no more than one decoded image is in memory."""
         zoom = tile_zoom(self._scale.tiles)
-        input_side_px = self._segmenter.inputs().side_px
         per_example = math.ceil(round(FIT.num_composites * self._effort) / len(self._examples))
         num_made = 0
         samples_by_fold = []
@@ -229,10 +229,10 @@ class _Fit:
             # Objects of other folds are not pasted, because that would flatter the scores.
             cutouts = deque[list[Cutout]](maxlen=FIT.pasted_images)
             for example in fold:
-                frame = label_boxes(example, input_side_px, VIEWS.scale_jitter * zoom * input_side_px, sam)
+                frame = label_boxes(example, self._segmenter.inputs(), VIEWS.scale_jitter * zoom, sam)
                 if of_frame := frame.cutouts(frame.all_boxes(), zoom):
                     cutouts.append(of_frame)
-                draw = partial(_composite, frame, [*cutouts], self._scale)
+                draw = partial(_composite, frame, [*cutouts], zoom, self._composite_px)
                 for sample in make_samples(self._extractor, draw, range(num_made, num_made + per_example)):
                     samples.append(sample)
                     num_made += 1
@@ -306,17 +306,26 @@ class _Fit:
         ]
 
 
-def _composite(frame: LabelledFrame, cutouts: CutoutsByVideo, scale: Scale, seed: int) -> LabelledFrame:
-    return scaled_composite(
-        frame, cutouts, tile_zoom(scale.tiles), scale.side_px, np.random.default_rng(seed)
+def _composite(
+    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, size_px: tuple[int, int], seed: int
+) -> LabelledFrame:
+    return scaled_composite(frame, cutouts, zoom, size_px, np.random.default_rng(seed))
+
+
+def _scale_of(examples: Sequence[BoxedImage], inputs: InputSize) -> tuple[Scale, tuple[int, int]]:
+    """Chooses the scale at which the head learns the examples' objects, and the height and width of composites.
+
+    Composites of large objects have the shape of a typical example, because a square would cut long objects off.
+    """
+    image_sizes = [as_pixels(example.image).shape[:2] for example in examples]
+    factors = [inputs.side_px / math.prod(size_px) ** 0.5 for size_px in image_sizes]
+    sizes = np.concatenate(
+        [size(example.boxes) * factor for example, factor in zip(examples, factors, strict=True)]
     )
-
-
-def _scale_of(examples: Sequence[BoxedImage], inputs: InputSize) -> Scale:
-    """Chooses the scale at which the head learns the examples' objects."""
-    factors = [inputs.side_px / math.prod(as_pixels(example.image).shape[:2]) ** 0.5 for example in examples]
-    sizes = [size(example.boxes) * factor for example, factor in zip(examples, factors, strict=True)]
-    return training_scale(np.concatenate(sizes), SCALE.max_enlargement / float(np.median(factors)), inputs)
+    scale = training_scale(sizes, SCALE.max_enlargement / float(np.median(factors)), inputs)
+    by_shape = sorted(image_sizes, key=lambda size_px: size_px[0] / size_px[1])
+    tile_px = input_size(inputs, *by_shape[len(by_shape) // 2])
+    return scale, composite_size(sizes, scale.tiles, tile_px, inputs)
 
 
 def _seems_partial(comparisons: Sequence[Comparison], examples: Sequence[BoxedImage]) -> bool:

@@ -32,7 +32,7 @@ class ScaleSettings:
     """A composite is wide enough for this many large objects."""
     large_object_quantile: float = 0.9
     min_composite_share: float = 2 / 3
-    """Its side is at least this share of the input's side, and at most all of it."""
+    """Its side is at least this share of the input's side."""
     tried_tiles: tuple[int, ...] = (1, 2, 4, 6, 8)
     """The numbers that `tiles=auto` tries for a head that has learned all sizes."""
     min_objects: int = 8
@@ -53,7 +53,7 @@ class Scale(NamedTuple):
     object_px: float
     """The size of a typical object in these tiles."""
     side_px: int
-    """The side of a composite."""
+    """The side of a square composite."""
 
 
 class Trial(NamedTuple):
@@ -80,11 +80,18 @@ def training_scale(sizes: Sizes, max_zoom: float, inputs: InputSize) -> Scale:
     """Chooses the scale at which a head learns objects of these sizes, with tiles that zoom by at most `max_zoom`."""
     typical_px = typical_size(sizes)
     tiles = _nearest_tiles(typical_px, SCALE.object_share * inputs.side_px, _tiles_within(max_zoom))
-    zoom = tile_zoom(tiles)
-    needed_px = SCALE.objects_across_composite * np.quantile(sizes, SCALE.large_object_quantile) * zoom
-    share = np.clip(needed_px / inputs.side_px, SCALE.min_composite_share, 1.0)
-    side_px, _ = scaled_size((inputs.side_px, inputs.side_px), share, inputs.multiple_px)
-    return Scale(tiles, round(typical_px * zoom, 1), side_px)
+    side_px, _ = composite_size(sizes, tiles, (inputs.side_px, inputs.side_px), inputs)
+    return Scale(tiles, round(typical_px * tile_zoom(tiles), 1), side_px)
+
+
+def composite_size(
+    sizes: Sizes, tiles: int, max_size_px: tuple[float, float], inputs: InputSize
+) -> tuple[int, int]:
+    """Returns the height and width of composites that have room for a few of the larger objects, within a limit."""
+    large_px = np.quantile(sizes, SCALE.large_object_quantile) * tile_zoom(tiles)
+    side_px = max(SCALE.objects_across_composite * large_px, SCALE.min_composite_share * inputs.side_px)
+    height, width = (min(side_px, limit) for limit in max_size_px)
+    return scaled_size((height, width), 1.0, inputs.multiple_px)
 
 
 def default_tiles_for_all_sizes(sizes: Sizes, inputs: InputSize) -> int:

@@ -8,9 +8,10 @@ import numpy as np
 from jaxtyping import Bool, Float
 
 from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
-from gwm_model.images import LONGEST_SHAPE, Downscaled, as_pixels, resize_image, resize_map, scaled_size
+from gwm_model.images import Downscaled, InputSize, as_pixels, resize_image, resize_map, scaled_size
 from gwm_model.postprocessing.boxes import Boxes, area, pixels_of, size
 from gwm_model.postprocessing.sam import Outline, Sam
+from gwm_model.stills import input_size
 
 MIN_OUTLINED_PX = 20
 """SAM is not asked about a smaller box."""
@@ -35,15 +36,13 @@ class BoxedImage(NamedTuple):
     """Objects of other categories, which are background."""
 
 
-def label_boxes(
-    example: BoxedImage, input_side_px: float, max_side_px: float, sam: Sam | None
-) -> LabelledFrame:
+def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sam | None) -> LabelledFrame:
     """Draws an example's objects, the small ones in front.
 
     Args:
         example: the image and its boxes.
-        input_side_px: the root of the area at which the network sees an image without tiles.
-        max_side_px: the root of the largest area that training needs; a larger image is shrunk.
+        inputs: the sizes at which the network sees images. The frame is stretched to the same shape as in inference.
+        max_zoom: the largest zoom that training needs; a larger image is shrunk.
         sam: it outlines the boxes that came without a mask.
     """
     image = as_pixels(example.image)
@@ -52,8 +51,9 @@ def label_boxes(
     def as_fractions(boxes: Boxes) -> Boxes:
         return (np.reshape(boxes, (-1, 4)) / ([width, height] * 2)).clip(0, 1)
 
-    stretch = np.clip(height / width, 1 / LONGEST_SHAPE, LONGEST_SHAPE) ** 0.5  # as inference sees a panorama
-    shape = scaled_size((stretch, 1 / stretch), min((height * width) ** 0.5, max_side_px), 1)
+    input_px = input_size(inputs, height, width)
+    own_zoom = (height * width / (input_px[0] * input_px[1])) ** 0.5
+    shape = scaled_size(input_px, min(own_zoom, max_zoom), 1)
     objects = np.zeros(shape, np.int32)
     for region in as_fractions(example.ignored):
         objects[pixels_of(region, shape)] = IGNORED
@@ -76,7 +76,7 @@ def label_boxes(
         image=resize_image(image, *shape),
         objects=objects,
         boxes={index + 1: boxes[index] * (shape[::-1] * 2) for index in largest_first},
-        scale=input_side_px / objects.size**0.5,
+        scale=inputs.side_px / objects.size**0.5,
     )
 
 

@@ -326,7 +326,8 @@ class InstanceTraining:
         if scale is None:
             return composite(labels.frames, labels.cutouts, random)
         frame = labels.frames[index % len(labels.frames)]
-        return scaled_composite(frame, labels.cutouts, tile_zoom(scale.tiles), scale.side_px, random)
+        size_px = scale.side_px, scale.side_px
+        return scaled_composite(frame, labels.cutouts, tile_zoom(scale.tiles), size_px, random)
 
     def _report(self, round_number: int, *, samples_made: float, steps_taken: float) -> None:
         """Reports the progress from the shares of a round's samples and steps that are done, which count alike."""

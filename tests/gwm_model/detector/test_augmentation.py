@@ -15,7 +15,7 @@ def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:
     frame = LabelledFrame(COLOURS[objects], objects, scale=0.3)
     frame = frame._replace(boxes=frame.all_boxes())
     for seed in range(12):
-        made = scaled_composite(frame, [frame.cutouts([1], 1)], 1, 168, np.random.default_rng(seed))
+        made = scaled_composite(frame, [frame.cutouts([1], 1)], 1, (140, 196), np.random.default_rng(seed))
         for number, visible in made._replace(boxes=None).all_boxes().items():
             assert ((visible - made.boxes[number]) * [1, 1, -1, -1] > -6).all()
 
