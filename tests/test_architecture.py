@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import re
 import subprocess
 import sys
 import warnings
@@ -13,6 +14,7 @@ import pytest
 import gwm_model
 from gwm.common.load_config import load_config
 from gwm.config import EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.formats.objects import OBJECT_SCHEMA
 
 PROJECT = Path(__file__).parents[1]
 GWM = PROJECT / "pipeline" / "gwm"
@@ -82,6 +84,38 @@ def test_the_three_jobs_and_the_engine_do_not_mention_students(folder: str) -> N
     modules = list((GWM / folder).rglob("*.py"))
     assert modules
     assert not [path.name for path in modules if "student" in path.read_text().lower()]
+
+
+def words_in_code(path: Path) -> set[str]:
+    """The names, attributes, keywords and words in strings of a module, without its comments and docstrings."""
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    words = set()
+    for node in nodes:
+        if isinstance(node, ast.Name):
+            words.add(node.id)
+        elif isinstance(node, ast.Attribute):
+            words.add(node.attr)
+        elif isinstance(node, ast.keyword) and node.arg:
+            words.add(node.arg)
+        elif isinstance(node, ast.Constant) and node not in docstrings:
+            words.update(re.findall(r"\w+", str(node.value)))
+    return words
+
+
+def test_only_one_module_names_the_columns_of_objects() -> None:
+    columns = {*OBJECT_SCHEMA.names, *(f"gwm_{name}" for name in OBJECT_SCHEMA.names)}
+    named = {}
+    for path in SOURCES:
+        is_released = "released" in path.relative_to(PROJECT).parts
+        if is_released or not any(column in path.read_text() for column in columns):
+            continue
+        names = words_in_code(path) & columns
+        if path.parent == GWM / "extras/demo":
+            names.discard("object_ids")  # a rendered `Scene` has a label map of that name
+        if names:
+            named[path] = names
+    assert named == {GWM / "formats/objects.py": set(OBJECT_SCHEMA.names)}
 
 
 def test_public_names_are_sorted_and_importable() -> None:

@@ -1,8 +1,13 @@
-"""The record of one object that a detector has found."""
+"""An object that a detector has found, and its box.
+
+`gwm.formats.objects` holds the same objects with their masks encoded, and stores them.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
+import cv2
 import numpy as np
 from jaxtyping import Bool
 
@@ -10,6 +15,36 @@ from gwm_model.postprocessing.components import around
 
 MAX_OBJECTS = 10_000
 """The most objects of one image; `gwm segment` warns of images that reach it."""
+
+
+class Box(NamedTuple):
+    """A box by its edges in pixels, as torchvision's x1, y1, x2, y2. `right` and `bottom` are exclusive.
+
+    gwm computes with this convention only. The methods convert from and to those of files.
+    """
+
+    left: int
+    top: int
+    right: int
+    bottom: int
+
+    @staticmethod
+    def from_xywh(left: int, top: int, width: int, height: int) -> "Box":
+        """Converts a box from COCO's convention."""
+        return Box(left, top, left + width, top + height)
+
+    @staticmethod
+    def from_inclusive(left: int, top: int, last_column: int, last_row: int) -> "Box":
+        """Converts a box from the convention of gwm's shards and tables."""
+        return Box(left, top, last_column + 1, last_row + 1)
+
+    def as_xywh(self) -> list[int]:
+        """Returns the left, top, width and height, as COCO has them."""
+        return [self.left, self.top, self.right - self.left, self.bottom - self.top]
+
+    def as_inclusive(self) -> list[int]:
+        """Returns the first column and row, and the last column and row, as gwm's shards and tables have them."""
+        return [self.left, self.top, self.right - 1, self.bottom - 1]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -31,10 +66,12 @@ class Instance:
         return Instance(mask[rows, columns].copy(), left + columns.start, top + rows.start, confidence)
 
     @property
-    def box(self) -> tuple[int, int, int, int]:
-        """The left, top, right and bottom edge in pixels."""
+    def box(self) -> Box:
+        """Its `extent`, or else the tight box of its mask."""
+        if self.extent is not None:
+            return Box(*self.extent)
         rows, columns = self.place
-        return self.extent or (columns.start, rows.start, columns.stop, rows.stop)
+        return Box(columns.start, rows.start, columns.stop, rows.stop)
 
     @property
     def place(self) -> tuple[slice, slice]:
@@ -46,3 +83,17 @@ class Instance:
         mask = np.zeros(size_px, np.bool_)
         mask[self.place] = self.mask
         return mask
+
+
+def component_instances(mask: Bool[np.ndarray, "H W"], min_area: float, confidence: float) -> list[Instance]:
+    """Returns a mask's connected components that cover at least `min_area` of the image, the largest first."""
+    _, labels, stats, _ = cv2.connectedComponentsWithStats(np.ascontiguousarray(mask).view(np.uint8))
+    areas = stats[:, cv2.CC_STAT_AREA]
+    instances = []
+    for label in np.argsort(-areas, kind="stable").tolist():
+        if label == 0 or areas[label] < min_area * mask.size:
+            continue
+        left, top, width, height = stats[label, :4].tolist()
+        pixels = labels[top : top + height, left : left + width] == label
+        instances.append(Instance(pixels, left, top, confidence))
+    return instances

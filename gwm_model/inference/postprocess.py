@@ -21,10 +21,10 @@ from torch import Tensor
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.interface import NetworkOutput as NetworkOutput
-from gwm_model.detector.objects import Instance
+from gwm_model.detector.objects import Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
-from gwm_model.postprocessing.components import MIN_AREA, separate_objects
+from gwm_model.postprocessing.components import MIN_AREA
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, load_sam
 from gwm_model.postprocessing.upsampling import upsample
 
@@ -59,11 +59,16 @@ class Prediction:
         return _enlarged(self.small_probability, self.mask.shape)
 
     @cached_property
+    def instances_or_components(self) -> Sequence[Instance]:
+        """The `instances`. Without an instance head, the mask's components, whose confidence is its `quality`."""
+        if self.instances is None:
+            return component_instances(self.mask, self.min_area, self.quality)
+        return self.instances
+
+    @cached_property
     def objects(self) -> list[Bool[np.ndarray, "H W"]]:
         """The mask of each object. Without an instance head, these are the mask's components, the largest first."""
-        if self.instances is None:
-            return separate_objects(self.mask, self.min_area)
-        return [each.whole_mask(self.mask.shape) for each in self.instances]
+        return [instance.whole_mask(self.mask.shape) for instance in self.instances_or_components]
 
     @property
     def masks(self) -> Bool[np.ndarray, "N H W"]:
@@ -73,17 +78,13 @@ class Prediction:
     @property
     def boxes(self) -> Float[np.ndarray, "N 4"]:
         """The box of each object as x1, y1, x2, y2 in pixels, as torchvision and supervision take them."""
-        instances = self.instances
-        if instances is None:
-            instances = [Instance.of(mask, self.quality) for mask in self.objects]
-        return np.array([each.box for each in instances], np.float32).reshape(-1, 4)
+        boxes = [instance.box for instance in self.instances_or_components]
+        return np.array(boxes, np.float32).reshape(-1, 4)
 
     @property
     def confidences(self) -> Float[np.ndarray, " N"]:
         """The confidence of each object, 0 to 1. Without an instance head, each has the mask's `quality`."""
-        if self.instances is None:
-            return np.full(len(self.objects), self.quality, np.float32)
-        return np.array([each.confidence for each in self.instances], np.float32)
+        return np.array([instance.confidence for instance in self.instances_or_components], np.float32)
 
     def __repr__(self) -> str:
         height, width = self.mask.shape

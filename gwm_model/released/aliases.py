@@ -330,7 +330,9 @@ NAMES = {
     },
     "gwm.extras.export.shards": {
         "read_masks": "rows_to_export",
+        **_moved("gwm.formats.objects", "OBJECT_COLUMNS"),
     },
+    "gwm.extras.export.objects": _moved("gwm.released.exports", "FoundObject labelled_images objects_of"),
     "gwm_model.postprocessing.matting": _moved("gwm_model.extras.cutouts", "COLOUR_REACHES cut_out"),
     "gwm.extras.evaluate.predictions": _moved("gwm.formats.mask_files", "read_truth"),
 }

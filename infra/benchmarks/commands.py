@@ -18,7 +18,7 @@ import torch
 from common import DATA, EARLIER, measured, mosaics, report, rounded, run_cases, side_by_side
 
 from gwm.common.local_ray import keep_ray_to_this_machine
-from gwm.formats.masks import run_lengths
+from gwm.formats.rle import run_lengths
 from gwm_model.config import BackboneConfig, SegmenterConfig
 from gwm_model.networks.hub import published_dinov2
 from gwm_model.networks.segmenter import build_segmenter, general_segmenter, save_segmenter

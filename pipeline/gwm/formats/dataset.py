@@ -52,6 +52,8 @@ from gwm_model.config import CONFIG_FILE
 OWN_FAULT = "UnitError"
 """Appears in the traceback of a quarantined unit if its own input caused the failure."""
 SKIPPED, CHUNK_SIZES = "skipped", "chunk-sizes"
+OWN_PREFIX = "gwm_"
+"""Goes before the name of one of gwm's columns if a column of `keep_columns` has that name."""
 
 MADE_BY = {
     "flow": ("optical flow", "gwm prepare"),
@@ -419,3 +421,8 @@ def _read_record(url: str, *, deletes: bool = True) -> ShardEntry | None:
     if deletes:
         storage.delete(url)
     return None
+
+
+def own_column(output: Dataset, name: str) -> str:
+    """Returns an output column's name, such as `box`, with `OWN_PREFIX` if a user's column already has that name."""
+    return OWN_PREFIX + name if name in dict(output.record.kept_types) else name

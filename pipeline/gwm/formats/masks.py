@@ -1,23 +1,35 @@
 """The schema of mask shards: one row per image or video frame, with masks as COCO RLE at the source's size."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
-import cv2
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
-from pycocotools import mask as coco
 
 from gwm.common.console import REFUSED, with_mark
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, own_column
+from gwm.formats.objects import (
+    BOX_TYPE,
+    LATER_OBJECT_COLUMNS,
+    OBJECT_SCHEMA,
+    ObjectFields,
+    ObjectList,
+    columns_in,
+    field_name,
+    object_schema,
+    stored_box,
+    with_box_column,
+)
 from gwm.formats.record import MASK_METHOD
+from gwm.formats.rle import decode_mask as decode_mask
+from gwm.formats.rle import encode_mask as encode_mask
+from gwm.formats.rle import tight_box
 from gwm.inputs.columns import KEY, column_of
 from gwm.inputs.files import is_nameless, shown
 from gwm.inputs.kinds import TIFF_SUFFIXES, VIDEO_SUFFIXES, Member, Source, is_web, member_at, suffix_of
@@ -37,23 +49,21 @@ if TYPE_CHECKING:  # it imports torch
 MASK_SCHEMA_VERSION = 2
 NUM_ERRORS = b"num_errors"
 """The schema metadata key for the number of a shard's rows that have no mask."""
-BOX = pa.list_(pa.int32())
-LONGEST_RUN_CHARACTERS = 7
-LATER_COLUMNS = ("object_score", "object_confidences")
+LATER_COLUMNS = ("object_score", *LATER_OBJECT_COLUMNS)
 """In outputs without these columns, a user's column may have their names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MaskRow:
-    """The result for one image or frame. If it has an `error`, only `source` and `frame_index` are set besides."""
+class MaskRow(ObjectFields):
+    """The result for one image or frame. If it has an `error`, only `source` and `frame_index` are set besides.
+
+    It inherits its size and its separate `objects`.
+    """
 
     source: str
     """Image or video, relative to the input root; stable across runs."""
     frame_index: int | None = None
     """The frame's 0-based index in presentation order; None for a still image."""
-    height_px: int | None = None
-    """Displayed height, after the rotation that an image's EXIF data or a video asks for."""
-    width_px: int | None = None
     mask_rle: bytes | None = None
     """The object: COCO compressed run lengths of height_px x width_px pixels."""
     area_fraction: float | None = None
@@ -64,14 +74,6 @@ class MaskRow:
     """How strongly the image resembles the trained objects, 0 to 1; None if the model or output has no scores."""
     segments_rle: list[bytes] | None = None
     """Optional RLE masks of the K regions, with each pixel assigned to its most probable region."""
-    object_ids: list[int] | None = None
-    """Optional IDs of the separate objects, from 1. An object keeps its ID in all frames of a video."""
-    objects_rle: list[bytes] | None = None
-    """The disjoint RLE masks of `object_ids`. Small specks of the mask belong to no object."""
-    object_confidences: list[float] | None = None
-    """The confidence of each object, 0 to 1; only from an instance head."""
-    object_boxes: Sequence[list[int] | None] | None = None
-    """Each object's inclusive left, top, right and bottom, which may reach beyond its mask. Read it by `boxes_of`."""
     alpha_png: bytes | None = None
     """An optional alpha matte with soft edges, as a greyscale PNG of at most 854 px per side."""
     error: str | None = None
@@ -82,6 +84,9 @@ class MaskRow:
     """The tar, zip or Parquet file that contains the input, named in the same way as `source`."""
     position: int | None = None
     """The input's position in its archive, as in `Member.position`."""
+
+
+ROW_FIELDS = tuple(MaskRow.__dataclass_fields__)
 
 
 def mask_schema(
@@ -107,11 +112,7 @@ def mask_schema(
         fields.append(pa.field("object_score", pa.float64()))
     if segments:
         fields.append(pa.field("segments_rle", pa.list_(pa.binary())))
-    if objects:
-        fields.append(pa.field("object_ids", pa.list_(pa.int32())))
-        fields.append(pa.field("objects_rle", pa.list_(pa.binary())))
-    if confidences:
-        fields.append(pa.field("object_confidences", pa.list_(pa.float64())))
+    fields += object_schema(objects=objects, confidences=confidences)
     if alpha:
         fields.append(pa.field("alpha_png", pa.binary()))
     fields.append(pa.field("error", pa.string()))
@@ -144,17 +145,12 @@ def with_input_columns(
     rows = [dict(source.columns) for source in inputs]
     for name, type_name in output.record.kept_types:
         if name != KEY:
-            is_taken = name in MaskRow.__slots__ and (name not in LATER_COLUMNS or name in table.schema.names)
-            own_name = f"input_{name}" if is_taken and name != "object_boxes" else name
+            is_taken = name in ROW_FIELDS and (name not in LATER_COLUMNS or name in table.schema.names)
+            own_name = f"input_{name}" if is_taken else name
             columns[own_name] = column_of((row.get(name) for row in rows), type_name)
     for name, column in columns.items():
         table = table.append_column(name, column)
     return table
-
-
-def own_column(output: Dataset, name: str) -> str:
-    """Returns an output column's name, such as `box`, prefixed with `gwm_` if a user's column already has that name."""
-    return f"gwm_{name}" if name in dict(output.record.kept_types) else name
 
 
 def with_times_and_boxes(
@@ -163,64 +159,20 @@ def with_times_and_boxes(
     """Adds columns with the frames' timestamps, if any, and the boxes of masks and of the objects in `masks`."""
     if not output.record.has_times:
         return table
-    rows = table.select(["mask_rle", "height_px", "width_px"]).to_pylist()
-    columns = {
-        "pts_s": pa.array(pts_s, pa.float64()) if pts_s else pa.nulls(len(rows), pa.float64()),
-        "box": pa.array([row["mask_rle"] and box_of(*row.values()) for row in rows], BOX),
-    }
-    if "objects_rle" in table.schema.names:
-        columns["object_boxes"] = pa.array(map(boxes_of, masks or mask_rows(table)), pa.list_(BOX))
-    for name, column in columns.items():
-        table = table.append_column(own_column(output, name), column)
-    return table
-
-
-def with_objects(table: pa.Table, objects: Sequence[Mapping[int, bytes] | None], output: Dataset) -> pa.Table:
-    """Replaces the objects in a shard's table. `objects` has, for each row, the RLE masks by object ID."""
-    sizes_px = zip(table["height_px"].to_pylist(), table["width_px"].to_pylist(), strict=True)
-    rles = [None if own is None else [*own.values()] for own in objects]
-    columns: dict[str, list[Any]] = {
-        "object_ids": [None if own is None else [*own] for own in objects],
-        "objects_rle": rles,
-    }
-    if output.record.has_times:
-        boxes = [
-            None if own is None else [box_of(rle, *size) for rle in own]
-            for own, size in zip(rles, sizes_px, strict=True)
-        ]
-        columns[own_column(output, "object_boxes")] = boxes
-    return with_columns(table, columns)
-
-
-def with_columns(table: pa.Table, columns: Mapping[str, Sequence[Any]]) -> pa.Table:
-    """Replaces the values of some of a table's columns."""
-    for name, values in columns.items():
-        table = table.set_column(table.schema.get_field_index(name), name, pa.array(values, table[name].type))
-    return table
-
-
-def box_of(rle: bytes, height_px: int, width_px: int) -> list[int] | None:
-    """Returns a mask's bounding box as inclusive left, top, right and bottom, or None if the mask is empty."""
-    left, top, width, height = map(int, coco.toBbox({"size": [height_px, width_px], "counts": rle}))
-    return [left, top, left + width - 1, top + height - 1] if width else None
-
-
-def boxes_of(row: MaskRow) -> Sequence[list[int] | None] | None:
-    """Returns the boxes of a row's objects: the stored ones, or those of their masks where an output has none."""
-    if row.objects_rle is None or row.object_boxes is not None:
-        return row.object_boxes
-    return [box_of(rle, row.height_px or 0, row.width_px or 0) for rle in row.objects_rle]
+    times = pa.array(pts_s, pa.float64()) if pts_s else pa.nulls(len(table), pa.float64())
+    rows = masks or mask_rows(table)
+    boxes = [stored_box(tight_box(row.mask_rle, row.size_px)) if row.mask_rle else None for row in rows]
+    table = table.append_column(own_column(output, "pts_s"), times)
+    table = table.append_column(own_column(output, "box"), pa.array(boxes, BOX_TYPE))
+    return with_box_column(table, rows, output)
 
 
 def mask_rows(table: pa.Table) -> list[MaskRow]:
     """Converts the Arrow table of a mask shard to one `MaskRow` per image or frame."""
-    names = {
-        name: name for name in table.schema.names if name in MaskRow.__slots__ and name != "object_boxes"
-    }
-    for name in ("object_boxes", "gwm_object_boxes"):  # the first may be a user's column
-        if name in table.schema.names and table[name].type == pa.list_(BOX):
-            names["object_boxes"] = name
-    return [MaskRow(**row) for row in table.select([*names.values()]).rename_columns([*names]).to_pylist()]
+    columns = [name for name in table.schema.names if name in ROW_FIELDS and name not in OBJECT_SCHEMA.names]
+    columns += columns_in(table)
+    renamed = table.select(columns).rename_columns([field_name(column) for column in columns])
+    return [MaskRow(**row) for row in renamed.to_pylist()]
 
 
 def mask_columns(prediction: "Prediction") -> dict[str, Any]:
@@ -238,77 +190,7 @@ def mask_columns(prediction: "Prediction") -> dict[str, Any]:
 
 def instance_columns(prediction: "Prediction") -> dict[str, Any]:
     """Returns the object columns of an image: the instance head's objects, or else the mask's components."""
-    size_px, instances = prediction.mask.shape, prediction.instances
-    if instances is None:
-        parts = [*_components(prediction.mask, prediction.min_area)]
-        boxes = [(left, top, left + mask.shape[1], top + len(mask)) for mask, left, top in parts]
-    else:
-        parts = [(each.mask, each.left, each.top) for each in instances]
-        boxes = [each.box for each in instances]
-    return {
-        "object_ids": [*range(1, len(parts) + 1)],
-        "objects_rle": [encode_box(*part, size_px) for part in parts],
-        "object_confidences": None if instances is None else [each.confidence for each in instances],
-        "object_boxes": (np.rint(boxes).astype(int).reshape(-1, 4) - [0, 0, 1, 1]).tolist(),
-    }
-
-
-def _components(
-    mask: npt.NDArray[np.bool_], min_area: float
-) -> Iterator[tuple[npt.NDArray[np.bool_], int, int]]:
-    """Yields the components of `separate_objects`, each cropped to its box, with that box's left and top."""
-    _, labels, stats, _ = cv2.connectedComponentsWithStats(np.ascontiguousarray(mask).view(np.uint8))
-    for label, (left, top, width, height, area) in sorted(
-        enumerate(stats.tolist()), key=lambda each: -each[1][4]
-    ):
-        if label and area >= min_area * mask.size:
-            yield labels[top : top + height, left : left + width] == label, left, top
-
-
-def encode_box(mask: npt.NDArray[np.bool_], left: int, top: int, size_px: Sequence[int]) -> bytes:
-    """Like `encode_mask`, for an image of this size that is empty outside the box that `mask` fills."""
-    (height, width), start = mask.shape, left * size_px[0] + top
-    stride = min(height + 1, size_px[0])  # an empty pixel ends each column, unless runs go on in the next one
-    pixels = np.zeros(width * stride + 2, np.bool_)
-    pixels[1:-1].reshape(width, stride)[:, :height] = mask.T
-    (edges,) = (pixels[1:] != pixels[:-1]).nonzero()
-    return encode_edges(start + edges + edges // stride * (size_px[0] - stride), *size_px)
-
-
-def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
-    """COCO compressed run lengths of a mask [H, W]."""
-    columns = cv2.transpose(np.asarray(mask, np.uint8))  # in a tenth of NumPy's time
-    return bytes(coco.encode(columns.T)["counts"])
-
-
-def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:
-    """Decodes COCO RLE into a mask [H, W]. Raises ValueError if the runs cover more than H x W pixels.
-
-    pycocotools is not used, because it warns on every call with NumPy 2 and takes three times as long in HD.
-    """
-    runs, num_pixels = run_lengths(rle), height_px * width_px
-    if (rest := num_pixels - runs.sum()) < 0 or ((runs < 0) | (runs > num_pixels)).any():
-        raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
-    values = np.append(np.arange(len(runs)) % 2, 0).astype(np.uint8)
-    columns = values.repeat(np.append(runs, rest)).reshape(width_px, height_px)
-    return (
-        cv2.transpose(columns).view(np.bool_) if columns.size else np.zeros((height_px, width_px), np.bool_)
-    )
-
-
-def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
-    """Decodes a COCO RLE string to run lengths. A character has five bits, lowest first, and a continuation bit."""
-    codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
-    ends = np.flatnonzero(codes & 32 == 0)
-    lengths = np.diff(ends, prepend=-1)
-    if lengths.sum() < len(codes) or lengths.max(initial=0) > LONGEST_RUN_CHARACTERS:
-        raise ValueError("its RLE has a number that does not end")
-    runs = (codes[ends] & 15) - (codes[ends] & 16)
-    for back in range(1, lengths.max(initial=0)):
-        runs = np.where(lengths > back, runs * 32 + (codes[ends - back] & 31), runs)
-    for first in (1, 2):  # from the fourth on, each is the difference to the last but one
-        runs[first::2] = runs[first::2].cumsum()
-    return np.asarray(runs)
+    return ObjectList.of(prediction).columns()
 
 
 def readable_mask(owner: str) -> AbstractContextManager[None]:
@@ -441,11 +323,3 @@ def _listed(
 def frame_path(row: MaskRow) -> str:
     """Returns an image's own path, or `VIDEO/00042.jpg` for a video frame."""
     return row.source if row.frame_index is None else f"{row.source}/{row.frame_index:05d}.jpg"
-
-
-def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
-    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
-    bounds = np.concatenate([[0], edges, [height_px * width_px]])
-    counts = (bounds[1:] - bounds[:-1]).tolist()
-    runs = {"size": [height_px, width_px], "counts": counts if counts[-1] else counts[:-1]}
-    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])

@@ -15,6 +15,7 @@ from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
 from gwm.formats.model import open_object_finder, read_cached_logits
+from gwm.formats.objects import without_ids
 from gwm.io import storage
 from gwm.masks.chunks import (
     Chunk,
@@ -182,9 +183,9 @@ def postprocess_chunk(
         for_alpha=loaded.for_alpha,
     )
     if chunk.is_video:  # it is tracked once all its masks exist
-        columns = (each | {"object_ids": None} for each in columns)
+        columns = map(without_ids, columns)
     rows = rows_of(chunk, loaded, columns)
-    full = [frame_path(row) for row in rows if len(row.object_confidences or ()) >= MAX_OBJECTS]
+    full = [frame_path(row) for row in rows if row.num_objects >= MAX_OBJECTS and row.has_confidences]
     return MaskedChunk(chunk, rows, object_limit_file(config.output, chunk.unit, full))
 
 

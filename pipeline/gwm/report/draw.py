@@ -13,7 +13,7 @@ from gwm.engine.executor import Executor
 from gwm.engine.stage import Stage
 from gwm.formats.flow_reader import read_video_flow
 from gwm.formats.mask_files import read_truth
-from gwm.formats.masks import box_of, decode_mask, run_lengths
+from gwm.formats.rle import decode_mask, run_lengths
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList, channels_last
 from gwm.media.pictures import (
@@ -87,7 +87,7 @@ class DrawSample(Stage[Sample, Sample]):
             yield "flow", _flow_picture(self._flow, sample, size)
         if sample.regions:
             yield "regions", colour_regions(np.stack([_mask(rle, sample, size) for rle in sample.regions]))
-        if sample.objects or sample.confidences is not None or sample.true_boxes is not None:
+        if sample.objects or sample.objects.has_confidences or sample.true_boxes is not None:
             yield "objects", objects_picture(image, sample)
         for title, rle in sample.masks.items():
             yield title, None if rle is None else overlay(image, _mask(rle, sample, size))
@@ -100,20 +100,19 @@ class DrawSample(Stage[Sample, Sample]):
 
 def objects_picture(image: Image, sample: Sample) -> Image:
     """Draws each object's mask, box and confidence. The RLEs are read only at the shown pixels, for speed."""
-    numbers, boxes = np.zeros(image.shape[:2], np.uint8), np.zeros((len(sample.objects), 4))
+    numbers = np.zeros(image.shape[:2], np.uint8)
+    boxes = [record.box for record in sample.objects]
     rows, columns = (
         ((np.arange(image.shape[axis]) + 0.5) * sample.size[axis] / image.shape[axis]).astype(int)
         for axis in (0, 1)
     )
-    for place, rle in enumerate(sample.objects):
-        ends = run_lengths(rle).cumsum()
-        box = sample.boxes[place] if sample.boxes else box_of(rle, *sample.size)
-        left, top, right, bottom = box or (0, 0, -1, -1)
-        boxes[place] = left, top, right + 1, bottom + 1
-        near = slice(*np.searchsorted(columns, [left, right + 1]))
+    for place, record in enumerate(sample.objects):
+        ends = run_lengths(record.rle).cumsum()
+        near = slice(*np.searchsorted(columns, [boxes[place].left, boxes[place].right]))
         runs = np.searchsorted(ends, columns[near] * sample.size[0] + rows[:, None], side="right")
         numbers[:, near][(runs % 2 == 1) & (runs < len(ends))] = place % 255 + 1
-    return draw_boxes(overlay_objects(image, numbers), boxes, sample.size, sample.confidences or ())
+    confidences = [record.confidence for record in sample.objects if record.confidence is not None]
+    return draw_boxes(overlay_objects(image, numbers), np.array(boxes, float), sample.size, confidences)
 
 
 def _flow_picture(flow: str, sample: Sample, size: tuple[int, int]) -> Image | None:

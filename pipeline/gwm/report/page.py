@@ -16,6 +16,7 @@ import jinja2
 from markupsafe import Markup
 
 from gwm.common.console import printable, without_secrets
+from gwm.formats.objects import ObjectList
 from gwm.io import storage
 from gwm.report.curves import HEIGHT, WIDTH, Curve
 
@@ -46,11 +47,7 @@ class Sample:
     masks: Mapping[str, bytes | None] = field(default_factory=dict)
     """RLE masks to overlay on the image, by the title of the overlay; None for a missing mask."""
     regions: Sequence[bytes] = ()
-    objects: Sequence[bytes] = ()
-    boxes: Sequence[Sequence[float] | None] | None = None
-    """The first and last column and row of each object's box; by default, those of its mask."""
-    confidences: Sequence[float] | None = None
-    """The confidence of each object; None if they have none."""
+    objects: ObjectList = field(default_factory=ObjectList)
     true_boxes: Sequence[Sequence[float]] | None = None
     """The ground truth's boxes, as x1, y1, x2, y2; None if the ground truth has none."""
     truth_url: str | None = None
@@ -165,7 +162,7 @@ def render(report: Report, state: str = "") -> str:
     if report.recordings:
         samples.sort(key=lambda sample: sample.frame_index is not None and sample.score == 0)
     titles = list(dict.fromkeys(title for sample in samples for title in sample.pictures))
-    has_objects = any(each.confidences is not None or each.true_boxes is not None for each in samples)
+    has_objects = any(sample.objects.has_confidences or sample.true_boxes is not None for sample in samples)
     preferred = ("objects", *SHOWN_FIRST) if has_objects else SHOWN_FIRST
     shown = next((title for title in preferred if title in titles), titles[0] if titles else "")
     style = Markup((FILES / "page.css").read_text(encoding="utf-8"))  # noqa: S704  our own file

@@ -6,7 +6,6 @@ from itertools import chain, islice
 
 import numpy as np
 
-from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry
 from gwm.formats.masks import Inputs, MaskRow, mask_rows
@@ -63,18 +62,20 @@ def varied_rows(rows: Sequence[MaskRow], count: int) -> list[MaskRow]:
     """Returns a typical row, and then those that differ most from it and each other in their objects and position."""
     if len(rows) < 2:
         return [*rows]
-    traits = np.array(
-        [
-            (place, len(row.objects_rle or ()), row.area_fraction or 0, np.mean(row.object_confidences or 0))
-            for place, row in enumerate(map(with_own_confidences, rows))
-        ]
-    )
+    traits = np.array([(place, *_traits(row)) for place, row in enumerate(rows)])
     traits /= traits.std(0) + 1e-6
     distances = np.linalg.norm(traits[:, None] - traits, axis=-1)
     chosen = [int(distances.sum(0).argmin())]
     while len(chosen) < min(count, len(rows)):
         chosen.append(int(distances[chosen].min(0).argmax()))
     return [rows[place] for place in chosen]
+
+
+def _traits(row: MaskRow) -> tuple[int, float, float]:
+    """Returns the number of a row's objects, the area of its mask, and the objects' mean confidence or 0."""
+    confidences = [record.confidence or 0.0 for record in row.objects]
+    mean_confidence = float(np.mean(confidences)) if confidences else 0.0
+    return row.num_objects, row.area_fraction or 0.0, mean_confidence
 
 
 def _read_rows(dataset: Dataset, entry: ShardEntry, parts: Sequence[tuple[int, slice]]) -> list[MaskRow]:
@@ -101,12 +102,10 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
         score=row.quality,
         note=row.error or "",
         image=inputs.frame_list([row]),
-        size=(row.height_px or 0, row.width_px or 0),
+        size=row.size_px,
         masks={"mask": row.mask_rle},
         regions=row.segments_rle or (),
-        objects=row.objects_rle or (),
-        boxes=row.object_boxes,
-        confidences=with_own_confidences(row).object_confidences,
+        objects=row.objects,
     )
 
 

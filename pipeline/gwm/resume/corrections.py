@@ -11,7 +11,7 @@ from gwm.common.errors import GwmError
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, write_part
-from gwm.formats.masks import MaskRow
+from gwm.formats.masks import ROW_FIELDS
 from gwm.inputs.columns import KEY, column_of, misfit_notes
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -53,7 +53,7 @@ def with_values(table: pa.Table, inputs: Sequence[Source], types: Sequence[tuple
     }
     names = table["source"].to_pylist()
     for name, type_name in {**dict(types), KEY: "string"}.items():
-        is_taken = name != KEY and name in MaskRow.__slots__ and f"input_{name}" in table.schema.names
+        is_taken = name != KEY and name in ROW_FIELDS and f"input_{name}" in table.schema.names
         own = f"input_{name}" if is_taken else name
         before = table[own].to_pylist()
         values = (rows[row].get(name) if row in rows else old for row, old in zip(names, before, strict=True))

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torchvision.ops import nms
 
-from gwm.formats.masks import encode_box, encode_mask
+from gwm.formats.rle import encode_box, encode_mask
 from gwm_model.config import RefineConfig
 from gwm_model.detector.decoding import boxes as box_decoding
 from gwm_model.detector.decoding.merging import HeadViews

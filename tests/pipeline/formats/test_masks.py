@@ -11,14 +11,15 @@ from gwm.formats.masks import (
     Inputs,
     MaskRow,
     decode_mask,
-    encode_box,
     encode_mask,
     instance_columns,
     mask_rows,
     mask_table,
 )
+from gwm.formats.rle import encode_box, is_empty
 from gwm_model import Prediction
 from gwm_model.images import decode_image
+from gwm_model.postprocessing.components import separate_objects
 
 ALWAYS = [
     "source",
@@ -43,6 +44,7 @@ def test_masks_survive_and_any_coco_reader_reads_them(density: float) -> None:
         mask = random_mask(*shape, density)
         encoded = encode_mask(mask)
         assert np.array_equal(decode_mask(encoded, *shape), mask)
+        assert is_empty(encoded) == (not mask.any())
         assert np.array_equal(coco.decode({"size": shape, "counts": encoded}), mask)
 
 
@@ -106,5 +108,6 @@ def test_a_box_is_encoded_as_the_whole_mask_wherever_it_lies() -> None:
 def test_components_are_encoded_as_a_prediction_lists_them() -> None:
     found = Prediction(np.random.default_rng(0).random((60, 80)) < 0.3, 1.0)
     columns = instance_columns(found)
+    assert np.array_equal(found.masks, separate_objects(found.mask))
     assert columns["objects_rle"] == [*map(encode_mask, found.objects)]
     assert columns["object_boxes"] == (found.boxes - [0, 0, 1, 1]).tolist()

@@ -27,8 +27,8 @@ from gwm.extras.evaluate.plan import FramesToScore, image_files, plan_scores
 from gwm.extras.evaluate.score_model import ModelScorer, ScoredFrame
 from gwm.extras.export.changes import without_notes
 from gwm.formats.comparison import suggested_threshold
-from gwm.formats.masks import instance_columns
 from gwm.formats.model import builtin_segmenter
+from gwm.formats.objects import ObjectList
 from gwm.formats.truth.objects import ObjectTruth
 from gwm.formats.truth.pictures import image_at
 from gwm.report.page import Sample
@@ -145,15 +145,13 @@ def _some_of(planned: Sequence[FramesToScore]) -> list[FramesToScore]:
 
 
 def _sample(unit: FramesToScore, number: int, scored: ScoredFrame) -> Sample:
-    image, objects = unit.images.pick([unit.frame_index[number]]), instance_columns(scored.prediction)
+    image = unit.images.pick([unit.frame_index[number]])
     return Sample(
         name=posixpath.basename(image.urls[0]),
         score=float(scored.scores["j"]),
         image=image,
         size=(scored.truth.shape[0], scored.truth.shape[1]),
-        objects=objects["objects_rle"],
-        boxes=objects["object_boxes"],
-        confidences=objects["object_confidences"],
+        objects=ObjectList.of(scored.prediction),
         truth_url=unit.truth_urls[number],
     )
 

@@ -12,17 +12,15 @@ from typing import IO, Any
 
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import (
-    FoundObject,
-    converted_images,
-    file_names,
-    find_objects,
-)
+from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
 from gwm.extras.export.shards import class_name
 from gwm.formats.masks import MaskRow
+from gwm.formats.objects import ObjectRecord
 from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
+Sightings = dict[int, dict[str, Any]]
+"""By track ID, the items that one frame adds to the lists of YouTube-VIS's annotations."""
 
 
 def write_coco(config: ExportConfig) -> Counter[str]:
@@ -47,14 +45,14 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
     Videos are sorted by name. Only one of them is in memory at a time.
     """
     counts: Counter[str] = Counter()
-    convert = partial(find_objects, with_outlines=config.polygons)
+    convert = partial(_sightings, polygons=config.polygons)
     frames = converted_images(config, file_names(config), counts, convert, by_name=True)
     with _lists(config, "videos") as (videos, annotations):
         for _, own in groupby(frames, lambda frame: frame[0].source):
             rows, names, objects = zip(*sorted(own, key=lambda frame: _place(frame[0])), strict=True)
             size = {"height": rows[0].height_px, "width": rows[0].width_px, "length": len(rows)}
             video_id = videos.add({**size, "file_names": names})
-            for track in _tracks(rows, objects):
+            for track in _tracks(objects):
                 annotations.add({"video_id": video_id, **size, **track})
     return counts
 
@@ -105,27 +103,31 @@ def _image(row: MaskRow, name: str) -> dict[str, Any]:
 
 
 def _annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
-    return [_members(_annotation(row, each)) for each in find_objects(row, with_outlines=polygons)]
+    return [_members(_annotation(row, record, polygons=polygons)) for record in find_objects(row)]
 
 
-def _annotation(row: MaskRow, found: FoundObject) -> dict[str, Any]:
+def _annotation(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> dict[str, Any]:
     annotation = {
         "category_id": CATEGORY["id"],
-        "segmentation": _segmentation(row, found),
+        "segmentation": _segmentation(found, polygons=polygons),
         "area": found.area_px,
-        "bbox": found.box,
+        "bbox": _bbox(found),
         "iscrowd": 0,
         "score": row.quality if found.confidence is None else found.confidence,
     }
-    is_tracked = row.frame_index is not None and found.number is not None
-    return annotation | {"attributes": {"track_id": found.number}} if is_tracked else annotation
+    is_tracked = row.frame_index is not None and found.id is not None
+    return annotation | {"attributes": {"track_id": found.id}} if is_tracked else annotation
 
 
-def _segmentation(row: MaskRow, found: FoundObject) -> dict[str, Any] | list[list[float]]:
+def _segmentation(found: ObjectRecord, *, polygons: bool) -> dict[str, Any] | list[list[float]]:
     """Run lengths, or x and y of all corners in one list for each part."""
-    if found.outlines:
-        return [[*chain.from_iterable(outline)] for outline in found.outlines]
-    return {"size": [row.height_px, row.width_px], "counts": found.rle.decode("ascii")}
+    if polygons:
+        return [[*chain.from_iterable(outline)] for outline in object_outlines(found)]
+    return {"size": found.size_px, "counts": found.rle.decode("ascii")}
+
+
+def _bbox(found: ObjectRecord) -> list[float]:
+    return [float(value) for value in found.box.as_xywh()]
 
 
 def _place(row: MaskRow) -> tuple[str, int]:
@@ -134,16 +136,24 @@ def _place(row: MaskRow) -> tuple[str, int]:
     return row.source, row.frame_index
 
 
-def _tracks(rows: Sequence[MaskRow], objects: Sequence[Sequence[FoundObject]]) -> Iterator[dict[str, Any]]:
+def _sightings(row: MaskRow, *, polygons: bool) -> Sightings:
+    """What a frame shows of each track. A mask whose objects were not told apart is track 1."""
+    return {
+        found.id or 1: {
+            "segmentations": _segmentation(found, polygons=polygons),
+            "bboxes": _bbox(found),
+            "areas": found.area_px,
+        }
+        for found in find_objects(row)
+    }
+
+
+def _tracks(frames: Sequence[Sightings]) -> Iterator[dict[str, Any]]:
     """The annotations of a video's objects, whose lists have an item for each frame: None where one is not visible."""
-    seen: dict[int, list[tuple[Any, list[float], int] | None]] = {}
-    for position, row in enumerate(rows):
-        for found in objects[position]:
-            frames = seen.setdefault(found.number or 1, [None] * len(rows))
-            frames[position] = _segmentation(row, found), found.box, found.area_px
-    for _, frames in sorted(seen.items()):
+    for track_id in sorted(set(chain.from_iterable(frames))):
+        sightings = [frame.get(track_id) for frame in frames]
         lists = {
-            name: [frame and frame[item] for frame in frames]
-            for item, name in enumerate(("segmentations", "bboxes", "areas"))
+            name: [sighting[name] if sighting else None for sighting in sightings]
+            for name in ("segmentations", "bboxes", "areas")
         }
         yield {"category_id": CATEGORY["id"], "iscrowd": 0, **lists}

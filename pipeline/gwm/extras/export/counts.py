@@ -11,9 +11,8 @@ from gwm.config import ExportConfig
 from gwm.extras.export.objects import (
     converted_images,
     file_names,
-    find_objects,
     object_columns,
-    with_components,
+    objects_or_components,
 )
 from gwm.extras.export.shards import mask_dataset
 from gwm.extras.export.tables import TEXT, WHOLE, Table
@@ -41,4 +40,4 @@ def write_counts(config: ExportConfig) -> Counter[str]:
 
 
 def _count(row: MaskRow) -> int:
-    return len(find_objects(with_components(row)))
+    return len(objects_or_components(row))

@@ -30,21 +30,21 @@ from gwm.common.console import split_mark, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import (
-    FoundObject,
     converted_images,
     cropped_mask,
     file_names,
     find_objects,
     joined,
-    labelled_images,
     object_columns,
-    objects_of,
+    object_outlines,
 )
 from gwm.extras.export.shards import class_name, each_image, inputs_of, mask_dataset, stem_of, why_left_out
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Ledger
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import DIGEST_MARK, MAX_NAME_BYTES, file_url, safe_key
+from gwm.formats.objects import ObjectRecord
+from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
 from gwm.inputs.web import public_url
 from gwm.io import storage
@@ -79,8 +79,8 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     )
 
     def write(row: MaskRow, name: str, jpeg: bytes) -> None:
-        found = objects_of(row, config.decode, with_outlines=config.format == "yolo")
-        lines = "".join(f"0 {_shares(row, each)}\n" for each in found)
+        with readable_mask(row.source):
+            lines = sandboxed(config.decode, _yolo_lines, row, polygons=config.format == "yolo")
         key = _nested(_yolo_key(row, name)) if is_beside_inputs else _flat(_yolo_key(row, name), known)
         folder.write(f"images/{key}.jpg", jpeg)
         folder.write(f"labels/{key}.txt", lines.encode())
@@ -116,12 +116,18 @@ def _flat(key: str, inputs: Ledger) -> str:
     return prefix + flat.encode()[len(prefix) - MAX_NAME_BYTES :].decode(errors="ignore")
 
 
-def _shares(row: MaskRow, found: FoundObject) -> str:
+def _yolo_lines(row: MaskRow, *, polygons: bool) -> str:
+    """The label file of an image."""
+    return "".join(f"0 {_shares(row, found, polygons=polygons)}\n" for found in find_objects(row))
+
+
+def _shares(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> str:
     """An object's outline, or else its box's centre and size, as shares of the image's width and height."""
-    left, top, width, height = found.box
-    pairs = (
-        joined(found.outlines) if found.outlines else [(left + width / 2, top + height / 2), (width, height)]
-    )
+    if polygons:
+        pairs = joined(object_outlines(found))
+    else:
+        left, top, width, height = found.box.as_xywh()
+        pairs = [(left + width / 2, top + height / 2), (width, height)]
     size = row.width_px or 1, row.height_px or 1
     return " ".join(f"{value / side:.6g}" for pair in pairs for value, side in zip(pair, size, strict=True))
 
@@ -136,9 +142,8 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     addresses_of = partial(_addresses, inputs, posixpath.dirname(input_root(str(config.images))))
     with storage.open_write(config.output) as file:
         file.write(b"[")
-        found = labelled_images(config, addresses_of, counts, with_outlines=True)
-        for number, (row, address, objects) in enumerate(found):
-            polygons = [_polygon(row, each, str(position), label) for position, each in enumerate(objects, 1)]
+        found = converted_images(config, addresses_of, counts, partial(_polygons, label=label))
+        for number, (row, address, polygons) in enumerate(found):
             prediction = {"model_version": "gwm", "score": row.quality, "result": polygons}
             task = {"data": {"image": address}, "predictions": [prediction]}
             file.write((b",\n" if number else b"\n") + json.dumps(task).encode())
@@ -169,10 +174,16 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
     ]
 
 
-def _polygon(row: MaskRow, found: FoundObject, name: str, label: str) -> dict[str, Any]:
+def _polygons(row: MaskRow, *, label: str) -> list[dict[str, Any]]:
+    """The regions of an image's objects."""
+    return [_polygon(row, found, str(position), label) for position, found in enumerate(find_objects(row), 1)]
+
+
+def _polygon(row: MaskRow, found: ObjectRecord, name: str, label: str) -> dict[str, Any]:
     """A region of Label Studio, whose corners are percentages of the image's width and height."""
     width, height = row.width_px or 1, row.height_px or 1
-    points = [[round(100 * x / width, 4), round(100 * y / height, 4)] for x, y in joined(found.outlines)]
+    outline = joined(object_outlines(found))
+    points = [[round(100 * x / width, 4), round(100 * y / height, 4)] for x, y in outline]
     return {
         "id": name,
         "type": "polygonlabels",
@@ -204,7 +215,7 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
                 id=number if frame is None else frame, name=name, width=row.width_px, height=row.height_px
             )
             images.write(f"<image {image}>\n{shapes}</image>\n".encode())
-            has_confidences |= row.object_confidences is not None
+            has_confidences |= row.has_confidences
         header = CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "")
         file.write(header.replace(">object<", f">{escape(NOT_IN_XML.sub('?', label))}<").encode())
         images.seek(0)
@@ -216,12 +227,12 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
 def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
     """The XML elements of an image's objects."""
     tag, shapes = "polygon" if polygons else "mask", []
-    for found in find_objects(row, with_outlines=polygons):
+    for found in find_objects(row):
         place: dict[str, object]
         if polygons:
-            place = {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in joined(found.outlines))}
+            place = {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in joined(object_outlines(found)))}
         else:
-            place = _cvat_mask(row, found)
+            place = _cvat_mask(found)
         shape = _attributes(label=label, source="auto", occluded=0, **place, z_order=0)
         inner = (
             ""
@@ -232,9 +243,9 @@ def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
     return "".join(shapes)
 
 
-def _cvat_mask(row: MaskRow, found: FoundObject) -> dict[str, object]:
+def _cvat_mask(found: ObjectRecord) -> dict[str, object]:
     """A mask's box, and its lengths of runs there, row after row; the first is of background, and may be 0."""
-    mask, (left, top) = cropped_mask(row, found.rle)
+    mask, (left, top) = cropped_mask(found)
     ends = np.flatnonzero(np.diff(mask.ravel(), prepend=False, append=not mask[-1, -1]))
     runs = ", ".join(map(str, np.diff(ends, prepend=0)))
     return {"rle": runs, "left": left, "top": top, "width": mask.shape[1], "height": len(mask)}

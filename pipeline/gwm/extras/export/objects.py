@@ -1,19 +1,15 @@
-"""The objects of an image as labelling tools want them: each with its area, its box and, by option, its outlines."""
+"""Chooses the objects of each image for labelling tools, and gives their cropped masks and their outlines."""
 
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
 from typing import TypeVar
 
 import cv2
 import numpy as np
-from pycocotools import mask as coco
 
-from gwm.config import DecodeLimits, ExportConfig
+from gwm.config import ExportConfig
 from gwm.extras.export.shards import (
-    OBJECT_COLUMNS,
     FileNames,
     by_source,
     map_shards,
@@ -21,7 +17,9 @@ from gwm.extras.export.shards import (
     rows_to_export,
 )
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import MaskRow, box_of, boxes_of, decode_mask, encode_mask, readable_mask, run_lengths
+from gwm.formats.masks import MaskRow, readable_mask
+from gwm.formats.objects import OBJECT_COLUMNS, ObjectList, ObjectRecord
+from gwm.formats.rle import decode_mask, is_empty, run_lengths, tight_box
 from gwm.inputs.sandbox import allow_more_time, sandboxed
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import separate_objects, split_components
@@ -35,32 +33,8 @@ FINE_PIXELS = 2**22
 """Masks of fewer pixels keep gaps that are one pixel wide."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FoundObject:
-    """One object of an image or frame."""
-
-    number: int | None
-    """Its number in `object_ids`; none where objects were not told apart, and this is the whole mask."""
-    rle: bytes
-    """COCO compressed run lengths."""
-    area_px: int
-    box: list[float]
-    """Left, top, width and height in pixels. It may reach beyond the mask, as where the object is hidden."""
-    outlines: list[Outline]
-    """Of its parts, the largest first; empty unless asked for."""
-    confidence: float | None = None
-    """From 0 to 1; only the objects of an instance head have one."""
-
-
 NameImages = Callable[[Sequence[MaskRow]], Sequence[str]]
 """Returns the names of some rows' images; all rows are of one source."""
-
-
-def labelled_images(
-    config: ExportConfig, names_of: NameImages, counts: Counter[str], *, with_outlines: bool = False
-) -> Iterator[tuple[MaskRow, str, list[FoundObject]]]:
-    """All images one after another, each with its name and its objects; adds to `counts` what was read."""
-    return converted_images(config, names_of, counts, partial(find_objects, with_outlines=with_outlines))
 
 
 def converted_images(
@@ -110,59 +84,48 @@ def file_names(config: ExportConfig) -> NameImages:
 
 
 def object_columns(dataset: Dataset) -> Sequence[str]:
-    """The columns that `rows_to_export` needs for `objects_of`, where objects were told apart."""
+    """The columns that `rows_to_export` needs for `find_objects`, where objects were told apart."""
     return OBJECT_COLUMNS if dataset.record.number("write_objects") else ()
 
 
-def objects_of(row: MaskRow, limits: DecodeLimits, *, with_outlines: bool = False) -> list[FoundObject]:
-    """Returns a row's objects, which `find_objects` finds in the sandbox."""
-    with readable_mask(row.source):
-        return sandboxed(limits, find_objects, row, with_outlines=with_outlines)
-
-
-def find_objects(row: MaskRow, *, with_outlines: bool = False) -> list[FoundObject]:
+def find_objects(row: MaskRow) -> list[ObjectRecord]:
     """The objects that `gwm segment write_objects=true` told apart, or else the mask as one, unless it is empty."""
     # An instance head finds objects outside the mask too.
-    if not (row.area_fraction or row.object_confidences):
+    if not (row.area_fraction or row.has_confidences):
         return []
-    numbers: Sequence[int | None] = [None] if row.object_ids is None else row.object_ids
-    masks = [row.mask_rle or b""] if row.object_ids is None else row.objects_rle or []
-    confidences: Sequence[float | None] = row.object_confidences or [None] * len(masks)
-    size_px, objects = (row.height_px or 0, row.width_px or 0), []
-    boxes = boxes_of(row) or [box_of(rle, *size_px) for rle in masks]
-    for number, rle, confidence, sides in zip(numbers, masks, confidences, boxes, strict=True):
-        if sides and (area_px := int(coco.area({"size": size_px, "counts": rle}))):
-            left, top, right, bottom = map(float, sides)
-            box = [left, top, right - left + 1, bottom - top + 1]
-            outlines = outlines_of(*cropped_mask(row, rle)) if with_outlines else []
-            objects.append(
-                FoundObject(
-                    number=number, rle=rle, area_px=area_px, box=box, outlines=outlines, confidence=confidence
-                )
-            )
-    return objects
+    if row.has_object_ids:
+        records = row.objects.records
+    else:
+        records = [ObjectRecord(rle=row.mask_rle or b"", size_px=row.size_px)]
+    return [record for record in records if not is_empty(record.rle)]
 
 
-def with_components(row: MaskRow, *, as_one: bool = False) -> MaskRow:
-    """Gives a row without separate objects its mask's connected components, or all of them `as_one`, but no specks."""
-    if row.object_ids is not None:
-        return row
-    mask = decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
+def objects_or_components(row: MaskRow, *, as_one: bool = False) -> list[ObjectRecord]:
+    """A row's separate objects, or else its mask's connected components, or all of them `as_one`, but no specks."""
+    if row.has_object_ids or not row.area_fraction:
+        return find_objects(row)
+    mask = decode_mask(row.mask_rle or b"", *row.size_px)
     parts = [split_components(mask) > 0] if as_one else separate_objects(mask)
-    return replace(row, object_ids=[*range(1, len(parts) + 1)], objects_rle=[*map(encode_mask, parts)])
+    return [record for record in ObjectList.of_masks(parts) if not is_empty(record.rle)]
 
 
-def cropped_mask(row: MaskRow, rle: bytes) -> tuple[Mask, tuple[int, int]]:
-    """Decodes one of a row's masks only in its tight box; returns that with its left and top, or raises ValueError."""
-    height_px, runs = row.height_px or 0, run_lengths(rle)
-    if runs.sum() > height_px * (row.width_px or 0) or (runs < 0).any():
-        raise ValueError(f"its RLE does not fit {row.width_px} x {height_px} pixels")
-    left, top, width, height = map(int, coco.toBbox({"size": [height_px, row.width_px], "counts": rle}))
+def cropped_mask(record: ObjectRecord) -> tuple[Mask, tuple[int, int]]:
+    """Decodes an object's mask only in its tight box; returns that with its left and top, or raises ValueError."""
+    height_px, width_px = record.size_px
+    runs = run_lengths(record.rle)
+    if runs.sum() > height_px * width_px or (runs < 0).any():
+        raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
+    left, top, width, height = tight_box(record.rle, record.size_px).as_xywh()
     columns, rows = np.divmod(runs.cumsum(), height_px)
     ends = ((columns - left) * height + (rows - top).clip(0, height)).clip(0, width * height)
     values = np.append(np.arange(len(runs)) % 2 == 1, False)
     pixels = values.repeat(np.diff(ends, prepend=0, append=width * height)).reshape(width, height)
     return np.ascontiguousarray(pixels.T), (left, top)
+
+
+def object_outlines(record: ObjectRecord) -> list[Outline]:
+    """The outlines of an object's parts, the largest first."""
+    return outlines_of(*cropped_mask(record))
 
 
 def joined(outlines: Sequence[Outline]) -> Outline:

@@ -16,14 +16,9 @@ from typing import Any
 import numpy as np
 
 from gwm.config import ExportConfig
-from gwm.extras.export.objects import (
-    FoundObject,
-    converted_images,
-    cropped_mask,
-    find_objects,
-    with_components,
-)
+from gwm.extras.export.objects import converted_images, cropped_mask, objects_or_components
 from gwm.formats.masks import MaskRow
+from gwm.formats.objects import ObjectRecord
 from gwm.io import storage
 from gwm_model.postprocessing.components import (
     GRID,
@@ -50,17 +45,16 @@ def _prompts(row: MaskRow) -> list[dict[str, Any]]:
     Where none were told apart, a frame's mask is one object, because components of two frames cannot be matched.
     """
     image = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
-    objects = find_objects(with_components(row, as_one=row.frame_index is not None))
-    return [image | _prompt(row, each) for each in objects]
+    objects = objects_or_components(row, as_one=row.frame_index is not None)
+    return [image | _prompt(record) for record in objects]
 
 
-def _prompt(row: MaskRow, found: FoundObject) -> dict[str, Any]:
-    mask, origin = cropped_mask(row, found.rle)
-    left, top, width, height = map(int, found.box)
+def _prompt(found: ObjectRecord) -> dict[str, Any]:
+    mask, origin = cropped_mask(found)
     return {
-        "object_id": found.number,
+        "object_id": found.id,
         "area_px": found.area_px,
-        "box": [left, top, left + width - 1, top + height - 1],
+        "box": found.box.as_inclusive(),
         "points": np.add(inner_points(mask), origin).tolist(),
         "labels": [1] * NUM_POINTS,
         **({} if found.confidence is None else {"confidence": found.confidence}),

@@ -17,11 +17,11 @@ from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, ExportConfig
 from gwm.extras.export.changes import Change, InputChanges
 from gwm.extras.export.choice import Choice
-from gwm.formats.confidences import with_own_confidences
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import checked_url, checked_urls, unit_of
-from gwm.formats.masks import Inputs, MaskRow, decode_mask, frame_path, own_column, readable_mask
+from gwm.formats.masks import ROW_FIELDS, Inputs, MaskRow, decode_mask, frame_path, readable_mask
 from gwm.formats.names import safe_key
+from gwm.formats.objects import ID_COLUMN, LATER_OBJECT_COLUMNS, OBJECT_SCHEMA, columns_to_read, field_name
 from gwm.inputs.kinds import VIDEO_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
@@ -33,10 +33,10 @@ T = TypeVar("T")
 
 WRITERS, MOST_WRITERS = 4, 16
 """A shard for each core is processed at a time, within these limits: one is decoded while another waits for storage."""
-OBJECT_COLUMNS = ("object_ids", "objects_rle")
-CONFIDENCES = "object_confidences"
-LEFT_OUT = ("segments_rle", "alpha_png", "object_boxes", CONFIDENCES, *OBJECT_COLUMNS)
-COLUMNS = tuple(name for name in MaskRow.__slots__ if name not in LEFT_OUT)
+LEFT_OUT = ("segments_rle", "alpha_png", *OBJECT_SCHEMA.names)
+COLUMNS = tuple(name for name in ROW_FIELDS if name not in LEFT_OUT)
+OPTIONAL = ("quality", "object_score", "key", "archive", "position", *LATER_OBJECT_COLUMNS)
+"""The fields of mask rows whose columns a shard may lack."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,11 +198,6 @@ def stem_of(name: str) -> str:
     return safe_key(PurePosixPath(name).stem)
 
 
-def box_columns(dataset: Dataset) -> list[str]:
-    """The name of the column with the objects' boxes, if the masks have one."""
-    return [own_column(dataset, "object_boxes")] if dataset.record.has_times else []
-
-
 def rows_to_export(
     shard: str, config: ExportConfig, more: Sequence[str] = ()
 ) -> tuple[list[MaskRow], Counter[str]]:
@@ -214,56 +209,50 @@ def rows_to_export(
     choice = config.choice if isinstance(config, CheckedExport) else None
     if choice and unit_of(shard) not in choice.units:
         return [], Counter()
-    boxes = box_columns(mask_dataset(config)) if "object_ids" in more else []
-    more = [*more, CONFIDENCES, *boxes] if "object_ids" in more else more
-    columns = read_columns(
-        shard,
-        (*COLUMNS, *more),
-        config.decode,
-        optional=["quality", "object_score", "key", "archive", "position", CONFIDENCES, *boxes],
-    )
-    columns = {"object_boxes" if name in boxes else name: values for name, values in columns.items()}
-    rows = [
-        MaskRow(**dict(zip(columns, values, strict=True))) for values in zip(*columns.values(), strict=True)
-    ]
+    with_objects = ID_COLUMN in more
+    if with_objects:
+        more = [*more, *columns_to_read(mask_dataset(config))]
+    rows = _read_rows(shard, [*COLUMNS, *more], config.decode)
     if choice:
         names = FileNames(config, mask_dataset(config))
         rows = [*compress(rows, map(choice.has, names(rows)))]
     changes = [why_left_out(config, unit_of(shard), row.source) for row in rows]
     rows = [row for row, change in zip(rows, changes, strict=True) if not change]
-    found = [with_own_confidences(row) for row in rows if row.mask_rle is not None]
-    if "object_ids" in more and (untracked := [row for row in found if row.object_ids is None]):
+    found = [row for row in rows if row.mask_rle is not None]
+    if with_objects and (untracked := [row for row in found if not row.has_object_ids]):
         raise without_tracks(untracked[0].source, config)
     sharp = [row for row in found if is_sharp_enough(row.quality, config)]
     kept = [row for row in sharp if shows_object(row.object_score, config)]
     counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(sharp)}
     counts |= {"low_object_score": len(sharp) - len(kept)} if config.min_object_score else {}
     if config.min_confidence is not None:
-        num_objects = sum(len(row.object_ids or ()) for row in kept)
+        num_objects = sum(row.num_objects for row in kept)
         kept = [_with_confident_objects(row, config.min_confidence, config) for row in kept]
-        counts["low_confidence"] = num_objects - sum(len(row.object_ids or ()) for row in kept)
+        counts["low_confidence"] = num_objects - sum(row.num_objects for row in kept)
     counted = Counter(images=len(kept), **counts)
     counted.update(count_left_out(changes))
     return kept, counted
 
 
+def _read_rows(shard: str, names: Sequence[str], limits: DecodeLimits) -> list[MaskRow]:
+    """Reads these columns of a shard in the sandbox."""
+    optional = [name for name in names if field_name(name) in OPTIONAL]
+    columns = read_columns(shard, list(dict.fromkeys(names)), limits, optional=optional)
+    row_fields = [field_name(name) for name in columns]
+    rows = zip(*columns.values(), strict=True)
+    return [MaskRow(**dict(zip(row_fields, values, strict=True))) for values in rows]
+
+
 def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -> MaskRow:
     """The row without its objects of a lower confidence; GwmError for a still image that has no confidences."""
-    if row.frame_index is not None and row.object_confidences is None:
-        return row
-    if row.object_confidences is None:
+    if row.has_confidences:
+        return row.with_confident_objects(lowest)
+    if row.frame_index is None:
         raise GwmError(
             f"min_confidence needs objects with confidences, and {config.masks} has none: run gwm segment into a new "
             "output with write_objects=true and a default model that gwm train has trained, or leave the option out."
         )
-    is_kept = [confidence >= lowest for confidence in row.object_confidences]
-    return replace(
-        row,
-        object_ids=[*compress(row.object_ids or (), is_kept)],
-        objects_rle=[*compress(row.objects_rle or (), is_kept)],
-        object_boxes=row.object_boxes and [*compress(row.object_boxes, is_kept)],
-        object_confidences=[*compress(row.object_confidences, is_kept)],
-    )
+    return row
 
 
 def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:

@@ -11,18 +11,13 @@ import cv2
 from gwm.common.console import printable, say_once
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import object_columns
-from gwm.extras.export.shards import (
-    CONFIDENCES,
-    box_columns,
-    is_sharp_enough,
-    mask_dataset,
-    shows_object,
-    without_tracks,
-)
+from gwm.extras.export.shards import is_sharp_enough, mask_dataset, shows_object, without_tracks
 from gwm.extras.export.tables import Row
 from gwm.extras.recordings.events import recorded_rows
 from gwm.extras.recordings.videos import VideoMasks
-from gwm.formats.masks import box_of, decode_mask, readable_mask
+from gwm.formats.masks import readable_mask
+from gwm.formats.objects import ID_COLUMN, ObjectRecord, columns_to_read, objects_in
+from gwm.formats.rle import decode_mask, is_empty, tight_box
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
 
@@ -110,34 +105,49 @@ def _gap(one: Row, other: Row) -> float:
 def _frames(
     video: VideoMasks, columns: Sequence[str], config: ExportConfig, counts: Counter[str]
 ) -> Iterator[list[dict[str, Any]]]:
-    """Shard by shard, the frames with the run lengths of their `objects` by number; none below a threshold.
-
-    `of_head` has the confidence and the box of each object that an instance head has found.
-    """
-    scores, dataset = ["object_score"] if config.min_object_score else [], mask_dataset(config)
-    of_head = [CONFIDENCES, *box_columns(dataset)] if columns and dataset.record.frames_as_stills else []
-    for rows in recorded_rows(
-        video, ["height_px", "width_px", "quality", *scores, *of_head, *(columns or ["mask_rle"])]
-    ):
+    """Shard by shard, the frames with their `objects` by track ID; none below a threshold."""
+    names = ["height_px", "width_px", "quality"]
+    if config.min_object_score:
+        names.append("object_score")
+    mask_columns = columns or ["mask_rle"]
+    if video.has_head_objects:  # other objects have no confidences, and the boxes of their masks
+        mask_columns = columns_to_read(mask_dataset(config))
+    for rows in recorded_rows(video, [*names, *mask_columns]):
         for row in rows:
-            numbers, masks = (row["object_ids"], row["objects_rle"]) if columns else ([1], [row["mask_rle"]])
-            if numbers is None:
+            if columns and row[ID_COLUMN] is None:
                 raise without_tracks(video.name, config)
-            is_kept = is_sharp_enough(row["quality"], config)
-            counts["low_quality"] += not is_kept
-            if is_kept and not shows_object(row.get("object_score"), config):
-                is_kept = False
-                counts["low_object_score"] += 1
             with readable_mask(video.name):
-                row["objects"] = dict(zip(numbers, masks, strict=True)) if is_kept else {}
-                pairs = zip(*(row[name] or () for name in of_head), strict=True)
-                row["of_head"] = dict(zip(row["objects"], pairs, strict=False))
-            for number, (confidence, _) in row["of_head"].items():
-                if confidence < (config.min_confidence or 0):
-                    del row["objects"][number]
-                    counts["low_confidence"] += 1
+                objects = _tracked_objects(row) if _passes_thresholds(row, config, counts) else {}
+            row["objects"] = {
+                track_id: record
+                for track_id, record in objects.items()
+                if record.confidence is None or record.confidence >= (config.min_confidence or 0)
+            }
             row["num_seen"] = len(row["objects"])
+            if num_left_out := len(objects) - row["num_seen"]:
+                counts["low_confidence"] += num_left_out
+            for name in mask_columns:  # so that they are not sent to the sandbox twice
+                del row[name]
         yield rows
+
+
+def _passes_thresholds(row: Row, config: ExportConfig, counts: Counter[str]) -> bool:
+    """Whether a frame has `min_quality` and `min_object_score`. If not, it is counted as left out."""
+    is_sharp = is_sharp_enough(row["quality"], config)
+    counts["low_quality"] += not is_sharp
+    if not is_sharp:
+        return False
+    if not shows_object(row.get("object_score"), config):
+        counts["low_object_score"] += 1
+        return False
+    return True
+
+
+def _tracked_objects(row: Row) -> dict[int, ObjectRecord]:
+    """A frame's objects by their track IDs. A mask whose objects were not told apart is track 1."""
+    if ID_COLUMN not in row:
+        return {1: ObjectRecord(rle=row["mask_rle"], size_px=(row["height_px"], row["width_px"]))}
+    return {record.id: record for record in objects_in(row) if record.id is not None}
 
 
 def _returns(video: VideoMasks, columns: Sequence[str], config: ExportConfig) -> dict[int, deque[Row]]:
@@ -169,24 +179,28 @@ def _measure(video: VideoMasks, rows: Sequence[Row], config: ExportConfig) -> li
 
 def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
     """Box, centre of mass and area of each object in these frames."""
-    found: list[dict[int, Row]] = []
+    found = []
     for row in rows:
-        size = row["height_px"], row["width_px"]
-        found.append({})
-        for number, rle in row["objects"].items():
-            if box := box_of(rle, *size):
-                left, top, right, bottom = box
-                moments = cv2.moments(decode_mask(rle, *size)[top : bottom + 1, left : right + 1].view("u1"))
-                confidence, sides = row["of_head"].get(number, (1, box))
-                found[-1][number] = dict(zip(BOX, sides, strict=True)) | {
-                    "confidence": confidence,
-                    "x": round(left + moments["m10"] / moments["m00"], 2),
-                    "y": round(top + moments["m01"] / moments["m00"], 2),
-                    "area_px": int(moments["m00"]),
-                    "time_s": row["time_s"],
-                    "num_seen": row["num_seen"],
-                }
+        of_frame = {"time_s": row["time_s"], "num_seen": row["num_seen"]}
+        visible = {
+            track_id: record for track_id, record in row["objects"].items() if not is_empty(record.rle)
+        }
+        found.append({track_id: _measures(record) | of_frame for track_id, record in visible.items()})
     return found
+
+
+def _measures(record: ObjectRecord) -> dict[str, float]:
+    tight = tight_box(record.rle, record.size_px)
+    mask = decode_mask(record.rle, *record.size_px)
+    moments = cv2.moments(mask[tight.top : tight.bottom, tight.left : tight.right].view("u1"))
+    box = record.extent or tight
+    return {
+        **dict(zip(BOX, box.as_inclusive(), strict=True)),
+        "confidence": 1 if record.confidence is None else record.confidence,
+        "x": round(tight.left + moments["m10"] / moments["m00"], 2),
+        "y": round(tight.top + moments["m01"] / moments["m00"], 2),
+        "area_px": int(moments["m00"]),
+    }
 
 
 def zones_at(row: Row, zones: Mapping[str, Mask]) -> list[str]:

@@ -11,6 +11,7 @@ from gwm.config import DecodeLimits, EventsConfig
 from gwm.extras.recordings.time_of_day import StartTime
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import encode_mask, readable_mask
+from gwm.formats.objects import OBJECT_COLUMNS, objects_in
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
 
@@ -107,7 +108,7 @@ def activity_of(
     encoded = {name: encode_mask(mask) for name, mask in zones.items()}
     least = {name: min(config.min_area, mask.mean() / 2) for name, mask in zones.items()}
     columns = (
-        ["objects_rle", "height_px", "width_px"] if video.has_head_objects else ["mask_rle"] * bool(zones)
+        [*OBJECT_COLUMNS, "height_px", "width_px"] if video.has_head_objects else ["mask_rle"] * bool(zones)
     )
     for stored in filter(None, recorded_rows(video, ["area_fraction", "quality", *columns])):
         with readable_mask(video.name):
@@ -130,12 +131,16 @@ def activity_of(
 
 def _with_objects_as_masks(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Replaces each frame's mask by the union of its objects, which need not be what the foreground model marks."""
+    frames = []
     for row in rows:
-        size, row["area_fraction"] = [row["height_px"], row["width_px"]], 0.0
-        if rles := row.pop("objects_rle"):
-            union = coco.merge([{"size": size, "counts": each} for each in rles])
-            row["mask_rle"], row["area_fraction"] = union["counts"], float(coco.area(union)) / math.prod(size)
-    return rows
+        frame = {name: value for name, value in row.items() if name not in OBJECT_COLUMNS}
+        frame["area_fraction"] = 0.0
+        if masks := [{"size": record.size_px, "counts": record.rle} for record in objects_in(row)]:
+            union = coco.merge(masks)
+            frame["mask_rle"] = union["counts"]
+            frame["area_fraction"] = float(coco.area(union)) / math.prod(union["size"])
+        frames.append(frame)
+    return frames
 
 
 def _areas(

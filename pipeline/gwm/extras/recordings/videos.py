@@ -12,9 +12,9 @@ import numpy as np
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
-from gwm.formats.dataset import Dataset
+from gwm.formats.dataset import Dataset, own_column
 from gwm.formats.manifest import ShardEntry, input_key
-from gwm.formats.masks import Inputs, MaskRow, own_column
+from gwm.formats.masks import Inputs, MaskRow
 from gwm.inputs.files import with_size
 from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns

@@ -4,7 +4,7 @@ import cv2
 import numpy as np
 
 from gwm.common.errors import UnitError
-from gwm.formats.masks import encode_edges, run_lengths
+from gwm.formats.rle import encode_edges, run_lengths
 from gwm.media.images import Mask
 from gwm_model.postprocessing.components import Labels
 

@@ -44,6 +44,7 @@ from gwm.extras.render.video_writer import (
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 from gwm.formats.names import cutout_url, overlay_url
+from gwm.formats.objects import ObjectRecord
 from gwm.formats.side_files import OVERLAYS, side_url
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
@@ -66,6 +67,7 @@ FRAMES_AT_ONCE = 32
 """While parts are joined, progress is told after so many frames."""
 PIXELS_AT_ONCE = 2**24
 """Of all decoded frames that are held at a time."""
+NUM_COLOURS = 255
 OUTLINE_SHARE = 1 / 360
 """Of the picture's shorter side."""
 
@@ -117,10 +119,18 @@ def part_url(
     output: Dataset, video: str, unit: str, rows: Sequence[MaskRow], size_px: tuple[int, int]
 ) -> str:
     """Where a part waits to be joined; other masks, objects or sizes have another one."""
-    shown = [(row.mask_rle, row.object_ids, row.objects_rle) for row in rows]
+    shown = [_drawn_values(row) for row in rows]
     return side_url(
         output, OVERLAYS, video, f"-{unit}-{zlib.crc32(repr((shown, size_px)).encode()):08x}.part"
     )
+
+
+def _drawn_values(row: MaskRow) -> tuple[object, ...]:
+    """Returns all that `draw_mask` shows of a row."""
+    if not row.has_object_ids:
+        return row.mask_rle, None, None
+    objects = row.objects
+    return row.mask_rle, [record.id for record in objects], [record.rle for record in objects]
 
 
 def small_mark(output: Dataset, video: Source) -> str:
@@ -355,17 +365,21 @@ def draw_mask(image: Image, row: MaskRow) -> Image:
     height_px, width_px = image.shape[:2]
     image = np.ascontiguousarray(image)
     outline_px = max(1, round(min(height_px, width_px) * OUTLINE_SHARE))
-    if row.object_ids is not None:
-        own = row.height_px or 0, row.width_px or 0
-        size = min(own[0], height_px), min(own[1], width_px)
+    if row.has_object_ids:
+        size = min(row.size_px[0], height_px), min(row.size_px[1], width_px)
         numbers = np.zeros(size, np.uint8)
-        for number, rle in zip(row.object_ids, row.objects_rle or (), strict=True):
-            numbers[MaskRuns(rle, *own).shrunk(*size)] = (number - 1) % 255 + 1
+        for record in row.objects:
+            numbers[MaskRuns(record.rle, *record.size_px).shrunk(*size)] = palette_index(record)
         shown = np.asarray(
             cv2.resize(numbers, (width_px, height_px), interpolation=cv2.INTER_NEAREST), np.uint8
         )
         return overlay_objects(image, shown, outline_px=outline_px)
     return overlay(image, _mask_at(row, height_px, width_px), outline_px=outline_px)
+
+
+def palette_index(record: ObjectRecord) -> int:
+    """Returns the place of an object's colour in `voc_palette`, whose first colour is for the background."""
+    return ((record.id or 0) - 1) % NUM_COLOURS + 1
 
 
 def cut_out_frame(image: Image, row: MaskRow) -> Image:

@@ -11,7 +11,8 @@ from gwm.common.console import printable, without_secrets
 from gwm.common.errors import GwmError
 from gwm.extras.serve.finder import UnreadableImageError, downscaled_of, load
 from gwm.extras.serve.single_images import Opened, columns_of
-from gwm.formats.masks import BOX, mask_schema
+from gwm.formats.masks import mask_schema
+from gwm.formats.objects import OBJECT_SCHEMA
 
 Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
@@ -20,14 +21,6 @@ COLUMNS = [
     field
     for field in mask_schema(source="", segments=False, scores=True)
     if field.name not in ("source", "frame_index")
-]
-OBJECT_COLUMNS = [
-    *(
-        field
-        for field in mask_schema(source="", segments=False, objects=True, confidences=True)
-        if pa.types.is_list(field.type)
-    ),
-    pa.field("object_boxes", pa.list_(BOX)),
 ]
 
 
@@ -61,8 +54,8 @@ class AddMasks:
         """
         self._find, self._column = load(model, device, **options), column
         finder = self._find.object_finder
-        with_objects = finder.segmenter.finds_instances if write_objects is None else write_objects
-        fields = [*COLUMNS, *OBJECT_COLUMNS] if with_objects else COLUMNS
+        self._with_objects = finder.segmenter.finds_instances if write_objects is None else write_objects
+        fields = [*COLUMNS, *OBJECT_SCHEMA] if self._with_objects else COLUMNS
         self._fields = {field.name: field.with_name(prefix + field.name) for field in fields}
 
     def __call__(self, batch: Batch) -> Batch:
@@ -72,7 +65,7 @@ class AddMasks:
         self._check(given.column_names if is_arrow else [*given])
         images = _values(given[self._column]) if is_arrow else [*given[self._column]]
         opened = map(self._opened, images)
-        rows = [*columns_of(self._find.object_finder, opened, objects="objects_rle" in self._fields)]
+        rows = [*columns_of(self._find.object_finder, opened, objects=self._with_objects)]
         result = given if is_arrow else given.copy()
         for name, field in self._fields.items():
             values = [row.get(name) for row in rows]

@@ -23,7 +23,8 @@ from gwm.config import ExportConfig, SegmentConfig, ServeConfig
 from gwm.extras.serve.finder import OPTIONS, Finder, Found, load
 from gwm.extras.serve.listening import listen
 from gwm.extras.serve.single_images import described_objects
-from gwm.formats.masks import MaskRow, instance_columns, mask_columns
+from gwm.formats.masks import mask_columns
+from gwm.formats.objects import ObjectList
 from gwm.inputs.kinds import FIRST_BYTES, kind_by_content
 from gwm.media.pictures import encode_mask_png
 from gwm_model.errors import first_line
@@ -155,7 +156,7 @@ def _object(found: Found) -> web.Response:
     described = columns | {
         "box": [*cv2.boundingRect(found.mask.astype(np.uint8))],
         "mask_rle": columns["mask_rle"].decode(),
-        "objects": described_objects(MaskRow(source="", **columns, **instance_columns(found))),
+        "objects": described_objects(ObjectList.of(found)),
     }
     return web.json_response(described)
 

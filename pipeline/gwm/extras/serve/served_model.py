@@ -70,7 +70,7 @@ def answer(mask: MaskRow, folder: str = "") -> Answer:
         "area_fraction": mask.area_fraction,
         "quality": mask.quality,
         "object_score": mask.object_score,
-        "objects": described_objects(mask) if has_mask else None,
+        "objects": described_objects(mask.objects) if has_mask else None,
         "error": mask.error.replace(f"{folder}/", "") if mask.error and folder else mask.error,
     }
 

@@ -8,8 +8,9 @@ from gwm.common.console import say_once
 from gwm.common.errors import GwmError
 from gwm.common.load_config import as_overrides, load_config
 from gwm.config import SegmentConfig
-from gwm.formats.masks import MaskRow, boxes_of, instance_columns, mask_columns
+from gwm.formats.masks import instance_columns, mask_columns
 from gwm.formats.model import Model
+from gwm.formats.objects import ObjectList
 from gwm.media.images import Size
 from gwm_model import ObjectFinder
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
@@ -48,16 +49,9 @@ def columns_of(finder: ObjectFinder, images: Iterator[Opened], *, objects: bool)
             yield {"error": each} if isinstance(each, str) else next(found)
 
 
-def described_objects(row: MaskRow) -> list[dict[str, Any]]:
+def described_objects(objects: ObjectList) -> list[dict[str, Any]]:
     """Returns each object's `box` (left, top, width, height), `confidence` (None if it has none) and `mask_rle`."""
-    objects = []
-    for place, (rle, box) in enumerate(zip(row.objects_rle or (), boxes_of(row) or (), strict=True)):
-        left, top, right, bottom = box or (0, 0, -1, -1)
-        objects.append(
-            {
-                "box": [left, top, right - left + 1, bottom - top + 1],
-                "confidence": row.object_confidences[place] if row.object_confidences else None,
-                "mask_rle": rle.decode(),
-            }
-        )
-    return objects
+    return [
+        {"box": record.box.as_xywh(), "confidence": record.confidence, "mask_rle": record.rle.decode()}
+        for record in objects
+    ]

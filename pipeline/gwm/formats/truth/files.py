@@ -15,7 +15,7 @@ from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
 from gwm.formats.annotations import YOLO_LINE, check_finite, coco_name, errors_of, label_name, text_of
-from gwm.formats.masks import run_lengths
+from gwm.formats.rle import run_lengths
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
 from gwm.io import storage
 from gwm.media.images import Size

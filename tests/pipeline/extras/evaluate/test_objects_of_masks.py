@@ -27,6 +27,7 @@ from gwm.extras.export.export import WITH_OBJECTS, export
 from gwm.formats.comparison import NEW_SCENE_MARGIN, suggested_threshold
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table
+from gwm.formats.objects import ObjectList
 from gwm.media.frames import FrameList
 from gwm.media.pictures import BOX_COLOUR
 from gwm.report.draw import draw_samples
@@ -341,7 +342,7 @@ def test_a_report_draws_more_than_255_objects_and_their_boxes(tmp_path: Path) ->
     write_masks(tmp_path)
     boxes = [(x, y, 1, 1) for x in range(20) for y in range(13)] + [(50, 30, 40, 40)]
     image = FrameList(kind="files", urls=(str(tmp_path / "images/a.png"),))
-    sample = Sample(name="a", image=image, size=SIZE, objects=[encode_mask(drawn(box)) for box in boxes])
+    sample = Sample(name="a", image=image, size=SIZE, objects=ObjectList.of_masks(map(drawn, boxes)))
     (shown,) = draw_samples([sample], DecodeLimits(), None)
     picture = cv2.imdecode(np.frombuffer(shown.pictures["objects"] or b"", np.uint8), cv2.IMREAD_COLOR_RGB)
     assert np.ptp(picture[50, 70]) > 30 > np.ptp(picture[50, 30])  # tinted, beside grey

@@ -14,7 +14,7 @@ import pytest
 import requests
 
 from gwm.formats.dataset import Dataset
-from gwm.formats.masks import encode_mask, with_objects
+from gwm.formats.objects import ObjectList, with_objects
 from gwm.formats.truth.datasets import read_object_truth
 from tests.conftest import _answers, _free_port, _server
 from tests.other_tools import environment, variables
@@ -84,7 +84,7 @@ def tasks(segment_stages: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     output = Dataset.read("masks", kind="masks")
     for entry in output.entries():
         boxes = (OBJECTS[name] for name in output.photographs_in(entry))
-        objects = [{number: encode_mask(drawn(box)) for number, box in enumerate(own, 1)} for own in boxes]
+        objects = [ObjectList.of_masks(map(drawn, image_boxes)) for image_boxes in boxes]
         output.write_shard(entry.unit, with_objects(output.read_shard(entry.unit), objects, output))
     Path("masks/to_correct.txt").write_text("\n".join([*OBJECTS][:3]))
     answer = tour.answer(

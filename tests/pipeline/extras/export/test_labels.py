@@ -25,6 +25,7 @@ from gwm.extras.export.objects import FINE_PIXELS, Outline, cropped_mask, joined
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import input_key, shard_metadata
 from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_table, with_times_and_boxes
+from gwm.formats.objects import ObjectRecord
 
 SIZE = 40, 60
 ODD_NAME = 'Kühe & <"Kälber">\n\x01 100%.png'
@@ -264,7 +265,7 @@ def test_a_cropped_mask_is_the_mask_in_its_box() -> None:
     noise = np.random.default_rng(0).random(SIZE) < 0.7
     for mask in (*SHAPES.values(), noise, noise & drawn(NEAR, FAR), drawn((3, 0, 4, 40))):
         left, top, width, height = cv2.boundingRect(mask.view(np.uint8))
-        found, origin = cropped_mask(row_of("a.jpg", mask), encode_mask(mask))
+        found, origin = cropped_mask(ObjectRecord(rle=encode_mask(mask), size_px=SIZE))
         assert origin == (left, top)
         assert np.array_equal(found, mask[top : top + height, left : left + width])
 

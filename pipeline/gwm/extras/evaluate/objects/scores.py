@@ -10,7 +10,8 @@ from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
-from gwm.formats.masks import MaskRow, decode_mask, encode_mask
+from gwm.formats.masks import MaskRow, decode_mask
+from gwm.formats.objects import ObjectList, ObjectRecord
 from gwm.formats.truth.files import checked_runs
 from gwm.formats.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.inputs.sandbox import sandboxed
@@ -19,6 +20,7 @@ from gwm.media.images import Size
 from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.metrics import Annotation, Comparison, average_precisions, count_error, match_boxes
+from gwm_model.detector.objects import Box
 from gwm_model.postprocessing.components import separate_objects
 
 COUNTS = ("true_objects", "found_objects", "matched_objects")
@@ -38,15 +40,22 @@ class ComparedImage(Comparison):
 
     def sample(self, name: str, f1: float) -> Sample:
         """The image as a report's sample, with the objects that count for F1."""
-        shown = [each for each in self.found if self.counts(each["score"])]
+        shown = [
+            ObjectRecord(
+                rle=found["segmentation"]["counts"],
+                size_px=self.size_px,
+                extent=Box.from_xywh(*found["bbox"]),
+                confidence=found["score"] if self.has_confidences else None,
+            )
+            for found in self.found
+            if self.counts(found["score"])
+        ]
         return Sample(
             name=name,
             score=f1,
             image=FrameList(kind="files", urls=(self.url,)),
             size=self.size_px,
-            objects=[each["segmentation"]["counts"] for each in shown],
-            boxes=[(x, y, x + w - 1, y + h - 1) for x, y, w, h in (each["bbox"] for each in shown)],
-            confidences=[each["score"] for each in shown] if self.has_confidences else None,
+            objects=ObjectList(shown, self.has_confidences),
             true_boxes=[(x, y, x + w, y + h) for x, y, w, h in (each["bbox"] for each in self.true)],
         )
 
@@ -65,30 +74,30 @@ class ObjectScores:
 
 def compare(truth: ImageObjects, row: MaskRow, limits: DecodeLimits, *, with_masks: bool) -> ComparedImage:
     """Puts a row's objects, or else its mask's components, beside the true ones. GwmError if they do not fit."""
-    size = row.height_px or 0, row.width_px or 0
+    size = row.size_px
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), f"{truth.path} cannot be scored"):
         true, found = sandboxed(limits, _annotations, truth, row, size, with_masks)
-    has_confidences = row.object_confidences is not None
     return ComparedImage(
-        url=truth.url or truth.path, size_px=size, true=true, found=found, has_confidences=has_confidences
+        url=truth.url or truth.path, size_px=size, true=true, found=found, has_confidences=row.has_confidences
     )
 
 
 def _annotations(
     truth: ImageObjects, row: MaskRow, size: Size, with_masks: bool
 ) -> tuple[list[Annotation], list[Annotation]]:
-    rles = row.objects_rle
-    if rles is None:
-        rles = [*map(encode_mask, separate_objects(decode_mask(row.mask_rle or b"", *size)))]
-    scores = row.object_confidences or [1.0 if row.quality is None else row.quality] * len(rles)
+    if row.separates_objects:
+        objects = row.objects
+    else:
+        objects = ObjectList.of_masks(separate_objects(decode_mask(row.mask_rle or b"", *size)))
+    mask_score = 1.0 if row.quality is None else row.quality
     true, found = [], []
     for each in in_pixels(truth, size):
         mask = {"segmentation": object_runs(each, size)} if with_masks else {}
         true.append({"bbox": [*each.box], "iscrowd": int(each.is_crowd), "class": each.category, **mask})
-    for rle, score, box in zip(rles, scores, row.object_boxes or [None] * len(rles), strict=True):
-        runs = checked_runs(rle, size)
-        bbox = [*box[:2], box[2] + 1 - box[0], box[3] + 1 - box[1]] if box else coco.toBbox(runs).tolist()
-        found.append({"bbox": bbox, "score": score, "segmentation": runs})
+    for record in objects:
+        runs = checked_runs(record.rle, size)
+        score = mask_score if record.confidence is None else record.confidence
+        found.append({"bbox": record.box.as_xywh(), "score": score, "segmentation": runs})
     return true, found
 
 

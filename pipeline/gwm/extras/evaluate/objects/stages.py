@@ -11,9 +11,9 @@ from gwm.engine.stage import Stage
 from gwm.extras.evaluate.objects.scores import ComparedImage, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
-from gwm.formats.confidences import with_own_confidences
-from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns, own_column
+from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
 from gwm.formats.model import open_object_finder
+from gwm.formats.objects import columns_to_read, field_name
 from gwm.formats.truth.objects import ImageObjects
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
@@ -23,7 +23,6 @@ if TYPE_CHECKING:  # it imports torch
 
 AT_ONCE = 8
 """Images whose masks are in memory together, or a batch if that is larger."""
-OBJECT_COLUMNS = ("quality", "objects_rle", "object_confidences")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,13 +66,12 @@ class CompareGivenObjects(CompareObjects):
         super().__init__(job)
         self._url, self._kind = predictions.url, predictions.kind
         output = predictions.changes.output if predictions.changes else None
-        self._boxes = [own_column(output, "object_boxes")] if output and output.record.has_times else []
+        self._columns = ["quality", *columns_to_read(output)]
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
         if self._kind == "shards":
-            for row in shard_rows(unit.masks, self._config.decode, [*OBJECT_COLUMNS, *self._boxes]):
-                boxes = row.pop(self._boxes[0]) if self._boxes else None
-                yield with_own_confidences(MaskRow(**row, object_boxes=boxes))
+            for row in shard_rows(unit.masks, self._config.decode, self._columns):
+                yield MaskRow(**{field_name(column): value for column, value in row.items()})
             return
         for mask in read_predictions(self._url, self._kind, unit.masks, self._config.decode):
             height_px, width_px = mask.shape

@@ -6,6 +6,7 @@ Their names hold a digest of what they were made of, so a rerun makes only what 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 import cv2
@@ -17,10 +18,11 @@ from gwm.config import EventsConfig, SegmentConfig
 from gwm.engine.stage import Stage
 from gwm.extras.recordings.events import Activity, Event, activity_of
 from gwm.extras.recordings.videos import VideoMasks
-from gwm.extras.render.write_overlay import VideoRenderer, draw_mask
+from gwm.extras.render.write_overlay import VideoRenderer, draw_mask, palette_index
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
-from gwm.formats.masks import MaskRow, mask_rows, own_column
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.objects import columns_to_read, objects_in
 from gwm.formats.side_files import CLIPS, side_url
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -182,17 +184,24 @@ class DrawEvents(Stage[Drawings, str]):
             picture = overlay(picture, watched, colour=WATCHED_COLOUR)
         elif self._config.write_objects:  # so that paths stand out
             picture = cv2.transform(picture, DARKER_AND_GREYER)
-        boxes, scale = own_column(self._output, "object_boxes"), size_px[1] / video.size_px[1]
-        colours, last = (voc_palette() * 1.8 + 25).clip(0, 255).tolist(), dict[int, tuple[int, int]]()
-        for rows in video.rows(["object_ids", boxes]) if self._config.write_objects else ():
-            for number, box in (
-                each for r in rows for each in zip(r["object_ids"] or (), r[boxes] or (), strict=False)
-            ):
-                if box:
-                    at = round(scale * (box[0] + box[2]) / 2), round(scale * (box[1] + box[3]) / 2)
-                    colour = colours[1 + (number - 1) % 255]
-                    if number not in last:
-                        cv2.circle(picture, at, 3, colour, -1, cv2.LINE_AA)
-                    cv2.line(picture, last.get(number, at), at, colour, 1, cv2.LINE_AA)
-                    last[number] = at
+        if self._config.write_objects:
+            self._draw_paths(picture, video)
         return picture
+
+    def _draw_paths(self, picture: Image, video: VideoMasks) -> None:
+        """Draws a line along the centres of each track's boxes, with a dot where it begins."""
+        scale = picture.shape[1] / video.size_px[1]
+        colours = (voc_palette() * 1.8 + 25).clip(0, 255).tolist()
+        last_centres: dict[int, tuple[int, int]] = {}
+        shards = video.rows(["height_px", "width_px", *columns_to_read(self._output)])
+        for row in chain.from_iterable(shards):
+            for record in objects_in(row):
+                if record.id is None or record.extent is None:
+                    continue
+                left, top, right, bottom = record.box.as_inclusive()
+                centre = round(scale * (left + right) / 2), round(scale * (top + bottom) / 2)
+                colour = colours[palette_index(record)]
+                if record.id not in last_centres:
+                    cv2.circle(picture, centre, 3, colour, -1, cv2.LINE_AA)
+                cv2.line(picture, last_centres.get(record.id, centre), centre, colour, 1, cv2.LINE_AA)
+                last_centres[record.id] = centre

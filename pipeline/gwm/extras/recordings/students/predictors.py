@@ -22,8 +22,8 @@ from gwm.extras.recordings.students.records import (
 )
 from gwm.extras.render.video_writer import small_size
 from gwm.extras.render.write_overlay import encode_part, part_url
-from gwm.formats.masks import encode_edges
 from gwm.formats.model import Model, is_quick
+from gwm.formats.rle import encode_edges
 from gwm.formats.side_files import STUDENTS, StudentRecord
 from gwm.io import storage
 from gwm.masks.chunks import (

@@ -26,6 +26,7 @@ from gwm.config import TracksConfig
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
+from gwm.formats.objects import ID_COLUMN, has_all_ids
 from gwm.formats.side_files import TRACKS, side_url
 from gwm.inputs.kinds import Source
 from gwm.io import storage
@@ -77,8 +78,7 @@ class Video:
         if self.files or config != TracksConfig():
             return self.done_url(config) in self.files
         return all(
-            has_objects(self.output.read_shard(each.unit, ["object_ids", "mask_rle"]))
-            for each in self.entries
+            has_all_ids(self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"])) for entry in self.entries
         )
 
     @property
@@ -102,11 +102,6 @@ def videos_with_masks(output: Dataset, sources: Iterable[Source]) -> Iterator[Vi
         if source.name in shards:
             own = frozenset(files[side_url(output, TRACKS, source.name, "")])
             yield Video(output, source, shards[source.name], own)
-
-
-def has_objects(table: pa.Table) -> bool:
-    """Whether all masks of a shard have their objects."""
-    return bool(table["object_ids"].null_count == table["mask_rle"].null_count)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,9 +20,9 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.extras.recordings.tracks.files import (
+    Detections,
     Detector,
     Video,
-    has_objects,
     merged,
     read_detections,
     write_detections,
@@ -31,7 +31,7 @@ from gwm.extras.recordings.tracks.head_objects import described, head_objects, w
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.manifest import ShardEntry, write_part
-from gwm.formats.masks import with_columns, with_objects
+from gwm.formats.objects import ObjectList, ObjectRecord, has_all_ids, with_ids_withdrawn, with_objects
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -191,7 +191,8 @@ class DetectObjects(_TrackingStage[ShardRun]):
 
     def _describe(self, unit: ShardRun) -> Iterator[Tracked]:
         for entry, frames, url in unit.shards:
-            rows, objects = self._rows(entry), head_objects(self._output.read_shard(entry.unit), self._output)
+            rows = self._rows(entry)
+            objects = head_objects(self._output.read_shard(entry.unit))
             detections = dict.fromkeys(objects, NO_DETECTIONS)
             if shown := {place: row for place, row in enumerate(rows) if objects[row["frame_index"]]}:
                 pictures = frames.pick([*shown]).stream(downscaled_size(*_size(rows[0])), self._limits)
@@ -253,13 +254,7 @@ class TrackObjects(_TrackingStage[Video]):
             if are_whole:
                 table = with_track_ids(table, numbers, self._output)
             else:
-                objects = [
-                    merged(zip(next(numbers), found[row["frame_index"]][1], strict=True), _size(row))
-                    if row["frame_index"] in found
-                    else None
-                    for row in table.select(["frame_index", "height_px", "width_px"]).to_pylist()
-                ]
-                table = with_objects(table, objects, self._output)
+                table = with_objects(table, _joined_parts(table, found, numbers), self._output)
             written.append(self._write(entry, table))
             yield Tracked(entry=written[-1], count=entry.num_rows)
         storage.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
@@ -272,13 +267,29 @@ class TrackObjects(_TrackingStage[Video]):
         # After a kill, shards that the ledger knows in another form would look damaged.
         write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
         last = next((each for each in reversed(entries) if each.num_rows > each.num_errors), entries[-1])
-        if has_objects(table := self._output.read_shard(last.unit)):
-            self._write(last, with_columns(table, {"object_ids": [None] * len(table)}))
+        if has_all_ids(table := self._output.read_shard(last.unit)):
+            self._write(last, with_ids_withdrawn(table))
 
     def _write(self, entry: ShardEntry, table: pa.Table) -> ShardEntry:
         metadata = {**table.schema.metadata, b"tracked": b"1"}  # the ledger tells shards apart by their size
         written = self._output.write_shard(entry.unit, table.replace_schema_metadata(metadata))
         return replace(written, versions=entry.versions)
+
+
+def _joined_parts(
+    table: pa.Table, found: Detections, numbers: Iterator[list[int]]
+) -> list[ObjectList | None]:
+    """Returns the objects of each row of a shard: the parts of its mask, joined by the track IDs in `numbers`."""
+    objects: list[ObjectList | None] = []
+    for row in table.select(["frame_index", "height_px", "width_px"]).to_pylist():
+        if row["frame_index"] not in found:
+            objects.append(None)
+            continue
+        _, parts = found[row["frame_index"]]
+        rles = merged(zip(next(numbers), parts, strict=True), _size(row))
+        records = [ObjectRecord(rle=rle, size_px=_size(row), id=number) for number, rle in rles.items()]
+        objects.append(ObjectList(records))
+    return objects
 
 
 @contextmanager

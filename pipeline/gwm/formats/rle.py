@@ -1,0 +1,79 @@
+"""Encodes and decodes masks as COCO's compressed run lengths (RLE), whose runs go down the columns."""
+
+from collections.abc import Sequence
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+from pycocotools import mask as coco
+
+from gwm_model.detector.objects import Box
+
+LONGEST_RUN_CHARACTERS = 7
+CONTINUED_CHARACTERS = bytes(range(ord("0") + 32, ord("0") + 64))
+"""The characters with the continuation bit, after which the same run length has another character."""
+
+
+def encode_edges(edges: npt.NDArray[np.int64], height_px: int, width_px: int) -> bytes:
+    """As `encode_mask`, from the pixels at which runs of foreground start and stop, counted down the columns."""
+    bounds = np.concatenate([[0], edges, [height_px * width_px]])
+    counts = (bounds[1:] - bounds[:-1]).tolist()
+    runs = {"size": [height_px, width_px], "counts": counts if counts[-1] else counts[:-1]}
+    return bytes(coco.frPyObjects(runs, height_px, width_px)["counts"])
+
+
+def encode_box(mask: npt.NDArray[np.bool_], left: int, top: int, size_px: Sequence[int]) -> bytes:
+    """Like `encode_mask`, for an image of this size that is empty outside the box that `mask` fills."""
+    (height, width), start = mask.shape, left * size_px[0] + top
+    stride = min(height + 1, size_px[0])  # an empty pixel ends each column, unless runs go on in the next one
+    pixels = np.zeros(width * stride + 2, np.bool_)
+    pixels[1:-1].reshape(width, stride)[:, :height] = mask.T
+    (edges,) = (pixels[1:] != pixels[:-1]).nonzero()
+    return encode_edges(start + edges + edges // stride * (size_px[0] - stride), *size_px)
+
+
+def encode_mask(mask: npt.NDArray[np.bool_]) -> bytes:
+    """COCO compressed run lengths of a mask [H, W]."""
+    columns = cv2.transpose(np.asarray(mask, np.uint8))  # in a tenth of NumPy's time
+    return bytes(coco.encode(columns.T)["counts"])
+
+
+def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.bool_]:
+    """Decodes COCO RLE into a mask [H, W]. Raises ValueError if the runs cover more than H x W pixels.
+
+    pycocotools is not used, because it warns on every call with NumPy 2 and takes three times as long in HD.
+    """
+    runs, num_pixels = run_lengths(rle), height_px * width_px
+    if (rest := num_pixels - runs.sum()) < 0 or ((runs < 0) | (runs > num_pixels)).any():
+        raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
+    values = np.append(np.arange(len(runs)) % 2, 0).astype(np.uint8)
+    columns = values.repeat(np.append(runs, rest)).reshape(width_px, height_px)
+    return (
+        cv2.transpose(columns).view(np.bool_) if columns.size else np.zeros((height_px, width_px), np.bool_)
+    )
+
+
+def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
+    """Decodes a COCO RLE string to run lengths. A character has five bits, lowest first, and a continuation bit."""
+    codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")
+    ends = np.flatnonzero(codes & 32 == 0)
+    lengths = np.diff(ends, prepend=-1)
+    if lengths.sum() < len(codes) or lengths.max(initial=0) > LONGEST_RUN_CHARACTERS:
+        raise ValueError("its RLE has a number that does not end")
+    runs = (codes[ends] & 15) - (codes[ends] & 16)
+    for back in range(1, lengths.max(initial=0)):
+        runs = np.where(lengths > back, runs * 32 + (codes[ends - back] & 31), runs)
+    for first in (1, 2):  # from the fourth on, each is the difference to the last but one
+        runs[first::2] = runs[first::2].cumsum()
+    return np.asarray(runs)
+
+
+def is_empty(rle: bytes) -> bool:
+    """Whether a mask has only its first run, which is background. This decodes nothing."""
+    return len(rle.lstrip(CONTINUED_CHARACTERS)) <= 1
+
+
+def tight_box(rle: bytes, size_px: Sequence[int]) -> Box:
+    """Returns the smallest box around a mask's pixels; all its edges are 0 if there are none."""
+    xywh = coco.toBbox({"size": size_px, "counts": rle})
+    return Box.from_xywh(*map(int, xywh))
