@@ -30,6 +30,9 @@ _CONFIDENCE_COLUMN = "object_confidences"
 _BOX_COLUMN = "object_boxes"
 _RENAMED_BOX_COLUMN = OWN_PREFIX + _BOX_COLUMN
 
+NO_TRACK = 0
+"""The ID of each object of a video frame that belongs to no track. Several objects of a frame may have it."""
+
 BOX_TYPE = pa.list_(pa.int32())
 OBJECT_SCHEMA = pa.schema(
     {
@@ -59,7 +62,7 @@ class ObjectRecord:
     confidence: float | None = None
     """From 0 to 1; only the objects of an instance head have one."""
     id: int | None = None
-    """Its number in a still image, or its track ID in a video, from 1. None until the video is tracked."""
+    """Its number in a still image, or its track ID in a video, from 1; or `NO_TRACK`. None until it is numbered."""
 
     @property
     def box(self) -> Box:

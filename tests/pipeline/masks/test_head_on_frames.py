@@ -9,6 +9,7 @@ from typing import Any
 
 import cv2
 import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
@@ -16,8 +17,12 @@ from gwm.cli.main import main
 from gwm.commands.segment_plan import plan_segment
 from gwm.config import DecodeLimits, SegmentConfig
 from gwm.extras.demo.scenes import write_video
+from gwm.extras.recordings.tracks.head_objects import with_track_ids
+from gwm.extras.render.write_overlay import draw_mask
+from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model
+from gwm.formats.objects import with_objects
 from gwm.formats.record import read_record
 from gwm.inputs.kinds import Source
 from gwm.masks import inference, load_chunk
@@ -89,36 +94,85 @@ def test_a_frame_gets_the_row_of_the_same_picture_as_a_still(
     cv2.imwrite(
         f"{tmp_path}/in/still.png", cv2.merge([*video.pick([3]).read(*SIZE, DecodeLimits())[0, ::-1]])
     )
-    *frames, still = segment(
-        f"tiles={tiles}", "min_confidence=0.6", "tracks.min_length_s=0", "write_alpha=true"
-    )
-    assert replace(frames[3], source=still.source, key=still.key, frame_index=None) == still
-    assert still.object_confidences == [0.9, 0.7]
+    *frames, still = segment(f"tiles={tiles}", "min_confidence=0.4", "write_alpha=true")
+    assert frames[3].object_ids == [1, 2, 0]
+    as_still = replace(frames[3], source=still.source, key=still.key, frame_index=None, object_ids=[1, 2, 3])
+    assert as_still == still
+    assert still.object_confidences == [0.9, 0.7, 0.5]
     assert still.object_boxes[0] == pytest.approx([16, 10, 65, 51], abs=1)
     assert read_record(f"{tmp_path}/out").class_name == "crate"
 
 
-def test_other_track_options_find_the_objects_that_earlier_ones_left_out(
-    segment: Segment, tmp_path: Path, capsys: Any
+def exported(folder: Path, name: str, *options: str) -> Path:
+    assert main(["export", f"{folder}/out", f"{folder}/{name}", *options]) == 0
+    return folder / name
+
+
+def exported_rows(folder: Path, name: str, *options: str) -> list[dict[str, str]]:
+    return list(csv.DictReader(exported(folder, name, *options).read_text().splitlines()))
+
+
+def test_an_object_without_a_track_is_in_counts_and_labels_but_not_in_tracks(
+    segment: Segment, tmp_path: Path
 ) -> None:
+    frame = segment()[3]
+    counts = [2, 2, 2, 3, 2, 2, 2, 2]
+    assert [int(row["objects"]) for row in exported_rows(tmp_path, "counts.csv")] == counts
+    annotations = json.loads(exported(tmp_path, "coco.json").read_text())["annotations"]
+    assert len(annotations) == sum(counts)
+    assert [found["score"] for found in annotations if "attributes" not in found] == [0.5]
+    labels = sorted(exported(tmp_path, "yolo", "format=yolo_boxes").glob("labels/*.txt"))
+    assert [len(file.read_text().splitlines()) for file in labels] == counts
+    assert exported(tmp_path, "cvat.xml").read_text().count("<mask ") == sum(counts)
+    assert draw_mask(np.zeros((*SIZE, 3), np.uint8), frame)[70, 120].all()
+
+    assert [row["object_id"] for row in exported_rows(tmp_path, "tracks.csv")] == ["1", "2"] * NUM_FRAMES
+    tracks = json.loads(exported(tmp_path, "vis.json", "format=youtube_vis").read_text())["annotations"]
+    assert [[box[2] > 40 for box in track["bboxes"]] for track in tracks] == [[True] * 8, [False] * 8]
+
+
+def test_other_track_options_change_only_the_ids(segment: Segment, tmp_path: Path, capsys: Any) -> None:
     first = segment("chunk_images=3")
     assert "fast_path=true" in capsys.readouterr().err
-    assert [(row.object_ids, row.object_confidences) for row in first] == [([1, 2], [0.9, 0.7])] * NUM_FRAMES
-    assert [row.object_ids for row in segment("tracks.num_objects=1")] == [[1]] * NUM_FRAMES
+    assert first[3].object_ids == [1, 2, 0]
+    assert segment("tracks.num_objects=1")[3] == replace(first[3], object_ids=[1, 0, 0])
     for file in (tmp_path / "out/tracks").glob("*.parquet"):
         file.unlink()
-    assert segment("tracks.min_length_s=0")[3].object_confidences == [0.9, 0.7, 0.5]
+    assert segment("tracks.min_length_s=0")[3] == replace(first[3], object_ids=[1, 2, 3])
     assert segment() == first
+    assert "options that this run lacks" in capsys.readouterr().err
     assert verify(f"{tmp_path}/out") == []
 
 
-def test_events_follow_the_objects_in_the_region_of_interest(segment: Segment, tmp_path: Path) -> None:
-    segment("decode.roi=100,0,143,0,143,95,100,95", "tracks.min_length_s=0")
-    assert (
-        main(["export", f"{tmp_path}/out", f"{tmp_path}/e.csv", "format=events", "events.min_length_s=0"])
-        == 0
-    )
-    (event,) = csv.DictReader((tmp_path / "e.csv").read_text().splitlines())
+def test_a_rerun_restores_the_objects_that_an_earlier_version_set_aside(
+    segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    def as_before(table: pa.Table, numbers: Any, output: Dataset) -> pa.Table:
+        table = with_track_ids(table, numbers, output)
+        rows = mask_rows(table)
+        brief = rows[3].objects.records[2]
+        set_aside = json.dumps({3: [[brief.confidence, brief.rle.decode(), brief.box.as_inclusive()]]})
+        table = with_objects(table, [row.with_confident_objects(0.6).objects for row in rows], output)
+        return table.replace_schema_metadata({**table.schema.metadata, b"untracked_objects": set_aside})
+
+    with monkeypatch.context() as patch:
+        patch.setattr("gwm.extras.recordings.tracks.stages.with_track_ids", as_before)
+        assert segment()[3].object_ids == [1, 2]
+    (done,) = (tmp_path / "out/tracks").glob("*-all")
+    done.rename(str(done).removesuffix("-all"))
+    restored = segment()
+    assert restored[3].object_ids == [1, 2, 0]
+    assert restored[3].object_boxes[2] == pytest.approx([110, 60, 129, 81], abs=1)
+    assert "options that this run lacks" not in capsys.readouterr().err
+    assert verify(f"{tmp_path}/out") == []
+
+
+def test_events_follow_the_tracks_in_the_region_of_interest(segment: Segment, tmp_path: Path) -> None:
+    roi = "decode.roi=100,0,143,0,143,95,100,95"
+    assert segment(roi)[3].object_ids == [0]
+    assert not exported_rows(tmp_path, "events.csv", "events.min_length_s=0")
+    segment(roi, "tracks.min_length_s=0")
+    (event,) = exported_rows(tmp_path, "events.csv", "events.min_length_s=0")
     assert (event["first_frame"], event["last_frame"]) == ("3", "3")
 
 

@@ -15,7 +15,7 @@ from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
 from gwm.extras.export.shards import class_name
 from gwm.formats.masks import MaskRow
-from gwm.formats.objects import ObjectRecord
+from gwm.formats.objects import NO_TRACK, ObjectRecord
 from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
@@ -115,7 +115,7 @@ def _annotation(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> dict[st
         "iscrowd": 0,
         "score": row.quality if found.confidence is None else found.confidence,
     }
-    is_tracked = row.frame_index is not None and found.id is not None
+    is_tracked = row.frame_index is not None and found.id not in (None, NO_TRACK)
     return annotation | {"attributes": {"track_id": found.id}} if is_tracked else annotation
 
 
@@ -145,6 +145,7 @@ def _sightings(row: MaskRow, *, polygons: bool) -> Sightings:
             "areas": found.area_px,
         }
         for found in find_objects(row)
+        if found.id != NO_TRACK
     }
 
 

@@ -6,7 +6,8 @@ A line of JSON for each object of each image or frame, with the arguments of `SA
      "box": [12, 40, 90, 171], "points": [[50, 101], [31, 160], [77, 52]], "labels": [1, 1, 1]}
 
 Points are x and y, a box is left, top, right and bottom. The right column and the bottom row belong to the box, as in
-the boxes with which SAM 2 was trained. The objects of an instance head also have their `confidence`.
+the boxes with which SAM 2 was trained. The objects of an instance head also have their `confidence`. In a video, those
+that belong to no track have the `object_id` 0.
 """
 
 import json

@@ -16,7 +16,7 @@ from gwm.extras.export.tables import Row
 from gwm.extras.recordings.events import recorded_rows
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import readable_mask
-from gwm.formats.objects import ID_COLUMN, ObjectRecord, columns_to_read, objects_in
+from gwm.formats.objects import ID_COLUMN, NO_TRACK, ObjectRecord, columns_to_read, objects_in
 from gwm.formats.rle import decode_mask, is_empty, tight_box
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
@@ -144,10 +144,12 @@ def _passes_thresholds(row: Row, config: ExportConfig, counts: Counter[str]) -> 
 
 
 def _tracked_objects(row: Row) -> dict[int, ObjectRecord]:
-    """A frame's objects by their track IDs. A mask whose objects were not told apart is track 1."""
+    """A frame's objects that have a track, by its ID. A mask whose objects were not told apart is track 1."""
     if ID_COLUMN not in row:
         return {1: ObjectRecord(rle=row["mask_rle"], size_px=(row["height_px"], row["width_px"]))}
-    return {record.id: record for record in objects_in(row) if record.id is not None}
+    return {
+        record.id: record for record in objects_in(row) if record.id is not None and record.id != NO_TRACK
+    }
 
 
 def _returns(video: VideoMasks, columns: Sequence[str], config: ExportConfig) -> dict[int, deque[Row]]:

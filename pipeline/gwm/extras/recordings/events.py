@@ -11,7 +11,7 @@ from gwm.config import DecodeLimits, EventsConfig
 from gwm.extras.recordings.time_of_day import StartTime
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.formats.masks import encode_mask, readable_mask
-from gwm.formats.objects import OBJECT_COLUMNS, objects_in
+from gwm.formats.objects import NO_TRACK, OBJECT_COLUMNS, objects_in
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import Mask
 
@@ -130,13 +130,16 @@ def activity_of(
 
 
 def _with_objects_as_masks(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Replaces each frame's mask by the union of its objects, which need not be what the foreground model marks."""
+    """Replaces each frame's mask by the union of its objects, which need not be what the foreground model marks.
+
+    Objects that belong to no track are left out, so that flicker neither begins nor prolongs an event.
+    """
     frames = []
     for row in rows:
         frame = {name: value for name, value in row.items() if name not in OBJECT_COLUMNS}
         frame["area_fraction"] = 0.0
-        if masks := [{"size": record.size_px, "counts": record.rle} for record in objects_in(row)]:
-            union = coco.merge(masks)
+        if records := [record for record in objects_in(row) if record.id != NO_TRACK]:
+            union = coco.merge([{"size": record.size_px, "counts": record.rle} for record in records])
             frame["mask_rle"] = union["counts"]
             frame["area_fraction"] = float(coco.area(union)) / math.prod(union["size"])
         frames.append(frame)

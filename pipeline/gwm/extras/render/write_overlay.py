@@ -44,7 +44,7 @@ from gwm.extras.render.video_writer import (
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 from gwm.formats.names import cutout_url, overlay_url
-from gwm.formats.objects import ObjectRecord
+from gwm.formats.objects import NO_TRACK, ObjectRecord
 from gwm.formats.side_files import OVERLAYS, side_url
 from gwm.inputs.files import with_size
 from gwm.inputs.kinds import Source
@@ -68,6 +68,8 @@ FRAMES_AT_ONCE = 32
 PIXELS_AT_ONCE = 2**24
 """Of all decoded frames that are held at a time."""
 NUM_COLOURS = 255
+NO_TRACK_COLOUR = 255
+"""The palette's off-white, in which PASCAL VOC shows pixels without a label."""
 OUTLINE_SHARE = 1 / 360
 """Of the picture's shorter side."""
 
@@ -379,7 +381,9 @@ def draw_mask(image: Image, row: MaskRow) -> Image:
 
 def palette_index(record: ObjectRecord) -> int:
     """Returns the place of an object's colour in `voc_palette`, whose first colour is for the background."""
-    return ((record.id or 0) - 1) % NUM_COLOURS + 1
+    if record.id is None or record.id == NO_TRACK:
+        return NO_TRACK_COLOUR
+    return (record.id - 1) % NUM_COLOURS + 1
 
 
 def cut_out_frame(image: Image, row: MaskRow) -> Image:

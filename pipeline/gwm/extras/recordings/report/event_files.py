@@ -22,7 +22,7 @@ from gwm.extras.render.write_overlay import VideoRenderer, draw_mask, palette_in
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import MaskRow, mask_rows
-from gwm.formats.objects import columns_to_read, objects_in
+from gwm.formats.objects import NO_TRACK, columns_to_read, objects_in
 from gwm.formats.side_files import CLIPS, side_url
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -196,7 +196,7 @@ class DrawEvents(Stage[Drawings, str]):
         shards = video.rows(["height_px", "width_px", *columns_to_read(self._output)])
         for row in chain.from_iterable(shards):
             for record in objects_in(row):
-                if record.id is None or record.extent is None:
+                if record.id is None or record.id == NO_TRACK or record.extent is None:
                     continue
                 left, top, right, bottom = record.box.as_inclusive()
                 centre = round(scale * (left + right) / 2), round(scale * (top + bottom) / 2)

@@ -3,6 +3,7 @@
 HASH-MASKS.safetensors      the detector; MASKS stands for the video's masks
 HASH-MASKS-UNIT.parquet     the detections in a shard's frames, from which other options link again
 HASH-SHARDS[-OPTIONS]       says that exactly these shards have their tracks, with the default options or these
+HASH-SHARDS[-OPTIONS]-all   the same for an instance head, and that its objects without a track are in the columns
 HASH.npz                    left by earlier versions where they were interrupted
 """
 
@@ -23,6 +24,7 @@ from safetensors.numpy import load, save
 from gwm.common.errors import UnitError
 from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
+from gwm.extras.recordings.tracks.head_objects import SET_ASIDE
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
@@ -71,20 +73,25 @@ class Video:
     def done_url(self, config: TracksConfig) -> str:
         """The file that says that it has its tracks."""
         options = "" if config == TracksConfig() else f"-{digest(flatten(config))[:12]}"
-        return self._url(f"-{content_digest(self.entries)}{options}")
+        ending = "-all" if self.output.record.frames_as_stills else ""
+        return f"{self._done_prefix}{options}{ending}"
 
     def is_done(self, config: TracksConfig) -> bool:
         """Whether it has these tracks. The earliest versions left no file, and only the shards tell."""
         if self.files or config != TracksConfig():
             return self.done_url(config) in self.files
-        return all(
-            has_all_ids(self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"])) for entry in self.entries
-        )
+        tables = (self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"]) for entry in self.entries)
+        return all(has_all_ids(table) and SET_ASIDE not in table.schema.metadata for table in tables)
 
     @property
-    def was_tracked(self) -> bool:
-        """Whether these shards have tracks, with whichever options."""
-        return any(url.startswith(self.done_url(TracksConfig())) for url in self.files)
+    def has_other_options(self) -> bool:
+        """Whether these shards have tracks that were made with other options than the defaults."""
+        of_defaults = {self._done_prefix, self.done_url(TracksConfig())}
+        return any(url.startswith(self._done_prefix) for url in self.files - of_defaults)
+
+    @cached_property
+    def _done_prefix(self) -> str:
+        return self._url(f"-{content_digest(self.entries)}")
 
     def _url(self, ending: str) -> str:
         return side_url(self.output, TRACKS, self.source.name, ending)

@@ -1,6 +1,6 @@
 """The instance head's objects in a shard of video frames, before and after they are tracked.
 
-Objects that get no track leave the columns for the shard's metadata, so that other `tracks.*` options find them again.
+Objects that get no track stay in the columns, with the ID `NO_TRACK`.
 """
 
 import json
@@ -13,18 +13,19 @@ import pyarrow as pa
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
-from gwm.formats.objects import ObjectList, ObjectRecord, with_objects
+from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
 from gwm_model.detector.objects import Box
 from gwm_model.extras.tracks.detection import DETECTION, looks_of
 
-UNTRACKED = b"untracked_objects"
+SET_ASIDE = b"untracked_objects"
+"""The key of the shard's metadata under which earlier versions kept the objects without a track, as JSON."""
 LOOK_PIXELS = 1024
 """So many of an object's pixels give its colours."""
 
 
 def head_objects(table: pa.Table) -> dict[int, list[ObjectRecord]]:
     """Returns all objects of each readable frame, the most confident first, however the shard was tracked."""
-    set_aside = json.loads(table.schema.metadata.get(UNTRACKED, "{}"))
+    set_aside = json.loads(table.schema.metadata.get(SET_ASIDE, "{}"))
     frames = {}
     for row in mask_rows(table):
         if row.frame_index is None or not row.separates_objects:
@@ -60,17 +61,16 @@ def described(objects: Sequence[ObjectRecord], pixels: np.ndarray, size_px: tupl
 
 
 def with_track_ids(table: pa.Table, numbers: Iterator[list[int]], output: Dataset) -> pa.Table:
-    """Numbers a shard's objects. `numbers` yields those of each frame's `head_objects`, with 0 for no track."""
-    tracked = {}
-    untracked = {}
+    """Numbers a shard's objects. `numbers` yields those of each frame's `head_objects`, with 0 for no track.
+
+    A frame's objects are sorted by their track IDs. Those without a track follow, the most confident first.
+    """
+    frames = {}
     for frame, objects in head_objects(table).items():
-        numbered = [replace(record, id=number) for record, number in zip(objects, next(numbers), strict=True)]
-        numbered.sort(key=lambda record: (record.id, record.confidence, record.rle))
-        tracked[frame] = ObjectList([record for record in numbered if record.id], has_confidences=True)
-        untracked[frame] = [
-            (record.confidence, record.rle.decode(), record.box.as_inclusive())
-            for record in numbered
-            if not record.id
-        ]
-    table = with_objects(table, [tracked.get(frame) for frame in table["frame_index"].to_pylist()], output)
-    return table.replace_schema_metadata({**table.schema.metadata, UNTRACKED: json.dumps(untracked)})
+        pairs = zip(objects, next(numbers), strict=True)
+        records = [replace(record, id=number or NO_TRACK) for record, number in pairs]
+        records.sort(key=lambda record: (record.id == NO_TRACK, record.id))
+        frames[frame] = ObjectList(records, has_confidences=True)
+    table = with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
+    metadata = {key: value for key, value in table.schema.metadata.items() if key != SET_ASIDE}
+    return table.replace_schema_metadata(metadata)

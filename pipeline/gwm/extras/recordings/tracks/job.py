@@ -33,7 +33,8 @@ def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
     if not job.config.write_objects:
         return {}
     videos, ledger, side_files = _untracked(job, sources), PartWriter(job.output.url), SideFiles(job.output)
-    if job.config.tracks == TracksConfig() and (num_tracked := sum(video.was_tracked for video in videos)):
+    num_tracked = sum(video.has_other_options for video in videos)
+    if job.config.tracks == TracksConfig() and num_tracked:
         say(
             f"gwm: an earlier run tracked {counted(num_tracked, 'video')} with tracks.* options that this run lacks. "
             "The defaults, which it uses instead, can give other track IDs; repeat the options to get the former ones."
