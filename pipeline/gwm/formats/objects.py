@@ -10,7 +10,7 @@ A new property of objects needs a field in `ObjectRecord`, and a column. That is
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -49,8 +49,7 @@ LATER_OBJECT_COLUMNS = (_CONFIDENCE_COLUMN, _BOX_COLUMN)
 """The columns that an output with objects may lack. A user's column may then have such a name."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectRecord:
+class ObjectRecord(NamedTuple):
     """One object of an image or frame: a detector's `Instance`, with its mask encoded."""
 
     rle: bytes

@@ -181,7 +181,7 @@ def _measure(video: VideoMasks, rows: Sequence[Row], config: ExportConfig) -> li
 
 def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
     """Box, centre of mass and area of each object in these frames."""
-    found = []
+    found: list[dict[int, Row]] = []
     for row in rows:
         of_frame = {"time_s": row["time_s"], "num_seen": row["num_seen"]}
         visible = {

@@ -5,7 +5,6 @@ Objects that get no track stay in the columns, with the ID `NO_TRACK`.
 
 import json
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -68,7 +67,7 @@ def with_track_ids(table: pa.Table, numbers: Iterator[list[int]], output: Datase
     frames = {}
     for frame, objects in head_objects(table).items():
         pairs = zip(objects, next(numbers), strict=True)
-        records = [replace(record, id=number or NO_TRACK) for record, number in pairs]
+        records = [record._replace(id=number or NO_TRACK) for record, number in pairs]
         records.sort(key=lambda record: (record.id == NO_TRACK, record.id))
         frames[frame] = ObjectList(records, has_confidences=True)
     table = with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
