@@ -16,6 +16,7 @@ from gwm_model.bars import WHOLE, find_content
 from gwm_model.config import RefineConfig
 from gwm_model.images import (
     DOWNSCALED_SIDE_PX,
+    Downscaled,
     Image,
     InputSize,
     decode_image,
@@ -27,6 +28,10 @@ from gwm_model.images import (
 SHAPES = (1 / 4, 2 / 5, 9 / 16, 2 / 3, 3 / 4, 1.0, 4 / 3, 3 / 2, 16 / 9, 5 / 2, 4.0)
 """The ratios of height to width in which the network sees still images: those of cameras, and of panoramas. Any other
 image is stretched to the nearest, on every device, because only images of one shape can share a batch."""
+
+MAX_UNCOMPRESSED_PIXELS = 1_100_000
+"""A larger downscaled image, as three or more tiles need it, becomes a JPEG so that a worker can hold a chunk of them.
+That changes its pixels slightly, so it is done for every caller."""
 
 Reader = Callable[[tuple[int, int]], Image]
 """Returns an image at its full size, or reduced to no less than the given height and width."""
@@ -58,11 +63,11 @@ class Downscaler:
             return Downscaler(inputs.downscaled_side_px(tiles), as_frames=as_frames)
         return Downscaler(inputs=inputs, removes_bars=refine.remove_bars)
 
-    def __call__(self, image: Image) -> Image:
+    def __call__(self, image: Image) -> Downscaled:
         """Shrinks an image that is decoded already."""
         return self.read(lambda _: image, (image.shape[0], image.shape[1]))
 
-    def read(self, reader: Reader, size_px: tuple[int, int]) -> Image:
+    def read(self, reader: Reader, size_px: tuple[int, int]) -> Downscaled:
         """Reads an image of this height and width, at the smallest size that will do."""
         if self.inputs is not None:
             size = input_size(self.inputs, *size_px)
@@ -71,9 +76,12 @@ class Downscaler:
             if is_small or not self.removes_bars or find_content(small) == WHOLE:
                 return small
         size = downscaled_size(*size_px, self.side_px)
+        is_large = size[0] * size[1] > MAX_UNCOMPRESSED_PIXELS
         if self.as_frames:
-            return decode_image(encode_image(resize_image(reader(size), *size)))
-        return shrink_quickly(reader(size), *size)
+            encoded = encode_image(resize_image(reader(size), *size))
+            return encoded if is_large else decode_image(encoded)
+        pixels = shrink_quickly(reader(size), *size)
+        return encode_image(pixels) if is_large else pixels
 
 
 def input_size(

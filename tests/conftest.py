@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import psutil
@@ -42,6 +42,8 @@ cli.main()
 YOUNG_OBJECTS = 50_000
 """With Python's 700, importing torch and Ray spends much of its time in the garbage collector."""
 LAUNCHED_BY = "ray_bootstrap_config.yaml"
+CPU_FEATURES = {"float32": (), "bfloat16": ("amx_bf16",), "int8": ("avx512_vnni",)}
+"""The features of a CPU on which `precision=auto` chooses each precision."""
 
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # botocore would ask there for missing credentials
 os.environ.setdefault("RAY_AUTH_MODE", "disabled")
@@ -56,12 +58,39 @@ os.environ.setdefault("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false")  # three pr
 os.environ.pop("GWM_RAFT_WEIGHTS", None)  # tests name their own
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--auto-precision",
+        choices=CPU_FEATURES,
+        help="what precision=auto chooses in the tests' own processes, whatever this CPU is",
+    )
+
+
+def pretend_cpu(precision: str) -> None:
+    """Makes torch report the CPU features for which `auto` chooses this precision."""
+    import torch
+
+    deciding = {feature for features in CPU_FEATURES.values() for feature in features} | {"avx_vnni", "sse4a"}
+    features = {**torch.cpu.get_capabilities(), **dict.fromkeys(deciding, False)}
+    features |= dict.fromkeys(CPU_FEATURES[precision], True)
+    torch.cpu.get_capabilities = lambda: features
+
+
+def missing_download(reason: str) -> NoReturn:
+    """Skips a test for what could not be downloaded. Where `CI` is set it fails, or the run would prove too little."""
+    if os.environ.get("CI"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """A terminated test run ends its servers, as an interrupted one does; its Rays ask nobody where they run."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     for group in SLOW_GROUPS:
         config.addinivalue_line("markers", f"{group}: the slow tests that `infra/scripts/test {group}` runs")
     gc.set_threshold(YOUNG_OBJECTS)
+    if precision := config.getoption("--auto-precision"):
+        pretend_cpu(precision)
     # Without this file of Ray's cluster launcher, every dashboard asks the metadata addresses of clouds.
     if not (Path.home() / LAUNCHED_BY).exists():
         home = tempfile.TemporaryDirectory(prefix="gwm-home-")
@@ -142,14 +171,14 @@ def test_data() -> Path:
 
 @pytest.fixture(scope="session")
 def dinov2_weights() -> str:
-    """The path of the published DINOv2; tests that need it are skipped where it cannot be downloaded."""
+    """The path of the published DINOv2."""
     from gwm_model.config import BackboneConfig
     from gwm_model.networks.hub import published_dinov2
 
     try:
         return published_dinov2(BackboneConfig().name)
     except OSError as error:
-        pytest.skip(f"the published DINOv2 cannot be downloaded: {error}")
+        missing_download(f"the published DINOv2 cannot be downloaded: {error}")
 
 
 @pytest.fixture(scope="session")
@@ -288,7 +317,7 @@ def s3_server(s3_environment: str, tmp_path_factory: pytest.TempPathFactory) -> 
     folders = (Path(sys.prefix, "seaweedfs/bin"), os.environ.get("PATH", ""), Path(sys.executable).parent)
     weed = shutil.which("weed", path=os.pathsep.join(map(str, folders)))
     if weed is None:
-        pytest.skip("SeaweedFS is not installed: infra/scripts/test installs it")
+        missing_download("SeaweedFS is not installed: infra/scripts/test installs it")
     folder = tmp_path_factory.mktemp("seaweedfs")
     usage = subprocess.run([weed, "server", "-h"], capture_output=True, text=True, check=False)
     newer = ("s3.port.iceberg=0", "s3.port.lance=0", "s3.autoCreateBucket=false")

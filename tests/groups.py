@@ -32,7 +32,7 @@ SLOW_GROUPS = {
     ),
     "export": (
         *("pipeline/extras/export/", "pipeline/extras/render/", "pipeline/test_builtin.py"),
-        "gwm_model/extras/test_export.py",
+        *("gwm_model/extras/test_export.py", "pipeline/test_learned_objects.py"),
     ),
     "deploy": (
         *("infra/", "pipeline/extras/serve/", "pipeline/tracking/", "pipeline/test_guides.py"),

@@ -41,6 +41,7 @@ NEEDS = {
     "SAM 2",
     "a Ray cluster",
     "a network",
+    "an instance head",
     "credentials",
     "its data set",
     "weights",

@@ -18,6 +18,7 @@ import pytest
 import torch
 
 import gwm
+from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.validation_images import ValidationImages
@@ -35,6 +36,7 @@ from tests import default_model
 from tests.discs import discs_and_squares
 from tests.pipeline.conftest import StagesOfPrepare
 from tests.pipeline.extras.serve.test_objects_of_models import served
+from tests.pipeline.test_guides import BLOCKS
 from tests.pipeline.training.test_instances import no_sam
 
 NO_REPORT = {"report": {"num_samples": 0}}
@@ -236,3 +238,28 @@ def test_a_calibrated_model_of_small_objects_gives_the_same_objects_everywhere(
 def test_only_the_objects_of_the_head_get_the_name_of_its_class(fitted: Fitted, tmp_path: Path) -> None:
     gwm.segment(fitted.images[0], tmp_path, model=fitted.model, **NO_REPORT)
     assert not read_record(str(tmp_path)).class_name
+
+
+@pytest.mark.slow
+def test_the_recipes_for_onnx_give_the_objects_of_the_model(
+    fitted: Fitted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(fitted.model, "model")
+    # A graph has no tiles, so the discs get the size that they have in a tile.
+    drawn = discs_and_squares(9, side_px=112, radius_px=11, num_discs=4)
+    cv2.imwrite("photo.jpg", drawn.image[..., ::-1])
+    assert main(["export", "model", "model.onnx"]) == 0
+    assert "finds its objects with tiles=2" in capsys.readouterr().err
+    recipes = [
+        block.text for block in BLOCKS if "onnxruntime" in block.text or block.need == "an instance head"
+    ]
+    names: dict[str, Any] = {}
+    for recipe in recipes:
+        exec(recipe, names)
+    expected = gwm.load("model", tiles=1, precision="float32")("photo.jpg")
+    assert_finds(drawn.discs, expected.boxes, 0.5)
+    assert [found.confidence for found in names["objects"]] == pytest.approx(expected.confidences, abs=0.01)
+    assert np.array([found.box for found in names["objects"]]) == pytest.approx(expected.boxes, abs=1)
+    rough = names["boxes"]
+    assert_finds(drawn.discs, np.hstack([rough[:, :2], rough[:, :2] + rough[:, 2:]]), 0.5)

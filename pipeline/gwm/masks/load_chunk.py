@@ -22,7 +22,7 @@ from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList, channels_last
-from gwm.media.images import compressed_if_large, downscale_fetched, read_downscaled_and_resized
+from gwm.media.images import downscale_fetched, read_downscaled_and_resized
 from gwm.media.video import MissingFramesError, close_video
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import Downscaled, Image, InputSize, as_pixels, downscaled_size, encode_image
@@ -31,8 +31,6 @@ from gwm_model.stills import Downscaler
 UNDECODABLE = "this frame cannot be decoded"
 OBJECTS_AHEAD = 8
 """Number of images prefetched from a bucket while others are decoded; an S3 client has ten connections."""
-TILED_CHUNK_BYTES = 384 * 2**20
-"""The memory for the pixels of a chunk with tiles. An image that would exceed its share is kept as a JPEG."""
 PIXELS_AT_ONCE = 2**24
 """Frames that are read as still images are decoded at their full size, in groups of so many pixels."""
 
@@ -111,16 +109,14 @@ class ChunkLoader:
             self._ahead.close()
             self._ahead = _begun([*chunk.files.urls, *chunk.ahead], self._config.decode)
         checksums: dict[str, int] | None = None if chunk.archive or not chunk.inputs else {}
-        loaded = load_stills(
-            chunk.files, ahead=self._ahead, checksums=checksums, **self._still_options(chunk.files)
-        )
+        loaded = load_stills(chunk.files, ahead=self._ahead, checksums=checksums, **self._still_options())
         if checksums:
             chunk.versions = input_versions(
                 (checksums.get(each.url, UNKNOWN) for each in chunk.inputs), chunk.inputs
             )
         return loaded
 
-    def _still_options(self, files: FrameList) -> dict[str, Any]:
+    def _still_options(self) -> dict[str, Any]:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
         config, as_frames = self._config, self._job.output.record.stills_as_frames
         tiles = int(config.tiles or 1)
@@ -130,7 +126,6 @@ class ChunkLoader:
             "downscaler": downscaler,
             "num_threads": self.num_threads,
             "with_alpha": config.write_alpha and not as_frames,
-            "max_bytes": TILED_CHUNK_BYTES // len(files) if tiles > 1 else None,
         }
 
     def _load_window(self, chunk: VideoChunk, spec: FrameSpec) -> dict[int, LoadedImages | UnitError]:
@@ -149,7 +144,7 @@ class ChunkLoader:
         files, size_px = chunk.files.pick(positions), (chunk.height_px, chunk.width_px)
         try:
             if chunk.as_stills:
-                return load_frames_as_stills(files, size_px, **self._still_options(files))
+                return load_frames_as_stills(files, size_px, **self._still_options())
             return load_frames(
                 files,
                 size_px,
@@ -172,13 +167,11 @@ def load_stills(
     ahead: Downloads | None = None,
     checksums: dict[str, int] | None = None,
     with_alpha: bool = False,
-    max_bytes: int | None = None,
 ) -> LoadedImages:
     """Reads and downscales still images, one at a time; an unreadable image gets an entry in `errors`.
 
     Web images are downloaded concurrently, unless `ahead` is already prefetching them. Images in buckets are
-    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`. An image
-    whose downscaled pixels exceed `max_bytes` is kept as a JPEG.
+    prefetched. `checksums` is filled with each file's checksum, by URL. `with_alpha` also fills `for_alpha`.
     """
     downloads = ahead if ahead and ahead.begins_with(_on_web(files.urls)) else _begun(files.urls, limits)
 
@@ -196,7 +189,6 @@ def load_stills(
         files.urls,
         [downscaler, Downscaler()] if with_alpha else [downscaler],
         limits.skip_noai is not False,  # for addresses in the rows of Parquet files
-        max_bytes,
         num_threads=num_threads,
         fetch=fetch,
         release=downloads.release,
@@ -226,11 +218,10 @@ def load_frames_as_stills(
     num_threads: int = 1,
     *,
     with_alpha: bool = False,
-    max_bytes: int | None = None,
 ) -> LoadedImages:
     """Reads video frames as `load_stills` would read PNGs of them. A video file stays open, or raises UnitError."""
     if files.kind == "files":
-        return load_stills(files, limits, downscaler, num_threads, with_alpha=with_alpha, max_bytes=max_bytes)
+        return load_stills(files, limits, downscaler, num_threads, with_alpha=with_alpha)
     errors, pictures, for_alpha = list[str](), list[Downscaled](), list[Image]()
     for span in clip_spans(len(files), max(1, PIXELS_AT_ONCE // math.prod(size_px))):
         some = files.pick(range(*span))
@@ -242,8 +233,8 @@ def load_frames_as_stills(
             loaded = LoadedImages(sizes_px=(), errors=[UNDECODABLE] * len(some))
         errors += loaded.errors
         for frame in map(channels_last, loaded.frames):
-            pictures.append(compressed_if_large(downscaler(frame), max_bytes))
-            for_alpha += [Downscaler()(frame)] if with_alpha else []
+            pictures.append(downscaler(frame))
+            for_alpha += [as_pixels(Downscaler()(frame))] if with_alpha else []
     return LoadedImages(
         sizes_px=[size_px] * len(files), errors=errors, pictures=pictures, for_alpha=for_alpha
     )

@@ -71,7 +71,7 @@ def read_original(url: str) -> Original:
     return _original(url, image_bytes(url))
 
 
-def open_single(image: str | bytes, downscaler: Downscaler | None) -> tuple[Original, Image, Image]:
+def open_single(image: str | bytes, downscaler: Downscaler | None) -> tuple[Original, Image, Downscaled]:
     """Decodes one standalone URL or bytes. Returns the image as stored, as displayed, and downscaled for inference."""
     name, encoded = _named(image)
     original = _original(name, encoded, is_single=True)
@@ -82,7 +82,7 @@ def open_single(image: str | bytes, downscaler: Downscaler | None) -> tuple[Orig
     return original, pixels, downscaled
 
 
-def downscale_single(image: str | bytes, downscaler: Downscaler, name: str = "") -> tuple[Image, Size]:
+def downscale_single(image: str | bytes, downscaler: Downscaler, name: str = "") -> tuple[Downscaled, Size]:
     """Decodes one standalone URL or bytes only for inference. Returns it downscaled, and its height and width."""
     own_name, encoded = _named(image)
     whole = partial(decode_photograph, name or own_name, encoded, is_single=True)
@@ -109,11 +109,10 @@ def downscale_fetched(
     image: tuple[str, bytes | UnitError | None],
     downscalers: Sequence[Downscaler],
     skip_noai: bool = False,
-    max_bytes: int | None = None,
 ) -> tuple[list[Downscaled], Size]:
     """Decodes a (URL, prefetched bytes or error) pair; returns each downscaler's result, and the original size.
 
-    With None in place of the bytes, the URL is read here. The first result is `compressed_if_large`.
+    With None in place of the bytes, the URL is read here.
     """
     url, content = image
     if isinstance(content, UnitError):
@@ -123,13 +122,7 @@ def downscale_fetched(
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
-    (first, *others), size = _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
-    return [compressed_if_large(first, max_bytes), *others], size
-
-
-def compressed_if_large(image: Image, max_bytes: int | None) -> Downscaled:
-    """Returns an image's pixels, or its JPEG if they take more than `max_bytes`."""
-    return image if max_bytes is None or image.nbytes <= max_bytes else encode_image(image)
+    return _downscale(url, encoded, downscalers, partial(decode_photograph, url, encoded))
 
 
 class _OtherSizeError(Exception):
@@ -138,7 +131,7 @@ class _OtherSizeError(Exception):
 
 def _downscale(
     name: str, encoded: bytes, downscalers: Sequence[Downscaler], decode_whole: Callable[[], Image]
-) -> tuple[list[Image], Size]:
+) -> tuple[list[Downscaled], Size]:
     """Downscales a file. A large JPEG is decoded at a half, a quarter or an eighth of its size, if that will do."""
     whole = cache(decode_whole)
     if (stated := _size_of_jpeg(encoded)) is not None and max(stated) >= LARGE_JPEG_PX:

@@ -181,7 +181,7 @@ def test_known_photographs_do_not_pass_the_network_again(monkeypatch: pytest.Mon
     config = SegmenterConfig(architecture="linear", num_masks=2, height_px=64, width_px=96, backbone=TINY_VIT)
     segmenter = build_segmenter(config).eval()
     guides = [np.asarray(render_scene(seed, num_frames=1).frames[0]) for seed in range(3)]
-    finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="none"))
+    finder = ObjectFinder(segmenter=segmenter, refine=RefineConfig(method="none"), precision="float32")
     expected, known = finder.predict(guides), {}
     for _, batch in finder.alike(guides[:2]):
         with torch.no_grad():

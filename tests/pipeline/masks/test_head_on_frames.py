@@ -28,7 +28,9 @@ from gwm.inputs.kinds import Source
 from gwm.masks import inference, load_chunk
 from gwm.media.frames import probed_frames
 from gwm.resume.verify import verify
-from gwm_model import ObjectFinder, Prediction, save_segmenter
+from gwm_model import Prediction, save_segmenter
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.objects import Instance
 from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
 
@@ -48,7 +50,7 @@ class PartlyHidden(Instance):
 def coloured_objects(output: Any, size_px: Any, image: Any, _: Any, **options: Any) -> Prediction:
     """Stands for a trained head's postprocessing: the red, green and blue pixels are objects, and no foreground."""
     nothing, within = np.zeros(size_px, np.bool_), options["within"]
-    if not output.views:
+    if output.raw_objects is None:
         return Prediction(nothing, 0.0)
     masks = (cv2.resize(image, size_px[::-1]) > 170).transpose(2, 0, 1) & (True if within is None else within)
     found = [Instance.of(mask, sure) for mask, sure in zip(masks, (0.9, 0.7, 0.5), strict=True) if mask.any()]
@@ -216,16 +218,15 @@ def test_a_crowd_is_tracked_and_drawn_and_every_run_says_that_it_reached_the_lim
 def test_small_objects_get_tiles_unless_a_number_is_given(
     segment: Segment, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr(Model, "needs_tiles", True)
-    monkeypatch.setattr("gwm.masks.auto_tiles._tried_on_sample", lambda *_: (2, "it finds more"))
+    monkeypatch.setattr(Model, "default_tiles", 2)
     config = SegmentConfig(
         images=f"{tmp_path}/in", output=f"{tmp_path}/out", model=str(model), write_objects=True
     )
     assert plan_segment(replace(config, tiles=1)).job.config.tiles == 1
     assert plan_segment(replace(config, write_objects=False)).job.config.tiles == 1
     segment("decode.stride=8")
-    assert "tiles=auto is the default" in capsys.readouterr().err
-    monkeypatch.setattr(Model, "needs_tiles", False)
+    assert "its default is tiles=2" in capsys.readouterr().err
+    monkeypatch.setattr(Model, "default_tiles", 1)
     segment("decode.stride=8")
     assert read_record(config.output).number("tiles") == 2
 
@@ -234,13 +235,14 @@ def test_small_objects_get_tiles_unless_a_number_is_given(
 def test_auto_chooses_the_tiles_for_the_objects_in_the_region_of_interest(
     segment: Segment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, region: str, tiles: int
 ) -> None:
-    def find(self: ObjectFinder, *_: Any) -> list[Prediction]:
-        """Stands for a crowd on the left, and an object on the right that only tiles show."""
-        lefts = [*range(0, 40, 4)] + [120] * (self.tiles > 1)
-        found = [Instance(np.ones((2, 2), np.bool_), left, 40, 0.9) for left in lefts]
-        return [Prediction(np.zeros(SIZE, np.bool_), 0.0, instances=found)]
+    def decode(views: HeadViews, request: DecodingRequest) -> list[Instance]:
+        """Stands for a crowd on the left, and objects on the right that only tiles show."""
+        lefts = [*range(0, 80, 2)] + [*range(110, 126, 2)] * (views.tiled is not None)
+        return [
+            Instance(np.ones((2, 2), np.bool_), left, 40, 0.9) for left in lefts if request.within[40, left]
+        ]
 
-    monkeypatch.setattr(ObjectFinder, "segment", find)
+    monkeypatch.setattr(HeadViews, "decode", decode)
     write_video(tmp_path / "in/clip.mp4", np.zeros((2, 384, 576, 3), np.uint8))  # large enough for tiles
     segment("tiles=auto", f"decode.{region}=100,0,143,0,143,95,100,95", "decode.stride=8")
     assert (read_record(f"{tmp_path}/out").number("tiles") or 1) == tiles
@@ -251,7 +253,7 @@ def test_a_gpu_gets_large_tiled_shards_whose_images_are_compressed(
 ) -> None:
     cv2.imwrite(f"{tmp_path}/in/still.png", np.zeros((400, 600, 3), np.uint8))
     config = SegmentConfig(images=f"{tmp_path}/in", output=f"{tmp_path}/gpu", model=str(model), tiles=8)
-    monkeypatch.setattr(load_chunk, "TILED_CHUNK_BYTES", 100_000)
+    monkeypatch.setattr("gwm_model.stills.MAX_UNCOMPRESSED_PIXELS", 1000)
     with monkeypatch.context() as patch:
         patch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
         assert plan_segment(replace(config, device="cpu")).job.config.chunk_images == 4

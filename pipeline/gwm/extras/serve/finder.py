@@ -46,7 +46,7 @@ from gwm.media.pictures import (
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
-from gwm_model.images import Image, resize_image
+from gwm_model.images import Downscaled, Image, resize_image
 from gwm_model.inference.postprocess import Prediction
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
@@ -216,7 +216,7 @@ def _open_model(model: str | Path | None, revision: str | None) -> Model:
         return Model.open(str(fetch_segmenter(str(model), revision)))
 
 
-def downscaled_of(image: Picture, limits: DecodeLimits, downscaler: Downscaler) -> tuple[Image, Size]:
+def downscaled_of(image: Picture, limits: DecodeLimits, downscaler: Downscaler) -> tuple[Downscaled, Size]:
     """Returns an image downscaled exactly as by `gwm segment`, and its height and width. Raises as `pixels_of`."""
     if isinstance(image, str | bytes):  # a large JPEG is then never decoded at its full size
         return _decoded(downscale_single, image, limits, downscaler)
@@ -231,7 +231,7 @@ def pixels_of(image: Picture, limits: DecodeLimits = LIMITS) -> Image:
 
 def _opened(
     image: object, limits: DecodeLimits, downscaler: Downscaler | None = None
-) -> tuple[Original, Image, Image]:
+) -> tuple[Original, Image, Downscaled]:
     """As `open_single`, of any `Picture`. Nothing of the result shares memory with it."""
     match image:
         case str() | os.PathLike():

@@ -14,11 +14,11 @@ from gwm.formats.objects import ObjectList
 from gwm.media.images import Size
 from gwm_model import ObjectFinder
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
-from gwm_model.images import Image
+from gwm_model.images import Downscaled
 
 AT_ONCE = 8
 """Images that are read ahead, or a batch if that is larger."""
-Opened = tuple[Image, Size] | str
+Opened = tuple[Downscaled, Size] | str
 """A downscaled image with its original size, or the reason why there is none."""
 
 

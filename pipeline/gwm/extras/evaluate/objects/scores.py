@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from PIL import UnidentifiedImageError
-from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError, as_gwm_error
 from gwm.config import DecodeLimits
