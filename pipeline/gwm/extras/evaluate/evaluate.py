@@ -86,7 +86,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
 def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     """Scores an output's tracks, or MOTChallenge files, against such files: a row for each sequence."""
     # These need scipy, which is slow to import.
-    from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot
+    from gwm.extras.evaluate.mot_files import counted, find_mot_files, paired, parse_mot, read_mot
     from gwm.extras.evaluate.track_metrics import SCORES, track_scores
 
     if config.masks is None:
@@ -118,9 +118,8 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
     ):
         link_scored(run.logger, job)
         for name, other in pairs.items():
-            true = parse_mot(storage.read_bytes(truth[name]), truth[name])
-            text = storage.read_bytes(files[other]) if files else b"".join(lines[other])
-            found = parse_mot(text, files.get(other, other))
+            true = read_mot(truth[name])
+            found = read_mot(files[other]) if files else parse_mot(b"".join(lines[other]), other)
             rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
         storage.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation

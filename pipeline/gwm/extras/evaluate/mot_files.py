@@ -7,7 +7,7 @@ from contextlib import suppress
 import numpy as np
 from scipy.optimize import linear_sum_assignment
 
-from gwm.common.console import printable
+from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.extras.evaluate.track_metrics import Rows, overlaps
 from gwm.io import storage
@@ -15,10 +15,18 @@ from gwm.io import storage
 DISTRACTORS = (2, 7, 8, 12)
 """MOT17's classes of riders, people who never move, dummies and reflections."""
 LARGEST = 1e12
+NO_TRACK = -1
+"""The ID that CVAT, X-AnyLabeling and detectors give to a box that belongs to no track."""
+FRAME = 0
+TRACK = 1
+BOX = slice(2, 6)
+FLAG = 6
+CLASS = 7
+"""These five are the columns of parsed rows."""
 
 
 def find_mot_files(root: str) -> dict[str, str]:
-    """By their sequences: the file itself, or all SEQUENCE/gt/gt.txt below it, or else all SEQUENCE.txt."""
+    """By their sequences: the file itself, or below it all SEQUENCE/gt/gt.txt, SEQUENCE/gt.txt or SEQUENCE.txt."""
     root = storage.absolute(root)
     urls = storage.list_files(root) if storage.is_folder(root) else filter(storage.exists, [root])
     texts = sorted(
@@ -28,9 +36,58 @@ def find_mot_files(root: str) -> dict[str, str]:
         raise GwmError(
             f"{root} has no tracks as MOTChallenge writes them: SEQUENCE.txt or SEQUENCE/gt/gt.txt."
         )
-    ending = "/gt/gt.txt" if any(url.endswith("/gt/gt.txt") for url in texts) else ".txt"
+    ending = ".txt"
+    if any(url.endswith("/gt/gt.txt") for url in texts):
+        ending = "/gt/gt.txt"
+    elif any(map(_is_of_anylabeling, texts)):
+        ending = "/gt.txt"
     stems = {url.removesuffix(ending): url for url in texts if url.endswith(ending)}
     return {stem[len(root) + 1 :] or posixpath.basename(stem): url for stem, url in stems.items()}
+
+
+def _is_of_anylabeling(url: str) -> bool:
+    """X-AnyLabeling writes seqinfo.ini beside gt.txt, whereas MOTChallenge has it one folder higher."""
+    return url.endswith("/gt.txt") and storage.exists(storage.follow(url, "../seqinfo.ini"))
+
+
+def _is_of_cvat(url: str) -> bool:
+    """CVAT, and gwm's export for it, write labels.txt beside gt.txt."""
+    return url.endswith("/gt.txt") and storage.exists(storage.follow(url, "../labels.txt"))
+
+
+def read_mot(url: str) -> np.ndarray:
+    """Reads a file as `parse_mot` does, and makes its frames and pixels count from 1, as those of MOTChallenge."""
+    rows = parse_mot(storage.read_bytes(url), url)
+    if not len(rows):
+        return rows
+    first_frame = rows[:, FRAME].min()
+    is_of_anylabeling = _is_of_anylabeling(url)
+    # X-AnyLabeling takes the numbers from the images' names, and those that it has extracted itself begin at 0.
+    if first_frame == 0 or (is_of_anylabeling and first_frame != 1):
+        say(
+            f"gwm: {url} is read with frames and pixels that count from 0; in MOTChallenge's files they count from 1."
+        )
+        rows[:, FRAME] += 1
+        rows[:, BOX] += 1
+    elif is_of_anylabeling or _is_of_cvat(url):
+        say(f"gwm: {url} is read with pixels that count from 0, as CVAT and X-AnyLabeling write them.")
+        rows[:, BOX] += 1
+    _explain_untracked(rows, url)
+    return rows
+
+
+def _explain_untracked(rows: np.ndarray, url: str) -> None:
+    """Says how many boxes belong to no track; GwmError if all of them do."""
+    count = int((rows[:, TRACK] == NO_TRACK).sum())
+    if count == len(rows):
+        raise GwmError(
+            f"{printable(url)} has no tracks, as all its boxes have the ID -1: draw tracks in CVAT, or give each "
+            "object a group ID in X-AnyLabeling."
+        )
+    if count:
+        say(
+            f"gwm: {count:,} of the boxes in {url} have the ID -1, so they belong to no track, and are ignored."
+        )
 
 
 def paired(truth: Collection[str], found: Collection[str]) -> dict[str, str]:
@@ -48,7 +105,8 @@ def paired(truth: Collection[str], found: Collection[str]) -> dict[str, str]:
 
 def parse_mot(content: bytes, name: str) -> np.ndarray:
     """The columns of `Rows`, then the flag and the class; GwmError names a line that is none of MOTChallenge."""
-    rows = dict[tuple[float, float], list[float]]()
+    rows = list[list[float]]()
+    seen = set[tuple[float, float]]()
     for number, line in enumerate(content.decode("utf-8-sig", "replace").splitlines(), 1):
         if not line.strip():
             continue
@@ -60,18 +118,26 @@ def parse_mot(content: bytes, name: str) -> np.ndarray:
                 f"Line {number} of {printable(name)} is not frame, number, left, top, width, height."
             )
         frame, track, left, top, width, height, flag, *_ = *values, 1.0
-        if (frame, track) in rows:
+        if track != NO_TRACK and (frame, track) in seen:
             raise GwmError(f"{printable(name)} has object {track:g} twice in frame {frame:g}.")
         # Of ten columns, the last three are a place in the world.
         kind = values[7] if len(values) == 9 else 1.0
-        rows[frame, track] = [frame, track, left, top, left + width, top + height, flag, kind]
-    return np.reshape([*rows.values()], (-1, 8))
+        seen.add((frame, track))
+        rows.append([frame, track, left, top, left + width, top + height, flag, kind])
+    return np.reshape(rows, (-1, 8))
 
 
 def counted(truth: np.ndarray, found: np.ndarray) -> tuple[Rows, Rows]:
-    """Without true boxes whose flag is 0, and without found ones that match a distractor among these."""
-    is_ignored, is_kept = truth[:, 6] == 0, np.ones(len(found), bool)
-    if (is_distractor := is_ignored & np.isin(truth[:, 7], DISTRACTORS)).any():
+    """Without true boxes whose flag is 0, boxes without a track, and found ones that match a distractor.
+
+    A true box without a track is a distractor too: to find it is neither right nor wrong.
+    """
+    found = found[found[:, TRACK] != NO_TRACK]
+    is_untracked = truth[:, TRACK] == NO_TRACK
+    is_ignored = is_untracked | (truth[:, FLAG] == 0)
+    is_distractor = is_untracked | (is_ignored & np.isin(truth[:, CLASS], DISTRACTORS))
+    is_kept = np.ones(len(found), bool)
+    if is_distractor.any():
         for rows, columns, iou in overlaps(truth[:, :6], found[:, :6]):
             i, j = linear_sum_assignment(iou * (iou >= 0.5), maximize=True)
             is_kept[columns[j]] = ~is_distractor[rows[i]] | (iou[i, j] < 0.5)

@@ -64,6 +64,7 @@ def test_their_own_tools_read_mot_files_and_score_them_alike():
     np.savetxt("truth/cam/gt/gt.txt", truth, "%d", ",")
     write_crowd()
     theirs = json.loads(subprocess.check_output([python, "-E", "-c", READ]).splitlines()[-1])
+    Path("truth/cam/gt/labels.txt").unlink()  # it is no longer a file of CVAT
     assert main(["evaluate", "mot", "truth", "output=scores"]) == DONE
     ours = json.loads(Path("scores/summary.json").read_text())
     assert theirs[0] == [1, 1, 1, 1]

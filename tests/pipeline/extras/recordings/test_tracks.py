@@ -178,9 +178,6 @@ def test_mot_files_have_hidden_objects_and_are_scored():
         "14,1,13,13,15,15,1,1,1",  # CVAT counts pixels from 0
         "15,1,13,13,15,15,1,1,0",
     ]
-    truth = np.loadtxt("truth/cam/gt/gt.txt", delimiter=",", dtype=int)
-    truth[:, 2:4] += 1  # as MOTChallenge counts
-    np.savetxt("truth/cam/gt/gt.txt", truth, "%d", ",")
     assert segment(OBJECTS, "tracks.max_hidden_s=0") == DONE
     halves = (28 / 37 * 14 / 37) ** 0.5, 28 / 65
     for *given, scores in (
@@ -199,6 +196,7 @@ def test_mot_files_have_hidden_objects_and_are_scored():
         ("a", "1,1,0,0,5,5\n2,1,0,0,nan,5", "Line 2 of"),
         ("a", "frame,id", "Line 1 of"),
         ("a", "1,1,0,0,5,5\n1,1,9,9,5,5", "object 1 twice in frame 1"),
+        ("a", "1,-1,0,0,5,5\n1,-1,9,9,5,5", "all its boxes have the ID -1"),
         ("b", "", "No sequence of truth"),
     ],
 )
