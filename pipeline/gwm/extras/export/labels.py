@@ -17,9 +17,8 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from shutil import copyfileobj
 from tempfile import TemporaryFile
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 from xml.sax.saxutils import escape, quoteattr
 
@@ -197,29 +196,45 @@ def _polygon(row: MaskRow, found: ObjectRecord, name: str, label: str) -> dict[s
     }
 
 
+class _CvatImage(NamedTuple):
+    """An image of a CVAT export, whose shapes wait in a temporary file."""
+
+    name: str
+    frame_index: int | None
+    """Its number if the export has a single video."""
+    width_px: int | None
+    height_px: int | None
+    offset: int
+    num_bytes: int
+
+
 def write_cvat(config: ExportConfig) -> Counter[str]:
     """An XML file of "CVAT for images 1.1", whose images are named as in COCO's.
 
-    The frames of a single video have their numbers as ids, by which CVAT finds them in a task of that video.
+    If CVAT finds no image of a name, it takes the id as the image's position in the task. So ids follow the sorted
+    names, as CVAT's positions do, and the frames of a single video have their numbers.
     """
     counts: Counter[str] = Counter()
     label, has_confidences = class_name(config), False
     sources = {e.source for e in mask_dataset(config).table() if not why_left_out(config, e.unit, e.source)}
     convert = partial(_cvat_shapes, label=label, polygons=config.polygons)
-    with storage.open_write(config.output) as file, TemporaryFile() as images:  # the header depends on them
-        for number, (row, name, shapes) in enumerate(
-            converted_images(config, file_names(config), counts, convert)
-        ):
-            frame = row.frame_index if sources == {row.source} else None
-            image = _attributes(
-                id=number if frame is None else frame, name=name, width=row.width_px, height=row.height_px
-            )
-            images.write(f"<image {image}>\n{shapes}</image>\n".encode())
+    images = []
+    with storage.open_write(config.output) as file, TemporaryFile() as waiting:
+        for row, name, shapes in converted_images(config, file_names(config), counts, convert):
+            frame_index = row.frame_index if sources == {row.source} else None
+            offset = waiting.tell()
+            num_bytes = waiting.write(shapes.encode())
+            images.append(_CvatImage(name, frame_index, row.width_px, row.height_px, offset, num_bytes))
             has_confidences |= row.has_confidences
         header = CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "")
         file.write(header.replace(">object<", f">{escape(NOT_IN_XML.sub('?', label))}<").encode())
-        images.seek(0)
-        copyfileobj(images, file)
+        for position, image in enumerate(sorted(images, key=lambda image: image.name)):
+            image_id = position if image.frame_index is None else image.frame_index
+            attributes = _attributes(
+                id=image_id, name=image.name, width=image.width_px, height=image.height_px
+            )
+            waiting.seek(image.offset)
+            file.write(f"<image {attributes}>\n".encode() + waiting.read(image.num_bytes) + b"</image>\n")
         file.write(b"</annotations>\n")
     return counts
 

@@ -316,10 +316,18 @@ def test_frames_keep_their_stored_boxes_and_lose_unconfident_objects(tmp_path: P
 
 def test_cvat_gets_polygons_and_the_frame_numbers_of_one_video(tmp_path: Path) -> None:
     masks = Masks(tmp_path, [row_of("v.mp4", {1: drawn(NEAR)}, 8)], [row_of("v.mp4", {}, 4)])
-    late, early = ElementTree.parse(masks.exported("cvat", polygons=True)).iter("image")
+    early, late = ElementTree.parse(masks.exported("cvat", polygons=True)).iter("image")
     assert (late.get("id"), early.get("id")) == ("8", "4")
     corners = [(*map(float, each.split(",")),) for each in late.find("polygon").get("points").split(";")]
     assert np.array_equal(filled(corners), drawn(NEAR))
+
+
+def test_cvat_numbers_images_by_their_sorted_names_whatever_their_shards(tmp_path: Path) -> None:
+    first_shard = [row_of("c.jpg", {1: drawn(NEAR), 2: drawn(FAR)}), row_of("a.jpg", {})]
+    masks = Masks(tmp_path, first_shard, [row_of("b.jpg", {1: drawn(NEAR)})])
+    images = ElementTree.parse(masks.exported("cvat")).iter("image")
+    written = [(image.get("id"), image.get("name"), len(image)) for image in images]
+    assert written == [("0", "a.jpg", 0), ("1", "b.jpg", 1), ("2", "c.jpg", 2)]
 
 
 def test_tracks_have_the_boxes_and_confidences_of_the_instance_head(tmp_path: Path) -> None:
