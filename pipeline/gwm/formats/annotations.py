@@ -65,6 +65,8 @@ class ExampleMask(NamedTuple):
     """The URL of the image copy that a labelling tool may have exported with the mask."""
     is_used: bool = True
     """False for an image that is listed, but that nobody has labelled."""
+    image_url: str = ""
+    """Where an annotation says that its image is. There need not be such a file."""
 
 
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
@@ -75,14 +77,20 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
     content = storage.read_bytes(url)
     path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
     with errors_of(url):
-        if path.lower().endswith(".txt"):
-            return [*_from_yolo(text_of(content), path)]
-        if folder is not None and not ANNOTATED.search(content):
-            return []
-        parsed = json.loads(content.decode(json.detect_encoding(content), "replace"))
-        if "shapes" in parsed:
-            return [_from_labelme(parsed, path)]
-        return [] if folder is not None and "images" not in parsed else _from_coco(parsed, path)
+        masks = _parse_annotations(content, path, may_be_other_file=folder is not None)
+    root = folder or posixpath.dirname(url)
+    return [mask._replace(image_url=storage.follow(root, mask.path)) for mask in masks]
+
+
+def _parse_annotations(content: bytes, path: str, *, may_be_other_file: bool) -> list[ExampleMask]:
+    if path.lower().endswith(".txt"):
+        return [*_from_yolo(text_of(content), path)]
+    if may_be_other_file and not ANNOTATED.search(content):
+        return []
+    parsed = json.loads(content.decode(json.detect_encoding(content), "replace"))
+    if "shapes" in parsed:
+        return [_from_labelme(parsed, path)]
+    return [] if may_be_other_file and "images" not in parsed else _from_coco(parsed, path)
 
 
 def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
@@ -122,6 +130,18 @@ def coco_name(image: Mapping[str, Any], content: Mapping[str, Any]) -> tuple[str
     return local or name, "label_studio" if by_label_studio else "same"
 
 
+def older_entries(content: Mapping[str, Any]) -> set[str]:
+    """Returns the IDs of repeated images in Label Studio's COCO: it lists one for each annotation, the newest first."""
+    newest = dict[str, str]()
+    older = set[str]()
+    for image in content["images"]:
+        path, fit = coco_name(image, content)
+        image_id = str(image["id"])
+        if fit == "label_studio" and newest.setdefault(path, image_id) != image_id:
+            older.add(image_id)
+    return older
+
+
 def label_name(value: object) -> str:
     """Returns a name as text, in one Unicode form and without spaces around it."""
     return "" if value is None else unicodedata.normalize("NFC", str(value).strip())
@@ -150,11 +170,17 @@ def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
     """Returns one mask per image: the union of its annotations of all categories."""
     by_image = defaultdict[object, list[Any]](list)
     for annotation in content["annotations"]:
-        by_image[annotation["image_id"]].append(annotation.get("segmentation"))
+        if annotation.get("segmentation") or annotation.get("bbox") != []:  # or else it is a point or a line
+            by_image[annotation["image_id"]].append(annotation.get("segmentation"))
     if (count := sum(image["id"] in by_image for image in content["images"])) > MOST_EXAMPLES:
         raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
-    named = ((image, *coco_name(image, content)) for image in content["images"])
-    return [_of_image(image, by_image[image["id"]], _beside(path, name), fit) for image, name, fit in named]
+    older = older_entries(content)
+    masks = []
+    for image in content["images"]:
+        name, fit = coco_name(image, content)
+        mask = _of_image(image, by_image[image["id"]], _beside(path, name), fit)
+        masks.append(mask._replace(is_used=False) if str(image["id"]) in older else mask)
+    return masks
 
 
 def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: Fit) -> ExampleMask:

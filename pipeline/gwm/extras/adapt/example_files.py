@@ -18,10 +18,11 @@ from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, er
 from gwm.formats.mask_files import read_mask_file
 from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
-from gwm.formats.truth.datasets import TO_TRAIN, files_below, images_among, read_object_truth
+from gwm.formats.truth.datasets import files_below, files_of_other_splits, images_among, read_object_truth
 from gwm.formats.truth.files import LABELME, VOC
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, in_pixels, object_runs
 from gwm.formats.truth.pictures import bare_name
+from gwm.formats.truth.splits import TO_TRAIN
 from gwm.inputs.kinds import IMAGE_SUFFIXES, suffix_of
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -198,7 +199,12 @@ def _of_folder(folder: str, limits: DecodeLimits) -> list[ExampleMask]:
     images = images_among(paths)
     texts = [storage.join(folder, path) for path in paths if suffix_of(path) in (".json", ".txt")]
     if texts and not _are_masks(folder, images[:IMAGES_TRIED], texts, limits):
-        masks = _limited(mask for url in texts for mask in sandboxed(limits, read_annotations, url, folder))
+        left_out = files_of_other_splits(folder, texts, TO_TRAIN)  # they stay part of the digest
+        masks = _limited(
+            mask._replace(is_used=False) if url in left_out else mask
+            for url in texts
+            for mask in sandboxed(limits, read_annotations, url, folder)
+        )
         if not all(map(is_empty, masks)):
             return masks
     have_masks = {_stem(MASK_MARK.sub("", path)) for path in images if MASK_MARK.search(path)}

@@ -143,6 +143,7 @@ class ExampleSearch(InputSearch):
                     f"The example {printable(mask.path)} has no image in {images}: the mask of photo.jpg is photo.png, "
                     "and that of a video's frame 12 is video/00012.png."
                 )
+            pairing.check_frame(mask.image_url, picture)
             claims[picture].append(mask)
         chosen = {picture: one for picture in claims if (one := self._one_of(claims[picture], picture))}
         if self._masks and all(map(is_empty, chosen.values())):

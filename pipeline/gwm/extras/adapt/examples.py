@@ -113,7 +113,7 @@ def fit_to_examples(
 def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfig) -> BoxedExamples:
     """Reads the image that each example brings, or else the input that it names. GwmError if there is none."""
     paths = [each.path for each in truth.images if not each.url]
-    paired = dict(zip(paths, pairing.pair([(path, "") for path in paths]), strict=True))
+    paired = dict(zip(paths, pairing.pair([(path, "") for path in paths], truth.root), strict=True))
     examples = BoxedExamples(truth, [], [])
     for each in truth.images:
         picture = shown = paired.get(each.path)

@@ -81,7 +81,7 @@ class Predictions:
         found = self.places.get((sequence.name, position)) or self.places.get((sequence.name, name), [])
         return self._only(found, f"{sequence.name}/{name}")
 
-    def find_images(self, labels: Sequence[Label]) -> Paired:
+    def find_images(self, labels: Sequence[Label], root: str = "") -> Paired:
         """Pairs labelled images with the masks of stills or frames; GwmError unless each has one of its own."""
         by_picture = defaultdict[Picture, dict[Place, None]](dict)
         videos = {each.name: each for each in self.changes.videos} if self.changes else {}
@@ -94,7 +94,7 @@ class Predictions:
         gone = {name for own in changed for name in own if own[name] in ("moved", "deleted", "unlisted")}
         sources = dict.fromkeys(each.source for each in by_picture)
         pairing = Pairing(sources, self.limits, gone)
-        pictures = pairing.pair(labels)
+        pictures = pairing.pair(labels, root)
         lost = [each.name for each in sources if each.kind == "frames" and each.name not in videos]
         if lost and None in pictures:
             raise GwmError(

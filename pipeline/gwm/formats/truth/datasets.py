@@ -4,24 +4,26 @@ import posixpath
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import PurePosixPath
 from typing import Any
 
+import numpy as np
 import yaml
 
+from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.formats.annotations import YOLO_LINE, label_name, text_of
 from gwm.formats.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth
-from gwm.formats.truth.pairing import ROBOFLOW, split_named
+from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject
+from gwm.formats.truth.pairing import ROBOFLOW
+from gwm.formats.truth.splits import TO_SCORE, choose_split, split_in_path, split_named
 from gwm.inputs.kinds import IMAGE_SUFFIXES, SIDE_FILES, suffix_of
 from gwm.io import storage
 from gwm.io.listing import in_order
 
-TO_SCORE, TO_TRAIN = ("val", "test", "train"), ("train", "val", "test")
-"""The first of these splits that a dataset has is read."""
 DESCRIPTIONS = ("data.yaml", "data.yml", "dataset.yaml", "obj.data")
 CLASS_LISTS = ("classes.txt", "obj.names", "_darknet.labels", "labels/classes.txt")
 MARKS = {
@@ -32,6 +34,8 @@ MARKS = {
 }
 """What tells a label file from other files with its suffix."""
 SUFFIXES = {COCO: ".json", LABELME: ".json", VOC: ".xml", YOLO: ".txt"}
+CORNER_TOLERANCE = 0.01
+"""How far a rotated box's corner may be off, as a share of the box's size."""
 
 
 def read_object_truth(
@@ -40,9 +44,12 @@ def read_object_truth(
     """Reads the boxes or instances in a file or folder; None if it has no labels. GwmError if they are damaged."""
     if not storage.exists(data):
         return None
+    reader = _Reader(storage.absolute(data), splits)
     with as_gwm_error(UnitError):
-        truth = _Reader(storage.absolute(data), splits).read(formats)
-    return truth and _tidied(truth).of_classes(classes, data)
+        truth = reader.read(formats)
+    if truth is None:
+        return None
+    return replace(_tidied(truth), root=reader.root).of_classes(classes, data)
 
 
 def files_below(folder: str) -> list[str]:
@@ -53,6 +60,19 @@ def files_below(folder: str) -> list[str]:
 def images_among(urls: Iterable[str]) -> list[str]:
     """Returns the URLs that have the suffix of an image."""
     return [url for url in urls if suffix_of(url) in IMAGE_SUFFIXES]
+
+
+def files_of_other_splits(folder: str, files: Sequence[str], splits: Sequence[str]) -> set[str]:
+    """Returns the label files of COCO, LabelMe and YOLO in a folder that are not in the first of these splits."""
+    reader = _Reader(folder, splits)
+    others = set[str]()
+    for kind in (COCO, LABELME, YOLO):
+        labels = [*_marked(files, kind, or_empty=kind == YOLO)]
+        split, chosen = reader.of_split(labels, by_name=kind == COCO)
+        if left_out := {*labels} - {*chosen}:
+            say_once(f"gwm: of the splits in {folder}, only {split} is read.")
+            others |= left_out
+    return others
 
 
 def _tidied(truth: ObjectTruth) -> ObjectTruth:
@@ -75,24 +95,24 @@ class _Reader:
 
     def __init__(self, data: str, splits: Sequence[str]) -> None:
         self._data, self._splits = data, splits
-        self._root = data if storage.is_folder(data) else posixpath.dirname(data)
+        self.root = data if storage.is_folder(data) else posixpath.dirname(data)
         self._by_stem = cache(_files_by_stem)
 
     def read(self, formats: Sequence[str]) -> ObjectTruth | None:
         """Returns the labels in the first of these formats that is there."""
-        if self._data != self._root:
+        if self._data != self.root:
             return self._of_file(self._data)
-        folders = filter(storage.is_folder, (self._root, storage.join(self._root, "annotations")))
+        folders = filter(storage.is_folder, (self.root, storage.join(self.root, "annotations")))
         near = [url for folder in folders for url in storage.list_folder(folder)]
         if COCO in formats and (found := [*_marked(near, COCO)]):
             return self._coco(found)
-        if YOLO in formats and (file := _first_of(self._root, DESCRIPTIONS)):
+        if YOLO in formats and (file := _first_of(self.root, DESCRIPTIONS)):
             return self._of_file(file)
-        files = files_below(self._root)
-        has_labels = storage.is_folder(storage.join(self._root, "labels"))
+        files = files_below(self.root)
+        has_labels = storage.is_folder(storage.join(self.root, "labels"))
         for kind in sorted(formats, key=lambda each: (each == YOLO) != has_labels):
             if kind == YOLO and any(_marked(files, YOLO)):
-                return self._yolo_folder(files, self._description_near())
+                return self._yolo_dataset(files)
             if found := [*_marked(files, kind)]:
                 return self._coco(found) if kind == COCO else self._per_image(found, files)
         return None
@@ -112,20 +132,17 @@ class _Reader:
 
     def _choose(self, names: Iterable[str]) -> str | None:
         """Returns the name of the split to read; None if no name is that of a split."""
-        ranks = {name: self._splits.index(split) for name in names if (split := split_named(name))}
-        return min(ranks, key=ranks.__getitem__, default=None)
+        return choose_split(names, self._splits)
 
-    def _of_split(self, files: Sequence[str], *, by_name: bool = False) -> tuple[str, list[str]]:
+    def of_split(self, files: Sequence[str], *, by_name: bool = False) -> tuple[str, list[str]]:
         """Returns the chosen split and its files, if folders or file names put all of them into splits."""
         by_split = defaultdict[str, list[str]](list)
         for url in files:
-            path = PurePosixPath(storage.relative(url, self._root))
-            words = [*path.parent.parts, *(re.split(r"[_.-]", path.stem) if by_name else ())]
-            by_split[next(filter(split_named, words), "all")].append(url)
+            by_split[split_in_path(storage.relative(url, self.root), by_name=by_name) or "all"].append(url)
         split = None if "all" in by_split else self._choose(by_split)
         if split:
             return split, by_split[split]
-        return self._choose([posixpath.basename(self._root)]) or "all", [*files]
+        return self._choose([posixpath.basename(self.root)]) or "all", [*files]
 
     def _file(self, url: str, suffixes: Iterable[str] = IMAGE_SUFFIXES) -> str:
         """Returns this file if it exists, or else the only one with this stem and such a suffix, or else nothing."""
@@ -138,9 +155,9 @@ class _Reader:
 
     def _coco(self, files: Sequence[str]) -> ObjectTruth:
         of_instances = [url for url in files if posixpath.basename(url).startswith("instances_")]
-        _, files = self._of_split(of_instances or files, by_name=True)
+        _, files = self.of_split(of_instances or files, by_name=True)
         if len(files) > 1:
-            raise GwmError(f"{self._root} has {len(files)} COCO files: name one of them, such as {files[0]}.")
+            raise GwmError(f"{self.root} has {len(files)} COCO files: name one of them, such as {files[0]}.")
         return self._located(read_label_file(files[0]), files[0])
 
     def _located(self, truth: ObjectTruth, file: str) -> ObjectTruth:
@@ -160,12 +177,13 @@ class _Reader:
             each._replace(path=url or each.path, url=url)
             for each, url in zip(truth.images, best, strict=True)
         ]
-        return replace(truth, images=images, split=self._of_split([file], by_name=True)[0])
+        return replace(truth, images=images, split=self.of_split([file], by_name=True)[0])
 
     def _per_image(self, labels: Sequence[str], files: Sequence[str]) -> ObjectTruth:
         """Reads a file of Pascal VOC or LabelMe for each image. Only images that a split lists may lack one."""
-        (split, chosen), empty = self._of_split(labels), list[ImageObjects]()
-        lists = {PurePosixPath(url).stem: url for url in files if "/ImageSets/Main/" in url}
+        (split, chosen), empty = self.of_split(labels), list[ImageObjects]()
+        _warn_of_cvat_masks(files)
+        lists = _image_sets(files)
         if listed := self._choose(lists) or "default" * ("default" in lists):  # as CVAT calls its only one
             root, known = lists[listed].rpartition("/ImageSets/")[0], {url[:-4]: url for url in labels}
             own = {line: known.get(f"{root}/Annotations/{line}") for line in _lines(lists[listed])}
@@ -203,14 +221,31 @@ class _Reader:
 
     def _description_near(self) -> dict[str, Any]:
         """Returns the classes and keypoints of YOLO labels, from a file in their folder or up to two above it."""
-        for folder in (storage.follow(self._root, up) for up in (".", "..", "../..")):
+        for folder in (storage.follow(self.root, up) for up in (".", "..", "../..")):
             if file := _first_of(folder, CLASS_LISTS):
                 return {"names": _lines(file)}
             if file := _first_of(folder, DESCRIPTIONS):
                 return _description(file)
+            if len(described := _yaml_files_with_classes(folder)) == 1:
+                return _description(described[0])
             if not (split_named(name := posixpath.basename(folder)) or re.fullmatch("labels|obj_.*", name)):
                 break
         return {}
+
+    def _yolo_dataset(self, files: Sequence[str]) -> ObjectTruth:
+        """Reads YOLO labels by their only YAML file, by lists such as train.txt, or else by their folders."""
+        described = _yaml_files_with_classes(self.root)
+        if len(described) > 1:
+            raise GwmError(
+                f"{self.root} has {len(described)} YAML files of YOLO: name one of them, such as {described[0]}."
+            )
+        if described:
+            return self._yolo_described(described[0])
+        lists = _image_lists(self.root)
+        if split := self._choose(lists):
+            listed = self._named(lists[split], "", posixpath.basename(lists[split]))
+            return self._yolo([*listed], self._description_near(), split)
+        return self._yolo_folder(files, self._description_near())
 
     def _yolo_described(self, file: str) -> ObjectTruth:
         """Reads the split of a data.yaml, or all that it lists if none has a usual name, or else all beside it."""
@@ -221,7 +256,7 @@ class _Reader:
         of_lists = [key for key in content if str(content[key]).endswith(".txt") and key != "names"]
         keys = [split] if split else of_lists
         if not keys:
-            return self._yolo_folder(files_below(self._root), content)
+            return self._yolo_folder(files_below(self.root), content)
         root, files = str(content.get("path") or ""), list[str]()
         for key in keys:
             for name in content[key] if isinstance(content[key], list) else [content[key]]:
@@ -232,7 +267,7 @@ class _Reader:
         """Yields the files of a folder that a data.yaml names and their labels, or the images of a list."""
         name = name.replace("\\", "/")
         places = [
-            storage.follow(self._root, posixpath.join(root.replace("\\", "/"), name)),
+            storage.follow(self.root, posixpath.join(root.replace("\\", "/"), name)),
             *self._tails(name),
         ]
         for url in places:
@@ -245,7 +280,7 @@ class _Reader:
                     paths = [storage.follow(posixpath.dirname(url), line), *self._tails(line)]
                     yield next((each for each in paths if self._file(each) or self._labels(each)), paths[0])
                 return
-        raise GwmError(f"{file} names the images {name}, which are not in {self._root}.")
+        raise GwmError(f"{file} names the images {name}, which are not in {self.root}.")
 
     def _tails(self, path: str) -> list[str]:
         """Returns a path below the root without ever more of its folders, but never without that of its split.
@@ -254,7 +289,7 @@ class _Reader:
         """
         parts = path.split("/")
         last = max((at for at, part in enumerate(parts) if split_named(part)), default=len(parts) - 1)
-        return [storage.follow(self._root, "/".join(parts[first:])) for first in range(last + 1)]
+        return [storage.follow(self.root, "/".join(parts[first:])) for first in range(last + 1)]
 
     def _labels(self, image: str) -> str:
         """Returns an image's YOLO label file, if it has one in `labels` or beside it."""
@@ -264,18 +299,15 @@ class _Reader:
         )
 
     def _yolo_folder(self, files: Sequence[str], description: Mapping[str, Any]) -> ObjectTruth:
-        inner = [url for url in files if re.search("/(images|labels)/", url.removeprefix(self._root))]
+        inner = [url for url in files if re.search("/(images|labels)/", url.removeprefix(self.root))]
         files = inner or [*images_among(files), *_marked(files, YOLO, or_empty=True)]
-        is_one = storage.is_folder(storage.join(self._root, "images"))
-        split, chosen = self._of_split([] if is_one else files)
-        return self._yolo(chosen or files, description, split)
+        split, chosen = self.of_split([*images_among(files), *_label_texts(files)])
+        return self._yolo(chosen, description, split)
 
     def _yolo(self, files: Sequence[str], description: Mapping[str, Any], split: str) -> ObjectTruth:
         """Reads the labels of the images among the files; without any image, all label files."""
         labels, given = {url: self._labels(url) for url in images_among(files)}, description.get("names")
-        texts = {
-            url for url in files if suffix_of(url) == ".txt" and posixpath.basename(url) not in CLASS_LISTS
-        }
+        texts = {*_label_texts(files)}
         labels = labels or {_swapped(url[:-4], "labels", "images"): url for url in sorted(texts)}
         pairs = (
             given.items() if isinstance(given, dict) else enumerate(given if isinstance(given, list) else ())
@@ -288,7 +320,75 @@ class _Reader:
             return ImageObjects(url or path, objects, (1, 1), "stretch", url)
 
         ignored = {"label files without an image": len(texts - {*labels.values()})}
-        return ObjectTruth(YOLO, [*in_order(read, labels)], split, [*names.values()], ignored)
+        images = _without_outlines_of_rotated_boxes([*in_order(read, labels)])
+        return ObjectTruth(YOLO, images, split, [*names.values()], ignored)
+
+
+def _without_outlines_of_rotated_boxes(images: list[ImageObjects]) -> list[ImageObjects]:
+    """YOLO stores a rotated box like a polygon. A dataset has such boxes if all its polygons have four corners."""
+    objects = [found for image in images for found in image.objects]
+    if not all(found.shape and len(found.shape[0]) == 8 for found in objects):
+        return images
+    parallelograms = [
+        *filter(_is_parallelogram, objects)
+    ]  # the others may have been cut at the image's border
+    if 2 * len(parallelograms) <= len(objects) or not any(map(_is_rotated, parallelograms)):
+        return images
+    say_once("gwm: the YOLO labels are rotated boxes, so the upright box around each one is used.")
+    return [
+        image._replace(objects=[found._replace(shape=None) for found in image.objects]) for image in images
+    ]
+
+
+def _is_parallelogram(found: TrueObject) -> bool:
+    corners = np.reshape(found.shape, (4, 2))
+    between_diagonals = corners[0] + corners[2] - corners[1] - corners[3]
+    return bool(np.abs(between_diagonals).max() <= CORNER_TOLERANCE * max(found.box[2:]))
+
+
+def _is_rotated(found: TrueObject) -> bool:
+    corners = np.reshape(found.shape, (4, 2))
+    return bool(np.abs(corners[1] - corners[0]).min() > CORNER_TOLERANCE * max(found.box[2:]))
+
+
+def _image_sets(files: Sequence[str]) -> dict[str, str]:
+    """Returns Pascal VOC's lists of images by their names, from the first of the usual folders that has any."""
+    for folder in ("/ImageSets/Main", "/ImageSets", "/ImageSets/Segmentation"):
+        if lists := [url for url in files if posixpath.dirname(url).endswith(folder)]:
+            return {PurePosixPath(url).stem: url for url in lists}
+    return {}
+
+
+def _warn_of_cvat_masks(files: Sequence[str]) -> None:
+    """CVAT's export of Pascal VOC has a labelmap.txt, and lists only the objects that were drawn as boxes."""
+    is_of_cvat = any(url.endswith("/labelmap.txt") for url in files)
+    if is_of_cvat and any("/SegmentationObject/" in url for url in files):
+        say_once(
+            "gwm: warning: CVAT's export of Pascal VOC has no boxes for masks and polygons, so these objects are "
+            "missing from the labels: export COCO instead."
+        )
+
+
+def _image_lists(folder: str) -> dict[str, str]:
+    """Returns a folder's text files that list the images of a split, such as train.txt, by their names."""
+    texts = {PurePosixPath(url).stem: url for url in storage.list_folder(folder) if suffix_of(url) == ".txt"}
+    return {name: url for name, url in texts.items() if split_named(name) and images_among(_lines(url))}
+
+
+def _label_texts(files: Iterable[str]) -> list[str]:
+    """Returns the text files that are not lists of classes."""
+    return [url for url in files if suffix_of(url) == ".txt" and posixpath.basename(url) not in CLASS_LISTS]
+
+
+def _yaml_files_with_classes(folder: str) -> list[str]:
+    """Returns the YAML files of a folder that describe a YOLO dataset, whatever they are called."""
+    described = []
+    for url in sorted(storage.list_folder(folder)):
+        if suffix_of(url) in (".yaml", ".yml") and not SIDE_FILES.search(posixpath.basename(url)):
+            with suppress(GwmError):
+                if _description(url).keys() & {"names", "nc"}:
+                    described.append(url)
+    return described
 
 
 def _marked(files: Iterable[str], kind: str, *, or_empty: bool = False) -> Iterator[str]:

@@ -14,7 +14,15 @@ import numpy as np
 from pycocotools import mask as coco
 
 from gwm.common.console import counted, say_once
-from gwm.formats.annotations import YOLO_LINE, check_finite, coco_name, errors_of, label_name, text_of
+from gwm.formats.annotations import (
+    YOLO_LINE,
+    check_finite,
+    coco_name,
+    errors_of,
+    label_name,
+    older_entries,
+    text_of,
+)
 from gwm.formats.rle import run_lengths
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
 from gwm.io import storage
@@ -24,6 +32,8 @@ COCO, YOLO, VOC, LABELME = FORMATS = "coco", "yolo", "voc", "labelme"
 UNNAMED = "object"
 NO_AREA = 0.0, 0.0, 0.0, 0.0
 """The box of a point or a line."""
+BOX_SHAPES = ("rectangle", "oriented_rectangle", "rotation", "cuboid")
+"""The shapes of LabelMe and X-AnyLabeling that enclose an object, and do not outline it."""
 
 
 def read_label_file(url: str) -> ObjectTruth:
@@ -62,12 +72,19 @@ def _from_coco(content: Mapping[str, Any]) -> ObjectTruth:
             f"{counted(num_single, 'mask')}."
         )
     images = dict[str, ImageObjects]()
+    older = older_entries(content)
     for image in content["images"]:
         (path, fit), key = coco_name(image, content), str(image["id"])
+        if key in older:
+            by_image.pop(key, None)
+            continue
         own = ImageObjects(path, by_image.pop(key, []), _size(image.get("height"), image.get("width")), fit)
         if images.setdefault(key, own).path != path:
             raise ValueError(f"{images[key].path} and {path} have the same id")
-    ignored = {"objects of unlisted images": sum(map(len, by_image.values()))}
+    ignored = {
+        "objects of unlisted images": sum(map(len, by_image.values())),
+        "older annotations of an image in Label Studio": len(older),
+    }
     return ObjectTruth(COCO, [*images.values()], categories=[*names.values()], ignored=ignored)
 
 
@@ -97,7 +114,8 @@ def _coco_object(annotation: Mapping[str, Any], names: Mapping[str, str]) -> Tru
         counts = coco.frPyObjects(shape, *size)["counts"] if isinstance(counts, list) else counts.encode()
         shape = {"size": [*size], "counts": counts}
         box = box or coco.toBbox(checked_runs(counts, size)).tolist()
-    box = box or (NO_AREA if "keypoints" in annotation else annotation["bbox"])
+    if not box:  # X-AnyLabeling writes an empty list for a point or a line
+        box = NO_AREA if "keypoints" in annotation or annotation["bbox"] == [] else annotation["bbox"]
     category = label_name(annotation.get("category_id"))
     is_crowd = _is_set(annotation.get("iscrowd")) or _is_set(annotation.get("ignore"))
     degrees = None if shape else _attributes(annotation).get("rotation")
@@ -146,7 +164,7 @@ def _from_labelme(content: Mapping[str, Any]) -> ImageObjects:
 
 def _labelme_shape(drawn: Mapping[str, Any]) -> tuple[tuple[float, ...], Any]:
     points, kind = np.array(drawn["points"], np.float64), drawn.get("shape_type") or "polygon"
-    if kind == "rectangle":
+    if kind in BOX_SHAPES:
         return box_around(points), None
     if kind == "mask":  # its second point is its last pixel
         return box_around([points.min(0), points.max(0) + 1]), base64.b64decode(drawn["mask"])
@@ -184,16 +202,25 @@ def _xml_object(element: ElementTree.Element, first: int) -> TrueObject:
     edges = {
         each.tag: each.text or "" for path in ("bndbox/*", "segm/box/*") for each in element.iterfind(path)
     }
-    if edges or not polygons:
+    if edges:
         left, top, right, bottom = (float(edges[name]) for name in ("xmin", "ymin", "xmax", "ymax"))
         box = box_around([left - first, top - first, right, bottom])
-    else:
+    elif polygons:
         box = box_around(np.concatenate(polygons))
+    else:  # X-AnyLabeling writes only the name of a point, a circle or a rotated box
+        box = NO_AREA
     shape = [each for each in polygons if len(each) >= 6 and element.findtext("type") != "bounding_box"]
-    degrees = element.findtext("attributes/attribute[name='rotation']/value")
+    degrees = None if shape else _xml_rotation(element)
     return _object(
         box, shape or None, _is_set(element.findtext("difficult")), element.findtext("name"), degrees
     )
+
+
+def _xml_rotation(element: ElementTree.Element) -> str | None:
+    """Returns a box's degrees, which CVAT writes as an element in Pascal VOC, and as `rotation=30.0` in LabelMe."""
+    if in_text := re.search(r"(?:^|,)\s*rotation=([-+.\deE]+)", element.findtext("attributes", "")):
+        return in_text[1]
+    return element.findtext("attributes/attribute[name='rotation']/value")
 
 
 def read_yolo_file(url: str, names: Mapping[int, str], *, has_keypoints: bool) -> list[TrueObject]:

@@ -62,6 +62,8 @@ class ObjectTruth:
     """The categories that the dataset declares, with or without objects."""
     ignored: Mapping[str, int] = field(default_factory=dict)
     """The number of things that were left out, by their description."""
+    root: str = ""
+    """The folder that the user has named, or that of the named file."""
 
     @property
     def has_masks(self) -> bool:

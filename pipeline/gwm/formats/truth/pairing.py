@@ -1,22 +1,25 @@
 """Pairs a label with its image: that whose path, without suffixes, ends most like the label's.
 
 If no image has the label's name, the renamings of Label Studio, of Roboflow and of flat exports are undone. A frame
-of a video is called like its file, or by its number, in a folder that is called like the video.
+of a video is called like its file, or by its number, in a folder that is called like the video. A label whose
+folders contradict those of the only image with its name is refused.
 """
 
 import posixpath
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import cache
 from urllib.parse import unquote
 
-from gwm.common.console import printable
+from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
 from gwm.formats.annotations import UPLOADED, label_name
 from gwm.formats.names import safe_key
+from gwm.formats.truth.frame_numbers import check_frame_number
 from gwm.formats.truth.pictures import SAME_VIEW, Picture, bare_name, likeness
+from gwm.formats.truth.splits import are_disjoint, split_named
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, member_at, suffix_of
 from gwm.inputs.sources import frame_urls
 from gwm.io import storage
@@ -26,15 +29,16 @@ ROBOFLOW = re.compile(r"(?:_([A-Za-z][A-Za-z0-9]{1,3}))?\.rf\.[0-9A-Za-z]+(?:\.\
 """What Roboflow makes of a file's suffix: `a.png` becomes `a_png.rf.HASH.jpg`."""
 MOST_COMPARED = 32
 """At most this many images are read to decide a tie, or to check a whole set of pairs."""
+FRAMES_CHECKED = 3
+"""So many labelled frames of a video are compared with the frames that their numbers mean."""
+CONTAINER = re.compile(
+    r"\.{0,2}|(jpeg)?images?|imgs?|img1|frames|labels?|annotations?|masks?|data|default|obj(_\w+_data)?",
+    re.IGNORECASE,
+)
+"""Matches the folders of dataset layouts, whose names say what kind of file they hold, and not where it is from."""
 
 Label = tuple[str, str]
 """The path of a labelled image, and its URL if the labels bring the image, or else an empty string."""
-
-
-def split_named(name: str) -> str | None:
-    """Returns `train`, `val` or `test` if a name such as `Validation` or `train2017` is that of a split."""
-    found = re.fullmatch(r"(train|val|test)(?:ing|id|idation)?(?:20\d\d)?", name.lower())
-    return found[1] if found else None
 
 
 def name_filter(paths: Iterable[str]) -> Callable[[Source], bool]:
@@ -84,6 +88,7 @@ class Pairing:
         self._renamed = defaultdict[str, list[Picture]](list)
         self._forms = set[str]()
         """The names of the images with 0 for each digit. A label with such a name is of no unnamed video."""
+        self._checked_frames = Counter[Source]()
         for source in sources:
             path = source.url if source.url.endswith(source.name) else source.name
             if source.kind == "image":
@@ -109,10 +114,7 @@ class Pairing:
 
     def fitting(self, path: str, url: str = "") -> list[Picture]:
         """Returns the pictures that fit a label best: none, its own, or several if it is ambiguous."""
-        for name in _spellings(path):
-            (depth, images), (frames_depth, frames) = self._images.longest(_parts(name)), self._frames(name)
-            if found := frames if frames_depth > depth else images or frames:
-                break
+        name, found = self._by_ending(path)
         has_lost_folders = name != path and "/" not in name
         if not found:
             found = self._renamed.get(_plain(stem := _parts(name)[-1]), [])
@@ -135,6 +137,15 @@ class Pairing:
             found = [*filter(is_preferred, found)] or found
         return found
 
+    def _by_ending(self, path: str) -> tuple[str, list[Picture]]:
+        """Returns the first spelling of a label's path that some pictures end like, and those; or else the last one."""
+        for name in _spellings(path):
+            depth, images = self._images.longest(_parts(name))
+            frames_depth, frames = self._frames(name)
+            if found := frames if frames_depth > depth else images or frames:
+                break
+        return name, found
+
     def _frames(self, path: str) -> tuple[int, list[Picture]]:
         """Returns the frames that a number means: that of the video which its folder names, or else of each one."""
         *folders, name = _parts(path)
@@ -143,8 +154,8 @@ class Pairing:
         depth, videos = self._videos.longest(tuple(folders))
         names_video = suffix_of(posixpath.dirname(path)) in VIDEO_SUFFIXES
         if not (videos or names_video or _form(name) in self._forms):
-            some, folder = self._videos.paths[: 2 * MOST_COMPARED], _form("".join(folders[-1:]))
-            videos = [*dict.fromkeys(video for own, video in some if _form(own[-1]) != folder)]
+            some, folder = self._videos.paths[: 2 * MOST_COMPARED], _series("".join(folders[-1:]))
+            videos = [*dict.fromkeys(video for own, video in some if _series(own[-1]) != folder)]
         frames = []
         for video, _ in videos:
             # Where the frames' files have such names, the number is that of a file, and not a position.
@@ -153,41 +164,98 @@ class Pairing:
                 frames.append(Picture(video, int(number[1])))
         return depth + 1 if depth and frames else 0, frames
 
-    def find(self, path: str, url: str = "", subject: str = "") -> Picture | None:
-        """Returns a label's picture, if there is one. GwmError if two fit, or if it is a namesake of the image."""
-        found, label = self.fitting(path, url), subject or f"The labelled image {path}"
+    def find(self, path: str, url: str = "", subject: str = "", root: str = "") -> Picture | None:
+        """Returns a label's picture, if there is one. GwmError if two fit, or if it is a namesake of the image.
+
+        `root` is the folder of the label's dataset.
+        """
+        found = self.fitting(path, url)
+        label = subject or f"The labelled image {path}"
         if len(found) > 1:
             both = f"{found[0].title} and {found[1].title}"
             raise GwmError(
                 printable(f"{label} fits both {both}: give it more of its path, or leave one of them out.")
             )
-        if (
-            found
-            and self._is_elsewhere(path, url, found[0])
-            and not (url and likeness(url, found[0], self._limits) == 1)
-        ):
+        if not found:
+            return None
+        picture = found[0]
+        if self._is_namesake(path, url, picture, root):
             raise GwmError(
-                printable(f"{label} fits only {self.title(found[0])}, which is another image of that name.")
+                printable(
+                    f"{label} fits only {self.title(picture)}, which is another image of that name: if it is the "
+                    "same one, give their folders the same name."
+                )
             )
-        return found[0] if found else None
+        self.check_frame(url, picture)
+        return picture
 
-    def _is_elsewhere(self, path: str, url: str, picture: Picture) -> bool:
-        """Whether the last folder in which the two paths differ is another split, or another one of a series."""
-        own, other = _parts(path), _parts(self.title(picture))
-        depth = len(posixpath.commonprefix([own[::-1], other[::-1]]))
-        if not 0 < depth < min(len(own), len(other)):
-            return False
-        first, second = own[-depth - 1], other[-depth - 1]
-        if (split := split_named(first)) and split_named(second):  # tools export as `train` what has no split
-            return split != split_named(second) and (bool(url) or split != "train")
-        if depth >= len(_parts(picture.source.name)) + (picture.frame_index is not None) or first == "images":
-            return False
-        sibling = f"{url.rsplit('/', depth + 1)[0]}/{second}"
-        return _form(first) == _form(second) or bool(url and self._is_folder(sibling))
+    def check_frame(self, url: str, picture: Picture) -> None:
+        """Raises GwmError if a label's own image is not the frame that its number means. Only a few are checked."""
+        video = picture.source
+        if not url or video.kind != "video" or not picture.frame_index:
+            return
+        if self._checked_frames[video] >= FRAMES_CHECKED or self._checked_frames.total() >= MOST_COMPARED:
+            return
+        if storage.exists(url):
+            self._checked_frames[video] += 1
+            check_frame_number(url, picture, self._limits)
 
-    def pair(self, labels: Sequence[Label]) -> list[Picture | None]:
+    def _is_namesake(self, path: str, url: str, picture: Picture, root: str) -> bool:
+        """Whether a label's folders contradict those of a picture, and its own image does not prove them wrong."""
+        name, by_ending = self._by_ending(path)
+        if not by_ending:
+            return False
+        stated = _stated_folders(name, root)
+        source = picture.source
+        full_path = _with_frame(source.url if source.url.endswith(source.name) else source.name, picture)
+        below_input = _folders(_with_frame(source.name, picture))
+        label_folders = _folders(name)
+        picture_folders = _folders(full_path)
+
+        if self._is_next_door(label_folders, picture_folders, stated, below_input, url):
+            return not url or likeness(url, picture, self._limits) != 1
+
+        in_exports = _folders(f"{safe_key(source.name, is_folder=True)}/")
+        unknown = _missing_from([*picture_folders, *in_exports], stated)
+        unstated = _missing_from(label_folders, below_input)
+        if unknown and unstated:
+            return not url or (likeness(url, picture, self._limits) or 0) < SAME_VIEW
+        if unknown and not url and not below_input:
+            say_once(
+                f"gwm: the labels name the folder {unknown[-1]}, and are paired by their file names alone with "
+                f"those in {posixpath.dirname(full_path) or '.'}."
+            )
+        return False
+
+    def _is_next_door(
+        self,
+        label_folders: Sequence[str],
+        picture_folders: Sequence[str],
+        stated: Sequence[str],
+        below_input: Sequence[str],
+        url: str,
+    ) -> bool:
+        """Whether the last folders that differ are two splits, two of a series, or lie beside each other.
+
+        The images of such folders may look alike, so only equal pixels can show that they are the same.
+        """
+        pairs = zip(reversed(label_folders), reversed(picture_folders), strict=False)
+        differing = [(of_label, of_picture) for of_label, of_picture in pairs if of_label != of_picture]
+        if not differing:
+            return False
+        of_label, of_picture = differing[0]
+        if (split := split_named(of_label)) and (other_split := split_named(of_picture)):
+            may_be_default = split == "train" and not url  # tools export as `train` what has no split
+            return are_disjoint(split, other_split) and not may_be_default
+        if _series(of_label) == _series(of_picture):
+            return of_label in stated or of_picture in below_input
+        parent, is_in_url, _ = url.rpartition(f"/{of_label}/")
+        return bool(is_in_url) and of_picture in below_input and self._is_folder(f"{parent}/{of_picture}")
+
+    def pair(self, labels: Sequence[Label], root: str = "") -> list[Picture | None]:
         """Returns the picture of each label, as `find` does. GwmError also if two labels have the same one."""
-        pictures, owners = [self.find(*label) for label in labels], dict[Picture, str]()
+        pictures = [self.find(path, url, root=root) for path, url in labels]
+        owners = dict[Picture, str]()
         for (path, _), picture in zip(labels, pictures, strict=True):
             if picture and (first := owners.setdefault(picture, path)) != path:
                 raise GwmError(
@@ -211,10 +279,12 @@ class Pairing:
         return ""
 
 
-def find_image_files(paths: Sequence[str], sources: Iterable[Source], limits: DecodeLimits) -> list[str]:
+def find_image_files(
+    paths: Sequence[str], sources: Iterable[Source], limits: DecodeLimits, root: str = ""
+) -> list[str]:
     """Returns the URL of each labelled image among some still images, or an empty string. GwmError as in `pair`."""
     pairing = Pairing((each for each in sources if each.kind == "image"), limits)
-    return [each.file if each else "" for each in pairing.pair([(path, "") for path in paths])]
+    return [each.file if each else "" for each in pairing.pair([(path, "") for path in paths], root)]
 
 
 def _spellings(path: str) -> Iterator[str]:
@@ -227,6 +297,35 @@ def _spellings(path: str) -> Iterator[str]:
 
 def _parts(path: str) -> tuple[str, ...]:
     return tuple(map(bare_name, label_name(path).split("/")))
+
+
+def _folders(path: str) -> list[str]:
+    """Returns the folders of a path, without those that are only containers."""
+    return [name for name in _parts(path)[:-1] if not CONTAINER.fullmatch(name)]
+
+
+def _stated_folders(path: str, root: str) -> list[str]:
+    """Returns the folders that belong to a label. Those that merely lead to its dataset, at `root`, do not."""
+    if root and path.startswith(f"{root}/"):
+        return _folders(path.removeprefix(root))
+    is_absolute = re.match(r"/|\w+:/", path)
+    return [] if is_absolute else _folders(path)
+
+
+def _missing_from(known: Iterable[str], folders: Iterable[str]) -> list[str]:
+    """Returns the folders that are neither splits nor among the known ones, in upper or lower case."""
+    names = {name.casefold() for name in known}
+    return [folder for folder in folders if folder.casefold() not in names and not split_named(folder)]
+
+
+def _with_frame(path: str, picture: Picture) -> str:
+    """Adds a file name to the path of a frame's video, which so counts as a folder."""
+    return path if picture.frame_index is None else f"{path}/{picture.frame_index}"
+
+
+def _series(name: str) -> str:
+    """Returns what names such as `cam9` and `cam10` have in common."""
+    return re.sub(r"\d+", "0", name)
 
 
 def _own_suffix(path: str) -> str:

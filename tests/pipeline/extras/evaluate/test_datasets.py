@@ -274,7 +274,7 @@ def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path)
         ("labels/a.txt", "0 0,5 0,5 0,1 0,1", "line 1 .* as it has commas"),
         ("labels/a.txt", "0 50 50 10 10", "not fractions"),
         ("a.xml", "<annotation><object>", "no element found"),
-        ("a.xml", "<annotation><object/></annotation>", "it lacks 'xmin'"),
+        ("a.xml", "<annotation><object><bndbox><ymin/></bndbox></object></annotation>", "it lacks 'xmin'"),
         ("a.xml", '<!DOCTYPE a [<!ENTITY b "c">]><annotation></annotation>', "entities"),
         ("annotations.xml", "<annotations></annotations>", "export COCO instead"),
         (
@@ -355,7 +355,13 @@ def test_photographs_that_exif_turns(orientation: int, tmp_path: Path) -> None:
     [
         (["cam1/1"], ["cam2/1"], r"cam2/1.jpg fits only .*cam1/1"),
         (["train/images/1"], ["valid/images/1"], r"valid/images/1.jpg fits only .*train/images/1"),
-        (["left/1"], ["left/1", "right/1"], r"left/1.jpg and right/1.jpg both fit .*left/1"),
+        (["cam9/1"], ["cam10/1"], r"cam10/1.jpg fits only .*cam9/1"),
+        (["north/1"], ["south/1"], r"south/1.jpg fits only .*north/1"),
+        (["north/images/1"], ["south/images/1"], r"south/images/1.jpg fits only .*north/images/1"),
+        (["north/1"], ["south__1"], r"south__1.jpg fits only .*north/1"),
+        (["train/1"], ["valid/images/1"], r"valid/images/1.jpg fits only .*train/1"),
+        (["left/1"], ["left/1", "right/1"], r"right/1.jpg fits only .*left/1"),
+        (["1"], ["left/1", "right/1"], r"left/1.jpg and right/1.jpg both fit .*1"),
         (["left/1", "right/1"], ["1"], "1.jpg fits both left/1 and right/1"),
         (["a", "cam/a"], ["0a1b2c3d-a"], "fits both a and cam/a"),
         (["a_1"], ["a-1"], "holds no mask of a-1.jpg"),

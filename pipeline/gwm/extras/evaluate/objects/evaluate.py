@@ -80,7 +80,9 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
 
 def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, list[Place], str]:
     """Finds each image's mask. Labels that bring no image get the still image that their mask was made of."""
-    places, pictures, doubt = predictions.find_images([(each.path, each.url) for each in truth.images])
+    places, pictures, doubt = predictions.find_images(
+        [(each.path, each.url) for each in truth.images], truth.root
+    )
     images = [
         each if each.url or not place.source or frame is not None else each._replace(url=source.url)
         for each, place, (source, frame) in zip(truth.images, places, pictures, strict=True)

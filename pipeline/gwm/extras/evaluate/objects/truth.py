@@ -51,7 +51,7 @@ def with_images(truth: ObjectTruth, config: EvaluateConfig) -> ObjectTruth:
         searched = folder if config.images else storage.join(folder, "images")
         files = images_among(files_below(searched))
         sources = (Source(url=url, name=storage.relative(url, searched), kind="image") for url in files)
-        urls = find_image_files([each.path for each in truth.images], sources, config.decode)
+        urls = find_image_files([each.path for each in truth.images], sources, config.decode, truth.root)
     if not all(urls):
         raise GwmError(
             f"There is no image {printable(truth.images[urls.index('')].path)} in {folder}: put it there, or name the "
