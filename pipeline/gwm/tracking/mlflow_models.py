@@ -25,6 +25,8 @@ from gwm_model.config import CONFIG_FILE
 
 IMAGE = "image"
 """The name of a served model's only input column, which holds encoded images as bytes."""
+MIN_CONFIDENCE_PARAM = "min_confidence"
+"""The name of a served model's only parameter, which a request may set."""
 SERVED = ("merge", "refine", "input_scales", "min_confidence", "tiles", "precision", "decode")
 """The options of `gwm segment` that apply to single images, and so to a served model."""
 REQUIREMENTS = (
@@ -184,7 +186,7 @@ def _save(folder: Path, segmenter: Path, names: Mapping[str, str]) -> None:
 def _signature() -> Any:
     """Returns the model signature: encoded images in (base64 in JSON), the columns of `served_model.answer` out."""
     from mlflow.models import ModelSignature
-    from mlflow.types import ColSpec, DataType, Schema
+    from mlflow.types import ColSpec, DataType, ParamSchema, ParamSpec, Schema
     from mlflow.types.schema import Array, Object, Property
 
     found = [
@@ -204,7 +206,9 @@ def _signature() -> Any:
         "objects": Array(Object(found)),
     }
     outputs = [ColSpec(kind, name, required=False) for name, kind in answers.items()]
-    return ModelSignature(Schema([ColSpec(DataType.binary, IMAGE)]), Schema(outputs))
+    # MLflow adds a default to every request, where it would override the value in `model_config`.
+    params = ParamSchema([ParamSpec(MIN_CONFIDENCE_PARAM, DataType.double, default=None)])
+    return ModelSignature(Schema([ColSpec(DataType.binary, IMAGE)]), Schema(outputs), params)
 
 
 def _requirement(package: str) -> str:

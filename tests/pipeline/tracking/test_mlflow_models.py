@@ -1,5 +1,6 @@
 """Segmenters on a real MLflow server: logged, registered, loaded by MLflow, and used by their names."""
 
+import base64
 import json
 import re
 import shutil
@@ -13,6 +14,7 @@ import cv2
 import mlflow
 import pyarrow.parquet as pq
 import pytest
+from mlflow.pyfunc import scoring_server
 from mlflow.store.artifact.s3_artifact_repo import _cached_get_s3_client
 
 from gwm.cli import dry_run
@@ -78,6 +80,24 @@ def registry(mlflow_server: str, tiny_model: str, tmp_path_factory: pytest.TempP
     return Registry(mlflow_server, name, version.source.removeprefix("models:/"))
 
 
+def requested(model: Any, body: str, content_type: str = "application/json") -> Any:
+    """The predictions with which MLflow's server answers a request."""
+    answer = scoring_server.invocations(body, content_type, model, model.metadata.get_input_schema())
+    return json.loads(answer.response)["predictions"]
+
+
+def assert_takes_every_request_form(model: Any, image: bytes, answer: Any) -> None:
+    text = base64.b64encode(image).decode()
+    for request in (
+        {"dataframe_split": {"columns": ["image"], "data": [[text]]}},
+        {"inputs": [{"image": text}], "params": {"min_confidence": 0.5}},
+        {"inputs": {"image": [text]}},
+        {"instances": [text]},
+    ):
+        assert requested(model, json.dumps(request)) == [answer]
+    assert requested(model, f"image\n{text}\n", "text/csv") == [answer]
+
+
 def test_mlflow_loads_the_model_and_it_segments(
     registry: Registry, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -89,6 +109,10 @@ def test_mlflow_loads_the_model_and_it_segments(
     model = mlflow.pyfunc.load_model(uri, suppress_warnings=True, dst_path=str(tmp_path))
     (answer,) = model.predict([{"image": image}])
     assert answer["error"] is None
+    assert_takes_every_request_form(model, image, answer)
+    example = (tmp_path / "serving_input_example.json").read_text()
+    assert requested(model, example) == model.predict(model.input_example)
+    assert requested(model, example)[0]["error"] is None
     files = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
     assert {"data/segmenter/segmenter.json", "code/gwm_model/flow/motion.py"} <= files
     assert not [name for name in files if name.endswith((".pkl", ".pickle", ".pt", ".bin"))]

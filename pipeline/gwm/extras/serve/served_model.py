@@ -5,9 +5,12 @@ This is the model's loader module: MLflow imports it from the copy of the two pa
 """
 
 import base64
-from collections.abc import Mapping
+import binascii
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 
 from gwm.common.console import printable
@@ -27,7 +30,8 @@ from gwm.formats.model import Model, open_object_finder
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import downscale_single
 from gwm.media.pictures import encode_mask_png
-from gwm.tracking.mlflow_models import IMAGE, served_values
+from gwm.tracking.mlflow_models import IMAGE, MIN_CONFIDENCE_PARAM, served_values
+from gwm_model import ObjectFinder
 
 Answer = dict[str, Any]
 
@@ -41,22 +45,58 @@ class ServedModel:
         device = "cuda" if usable_gpus() else "cpu"
         set_up_torch(torch.get_num_threads(), device)
         self._finder, self._limits = open_object_finder(config, model, device), config.decode
+        self._config = config
+        self._model = model
 
-    def predict(self, table: Mapping[str, Any], params: object = None) -> list[Answer]:  # noqa: ARG002  MLflow gives it
+    def predict(self, table: Mapping[str, Any], params: Mapping[str, Any] | None = None) -> list[Answer]:
         """One answer for each encoded image of the column `image`, in their order (see `answer`).
 
-        GwmError: the network's output is not finite.
+        GwmError: `min_confidence` in `params` is out of range, or the network's output is not finite.
         """
-        opened = (self._opened(encoded, f"image {number}") for number, encoded in enumerate(table[IMAGE]))
+        finder = self._finder_for(params or {})
+        images = _images_in(table[IMAGE])
+        opened = (self._opened(encoded, f"image {number}") for number, encoded in enumerate(images))
         with as_gwm_error(FloatingPointError):
-            rows = columns_of(self._finder, opened, objects=True)
+            rows = columns_of(finder, opened, objects=True)
             return [answer(MaskRow(source="", **columns)) for columns in rows]
 
-    def _opened(self, encoded: bytes, name: str) -> Opened:
+    def _finder_for(self, params: Mapping[str, Any]) -> ObjectFinder:
+        """Returns the finder with a request's `min_confidence`. Other requests may run meanwhile, so it is a copy."""
+        min_confidence = params.get(MIN_CONFIDENCE_PARAM)
+        if min_confidence is None:
+            return self._finder
+        with as_gwm_error(ValueError):
+            config = replace(self._config, min_confidence=float(min_confidence))
+        check_min_confidence(config, self._model)
+        return replace(self._finder, min_confidence=config.min_confidence)
+
+    def _opened(self, encoded: object, name: str) -> Opened:
+        if not isinstance(encoded, str | bytes | bytearray | memoryview):
+            return f"{name} is neither the bytes of an image file nor their base64"
         try:
-            return sandboxed(self._limits, downscale_single, bytes(encoded), self._finder.downscaler, name)
+            return sandboxed(
+                self._limits, downscale_single, _file_bytes(encoded), self._finder.downscaler, name
+            )
         except UnitError as error:
             return printable(str(error))
+
+
+def _images_in(column: Iterable[object]) -> Iterator[object]:
+    """Yields a column's images. MLflow puts a whole list of texts, such as its input example, into a single cell."""
+    for cell in column:
+        if isinstance(cell, list) or (isinstance(cell, np.ndarray) and cell.dtype.kind in "OSU"):
+            yield from cell
+        else:
+            yield cell
+
+
+def _file_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
+    """Returns the image file in a request. MLflow decodes base64 in its `dataframe_` forms, but not in the others."""
+    content = value.encode(errors="replace") if isinstance(value, str) else bytes(value)
+    try:
+        return base64.b64decode(content.translate(None, b"\r\n"), validate=True)
+    except binascii.Error:  # every image format has bytes that base64 lacks
+        return content
 
 
 def answer(mask: MaskRow, folder: str = "") -> Answer:

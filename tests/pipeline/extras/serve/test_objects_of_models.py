@@ -159,6 +159,17 @@ def test_every_way_takes_the_options_of_the_command(
     assert asyncio.run(served(find, images[0]))["objects"] == described
 
 
+def test_a_request_to_the_mlflow_model_sets_its_own_min_confidence(model: str, folder: Path) -> None:
+    logged = _load_pyfunc(model, {"min_confidence": 0.0})
+    table = {"image": [(folder / "images/a.png").read_bytes()]}
+    (strict,) = logged.predict(table, {"min_confidence": 0.5})
+    (as_loaded,) = logged.predict(table, {"min_confidence": None})
+    assert strict["objects"] == [found for found in as_loaded["objects"] if found["confidence"] >= 0.5]
+    assert 0 < len(strict["objects"]) < len(as_loaded["objects"])
+    with pytest.raises(gwm.GwmError, match="min_confidence must be 0 to 1"):
+        logged.predict(table, {"min_confidence": 50.0})
+
+
 def test_add_masks_has_objects_of_other_models_only_if_asked(tiny_model: str, folder: Path) -> None:
     batch = pa.table({"image": [str(folder / "images/a.png")], "object_ids": ["mine"]})
     assert gwm.AddMasks(tiny_model)(batch)["object_ids"].to_pylist() == ["mine"]
