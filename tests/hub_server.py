@@ -3,8 +3,10 @@
 import hashlib
 import json
 import re
+import select
+import socket
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
@@ -31,6 +33,17 @@ def hub_server(repositories: Repositories) -> Iterator[tuple[str, list[str]]]:
     finally:
         server.shutdown()
         server.server_close()
+
+
+@contextmanager
+def silent_server() -> Iterator[tuple[str, Callable[[], bool]]]:
+    """A server that never answers: its address, and a function that tells whether anybody has connected to it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        def was_asked() -> bool:
+            return bool(select.select([listener], [], [], 0)[0])
+
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}", was_asked
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -18,6 +18,7 @@ from gwm_model.flow.raft import MIN_SIDE_PX
 from gwm_model.flow.raft_weights import weights_sha256
 from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
+from gwm_model.networks.weights import limited_silence
 
 PRETRAINED: dict[NewerEstimator, str] = {
     "neuflow2": "mixed",
@@ -77,7 +78,7 @@ def load_network(name: NewerEstimator, weights: str | None) -> Any:
     checkpoint = PRETRAINED[name] if weights == "pretrained" else weights
     ptlflow = _silent_ptlflow()
     try:
-        with warnings.catch_warnings(action="ignore"):  # of old names that it calls
+        with limited_silence(), warnings.catch_warnings(action="ignore"):  # of old names that it calls
             return ptlflow.get_model(name, ckpt_path=checkpoint)
     except (ValueError, KeyError, TypeError, RuntimeError, UnpicklingError) as error:
         raise ValueError(f"{weights} is no checkpoint of {name} for ptlflow: {first_line(error)}") from error

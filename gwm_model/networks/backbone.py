@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from gwm_model.config import BACKBONE_VARIABLE, BackboneConfig
 from gwm_model.errors import first_line
 from gwm_model.networks.dinov2 import MEAN, PATCH_PX, SIZES, STD, TRAINED_ON, DinoV2, Size, with_names_of_timm
-from gwm_model.networks.hub import not_downloaded, published_dinov2, reach_hub
-from gwm_model.networks.weights import PICKLED, read_weights
+from gwm_model.networks.hub import cached_timm_weights, not_downloaded, published_dinov2, reach_hub
+from gwm_model.networks.weights import PICKLED, limited_silence, read_weights
 
 CNN_MULTIPLE_PX = 32
 """Pixels, along each side, of a cell in the deepest map of a convolutional network."""
@@ -245,10 +245,16 @@ def create_network(config: BackboneConfig, is_transformer: bool) -> Any:
         shape = {"num_classes": 0, "dynamic_img_size": True}
     fetches = config.weights == "pretrained" and not variable
     repository = getattr(timm.get_pretrained_cfg(config.name), "hf_hub_id", None)
+    source = None
+    if fetches and repository and (cached := cached_timm_weights(repository)):  # timm would ask the hub first
+        source = {"file": cached, "custom_load": False}
     try:
         if fetches and repository:
             reach_hub(repository)
-        network = timm.create_model(config.name, pretrained=fetches, **shape)
+        with limited_silence():  # a few of timm's weights are not on the hub
+            network = timm.create_model(
+                config.name, pretrained=fetches, pretrained_cfg_overlay=source, **shape
+            )
     except OSError as error:
         raise not_downloaded(config.name, str(repository), "main", error) from error
     except RuntimeError as error:

@@ -34,6 +34,7 @@ from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone, load_backbone
 from gwm_model.networks.general import general_probe
 from gwm_model.networks.heads import UNET_MULTIPLE_PX, LinearProbe, MaskFormerHead, PeakedProbe, UNet, joined
+from gwm_model.networks.hub import hub_file
 from gwm_model.networks.object_probe import ObjectProbes
 from gwm_model.networks.residual_head import ResidualHead
 
@@ -321,15 +322,18 @@ def fetch_segmenter(name: str, revision: str | None = None) -> Path:
 
     ValueError if there is no such repository, or it cannot be reached and is not in the cache.
     """
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import HfHubHTTPError, HFValidationError
+    from huggingface_hub.errors import HFValidationError
+    from huggingface_hub.utils import validate_repo_id
 
     try:
-        return Path(snapshot_download(name, revision=revision, allow_patterns=[CONFIG_FILE, WEIGHTS_FILE]))
-    except (HfHubHTTPError, HFValidationError, OSError) as error:
+        validate_repo_id(name)
+        folder = Path(hub_file(name, CONFIG_FILE, revision or "main")).parent
+        hub_file(name, WEIGHTS_FILE, revision=folder.name)  # the folder is called like the commit
+    except (HFValidationError, OSError) as error:
         raise ValueError(
             f"{name} is neither a local folder nor a gwm model on the Hugging Face hub: {first_line(error)}."
         ) from error
+    return folder
 
 
 def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segmenter:

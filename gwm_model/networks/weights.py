@@ -1,7 +1,9 @@
 """Downloads and reads third-party weights (safetensors and torch checkpoints) without running any of their code."""
 
 import hashlib
+import logging
 import re
+import socket
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,8 +19,13 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
+from gwm_model.errors import first_line
+
 REMOTE = ("http://", "https://")
 RETRY_WAITS_S = (1.0, 3.0, 10.0, 30.0)
+MAX_SILENCE_S = 20.0
+"""An attempt to download a file fails if the server sends nothing for this long."""
+LOGGER = logging.getLogger("gwm.downloads")
 PICKLED = "holds pickled objects other than tensors, which are never loaded"
 PROBLEMS: Mapping[type[Exception], str] = {
     SafetensorError: "is not a readable safetensors file; it may be cut off",
@@ -45,18 +52,33 @@ def fetched(url: str) -> Path:
 def download(url: str, path: Path, hash_prefix: str | None = None) -> Path:
     """Downloads a file unless it is there, and prints nothing to stdout. Raises OSError.
 
-    A busy server and a broken connection are tried again.
+    A busy or silent server and a broken connection are tried again.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     waits_s = iter(RETRY_WAITS_S)
+    address = urlsplit(url)  # its other parts may hold secrets
     while not path.exists():
+        LOGGER.warning("gwm: downloading %s from %s.", Path(address.path).name, address.hostname)
         try:
-            torch.hub.download_url_to_file(url, str(path), hash_prefix, progress=sys.stderr.isatty())
+            with limited_silence():
+                torch.hub.download_url_to_file(url, str(path), hash_prefix, progress=sys.stderr.isatty())
         except (OSError, HTTPException, RuntimeError) as error:  # the last for a wrong hash
             if not _may_pass(error) or (wait_s := next(waits_s, None)) is None:
                 raise error if isinstance(error, OSError) else OSError(str(error)) from None
+            LOGGER.warning("gwm: the download failed (%s), and is tried again.", first_line(error))
             time.sleep(wait_s)
     return path
+
+
+@contextmanager
+def limited_silence() -> Iterator[None]:
+    """Gives new sockets a timeout. torch.hub takes none, and would wait for a silent server for ever."""
+    previous_s = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(previous_s or MAX_SILENCE_S)
+    try:
+        yield
+    finally:
+        socket.setdefaulttimeout(previous_s)
 
 
 def _may_pass(error: Exception) -> bool:

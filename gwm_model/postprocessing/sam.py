@@ -5,6 +5,7 @@ It comes from the package transformers.
 
 from collections.abc import Iterator, Sequence
 from functools import cache
+from pathlib import Path
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -18,12 +19,13 @@ from torch.nn import functional as F
 from gwm_model.errors import first_line
 from gwm_model.images import Image
 from gwm_model.networks.dinov2 import MEAN, STD
-from gwm_model.networks.hub import reach_hub
+from gwm_model.networks.hub import HUB_FILE, hub_file
 from gwm_model.postprocessing.boxes import Boxes, padded
 from gwm_model.postprocessing.boxes import size as size_of
 from gwm_model.postprocessing.components import inner_points, iou, main_parts
 
 REPOSITORY = "facebook/sam2.1-hiera-tiny"
+REVISION = "de431c4043854a71d8101e17995dfe596bf101a5"
 SIDE_PX, QUICK_SIDE_PX = 1024, 512
 """The input size at which SAM was trained, and one that takes a fifth of the time and suffices for crops."""
 PROMPTS_AT_ONCE = {"cpu": 4, "cuda": 64}
@@ -58,6 +60,12 @@ class Outline(NamedTuple):
     """The IoU that SAM expects of it."""
 
 
+def published_sam() -> Path:
+    """Returns the folder with SAM's config and weights, downloading them unless cached. Raises OSError."""
+    hub_file(REPOSITORY, "config.json", REVISION)
+    return Path(hub_file(REPOSITORY, HUB_FILE, REVISION)).parent
+
+
 class Sam:
     """The smallest SAM 2.1 model. Raises ValueError if its package or its weights cannot be had."""
 
@@ -71,8 +79,7 @@ class Sam:
         logging.set_verbosity_error()  # the repository also has the weights for videos
         logging.disable_progress_bar()
         try:
-            reach_hub(REPOSITORY)
-            self._model: Any = Sam2Model.from_pretrained(REPOSITORY, use_kernels=False).to(device).eval()
+            self._model: Any = Sam2Model.from_pretrained(published_sam(), use_kernels=False).to(device).eval()
         except OSError as error:
             raise ValueError(
                 f"{REPOSITORY} is not in the Hugging Face cache, and cannot be downloaded: {first_line(error)}."
@@ -115,7 +122,7 @@ class Sam:
         given = torch.from_numpy(self.side_px * prompts.astype(np.float32)).to(self._device)[None]
         prompt = {"input_boxes": given} if prompts.shape[1] == 4 else {"input_points": given[:, :, None]}
         found = self._model(image_embeddings=embedding, multimask_output=True, **prompt)
-        return found.pred_masks[0].cpu().numpy(), found.iou_scores[0].cpu().numpy()
+        return found.pred_masks[0].float().cpu().numpy(), found.iou_scores[0].float().cpu().numpy()
 
     def each_offer(self, embedding: list[Tensor], prompts: Float[np.ndarray, "N P"]) -> Iterator[Offers]:
         """Yields the masks of any number of clicks or boxes, prompt by prompt."""

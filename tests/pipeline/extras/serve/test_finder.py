@@ -107,9 +107,10 @@ def test_a_model_that_is_not_there_is_one_sentence() -> None:
 
 
 def test_a_revision_is_asked_of_the_hub(tiny_model: str) -> None:
-    with mock.patch("huggingface_hub.snapshot_download", return_value=tiny_model) as download:
+    config_file = f"{tiny_model}/segmenter.json"
+    with mock.patch("gwm_model.networks.segmenter.hub_file", return_value=config_file) as download:
         gwm.load("owner/name", revision="v2")
-    assert (download.call_args.args, download.call_args.kwargs["revision"]) == (("owner/name",), "v2")
+    assert download.call_args_list[0].args == ("owner/name", "segmenter.json", "v2")
     with pytest.raises(gwm.GwmError, match="revision= is for a model on the Hugging Face hub"):
         gwm.load(tiny_model, revision="v2")
 
