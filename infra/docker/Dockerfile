@@ -4,6 +4,8 @@
 #   docker build --file infra/docker/Dockerfile --target gpu --tag gwm:0.1.0-gpu .
 # torch's wheels bring CUDA along, so both start from the same small image; a GPU machine needs NVIDIA's container runtime,
 # and a driver for CUDA 13 (580 or newer).
+# Both hold the pretrained weights (DINOv2, SAM 2 and RAFT), so a cluster needs no access to the Hugging Face hub. To leave
+# them out, for example because of their licences (infra/guides/weights.md), add --build-arg WEIGHTS=false.
 
 ARG PYTHON=3.11.14-slim-bookworm
 
@@ -49,6 +51,10 @@ RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheels .
 
 FROM base AS runtime
 WORKDIR /home/ray
+# The caches of the weights. A volume may take their place; other weights are downloaded into them.
+ENV HF_HOME=/opt/weights/huggingface \
+    TORCH_HOME=/opt/weights/torch
+RUN install --directory --owner ray --group ray /opt/weights
 # Where a Ray node runs in the container, it must be well; a container of one command has none.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=60s \
     CMD ! pgrep -x raylet > /dev/null || wget -qO /dev/null http://127.0.0.1:52365/api/local_raylet_healthz
@@ -58,6 +64,8 @@ FROM runtime AS cpu
 COPY --from=cpu-dependencies /opt/gwm /opt/gwm
 RUN --mount=from=wheel,source=/wheels,target=/wheels pip install --no-cache-dir --no-deps /wheels/*.whl
 USER ray
+ARG WEIGHTS=true
+RUN if [ "${WEIGHTS}" = true ]; then python -m gwm_model.download; fi
 
 FROM runtime AS gpu
 # NVIDIA's runtime mounts the driver's libraries for these capabilities; GKE mounts them, and nvidia-smi, in /usr/local/nvidia.
@@ -68,3 +76,5 @@ ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility \
 COPY --from=gpu-dependencies /opt/gwm /opt/gwm
 RUN --mount=from=wheel,source=/wheels,target=/wheels pip install --no-cache-dir --no-deps /wheels/*.whl
 USER ray
+ARG WEIGHTS=true
+RUN if [ "${WEIGHTS}" = true ]; then python -m gwm_model.download; fi

@@ -2,6 +2,10 @@
 # Eight L4 GPUs need at least 65 cores to stay busy with images, and each H200 at least 35 (infra/speed.md, extrapolated).
 # `gwm submit` sends jobs to it. The jobs beside this file bring the same cluster of their own.
 #   kubectl create secret generic gwm-storage --from-env-file=storage.env && kubectl apply -f infra/kuberay/cluster.yaml
+# The images hold all default weights in /opt/weights (HF_HOME and TORCH_HOME), so no pod needs the Hugging Face hub.
+# For images that were built without them, fill a volume by `python -m gwm_model.download`, and give every pod:
+#   volumes: [{name: weights, persistentVolumeClaim: {claimName: gwm-weights, readOnly: true}}]
+#   volumeMounts: [{name: weights, mountPath: /opt/weights, readOnly: true}]  # in its container
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:

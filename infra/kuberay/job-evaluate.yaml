@@ -1,6 +1,8 @@
 # Masks against ground truth -> scores, on CPU machines.
 # A cluster is made for the job and removed after it; all that a rerun needs is in the bucket.
 #   kubectl apply -f infra/kuberay/job-evaluate.yaml && kubectl wait --timeout=24h --for=jsonpath='{.status.jobStatus}'=SUCCEEDED rayjob/gwm-evaluate
+# The images hold all default weights in /opt/weights (HF_HOME and TORCH_HOME), so no pod needs the Hugging Face hub.
+# cluster.yaml shows how a volume provides them instead.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,14 @@ def test_every_dependency_is_installed_in_its_tested_version(tmp_path: Path) -> 
     list_them = [sys.executable, "-c", shlex.split(listing)[2]]
     done = subprocess.run(list_them, capture_output=True, text=True, check=True, cwd=tmp_path)
     assert done.stdout.splitlines() == tomllib.loads(project)["project"]["dependencies"]
+
+
+def test_both_images_download_the_weights_to_where_the_manifests_expect_them() -> None:
+    downloads = [line for line in instructions("RUN") if "python -m gwm_model.download" in line]
+    assert len(downloads) == 2
+    assert find_spec("gwm_model.download")
+    (folder,) = {*re.findall(r"(?:HF|TORCH)_HOME=(\S+)/\w+", DOCKERFILE)}
+    assert f"mountPath: {folder}," in (PROJECT / "infra/kuberay/cluster.yaml").read_text()
 
 
 def write_wheel(folder: Path, name: str, version: str, needs: str = "") -> None:
