@@ -154,7 +154,7 @@ def pairing_with(name: str) -> Pairing:
 )
 def test_the_labels_of_another_camera_are_refused(label: str, name: str) -> None:
     with pytest.raises(GwmError, match="which is another image of that name"):
-        pairing_with(name).find(label, root="/set")
+        pairing_with(name).find(label, root="/set/annotations")
 
 
 @pytest.mark.parametrize(

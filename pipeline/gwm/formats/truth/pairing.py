@@ -18,7 +18,7 @@ from gwm.config import DecodeLimits
 from gwm.formats.annotations import UPLOADED, label_name
 from gwm.formats.names import safe_key
 from gwm.formats.truth.frame_numbers import check_frame_number
-from gwm.formats.truth.pictures import SAME_VIEW, Picture, bare_name, likeness
+from gwm.formats.truth.pictures import SAME_PICTURE, SAME_VIEW, Picture, bare_name, likeness
 from gwm.formats.truth.splits import are_disjoint, split_named
 from gwm.inputs.kinds import VIDEO_SUFFIXES, Source, member_at, suffix_of
 from gwm.inputs.sources import frame_urls
@@ -219,7 +219,7 @@ class Pairing:
         unknown = _missing_from([*picture_folders, *in_exports], stated)
         unstated = _missing_from(label_folders, below_input)
         if unknown and unstated:
-            return not url or (likeness(url, picture, self._limits) or 0) < SAME_VIEW
+            return not url or (likeness(url, picture, self._limits) or 0) < SAME_PICTURE
         if unknown and not url and not below_input:
             say_once(
                 f"gwm: the labels name the folder {unknown[-1]}, and are paired by their file names alone with "
@@ -306,6 +306,9 @@ def _folders(path: str) -> list[str]:
 
 def _stated_folders(path: str, root: str) -> list[str]:
     """Returns the folders that belong to a label. Those that merely lead to its dataset, at `root`, do not."""
+    parent, folder = posixpath.split(root)
+    if CONTAINER.fullmatch(folder):  # the images of `annotations` lie beside that folder
+        root = parent
     if root and path.startswith(f"{root}/"):
         return _folders(path.removeprefix(root))
     is_absolute = re.match(r"/|\w+:/", path)
