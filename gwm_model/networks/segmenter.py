@@ -323,10 +323,8 @@ def fetch_segmenter(name: str, revision: str | None = None) -> Path:
     ValueError if there is no such repository, or it cannot be reached and is not in the cache.
     """
     from huggingface_hub.errors import HFValidationError
-    from huggingface_hub.utils import validate_repo_id
 
     try:
-        validate_repo_id(name)
         folder = Path(hub_file(name, CONFIG_FILE, revision or "main")).parent
         hub_file(name, WEIGHTS_FILE, revision=folder.name)  # the folder is called like the commit
     except (HFValidationError, OSError) as error:

@@ -78,4 +78,4 @@ def _read_frames(video: Source, numbers: Sequence[int], limits: DecodeLimits) ->
 
 def _small_grey(image: Image) -> np.ndarray:
     small = cv2.resize(image, COMPARED_PX, interpolation=cv2.INTER_AREA)
-    return cv2.cvtColor(small, cv2.COLOR_RGB2GRAY).astype(np.float32)
+    return np.asarray(cv2.cvtColor(small, cv2.COLOR_RGB2GRAY), np.float32)
