@@ -58,6 +58,8 @@ class Segmenter(nn.Module):
         """Tells objects apart. `gwm train` adds it to the default model when everything else is trained."""
         self.class_name: str | None = None
         """What the user's examples call the objects, if they are of one class."""
+        self.example_images: dict[str, str] = {}
+        """The names of the images to which the model was fitted as examples, by a checksum of each."""
         self.supervision: Supervision | None = None
         """The record of the example masks that the model has seen, if any."""
         if config.architecture == "unet":
@@ -295,6 +297,8 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
         description |= segmenter.head_settings.description()
     if segmenter.class_name:
         description["class_name"] = segmenter.class_name
+    if segmenter.example_images:
+        description["example_images"] = segmenter.example_images
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
@@ -308,6 +312,7 @@ def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
         Supervision.of(description)
         HeadSettings.from_description(description)
+        dict(description.get("example_images", {}))
         backbone = dict(values.pop("backbone"))
         backbone["blocks"] = tuple(backbone["blocks"])
         return SegmenterConfig(**values, backbone=BackboneConfig(**backbone))
@@ -362,7 +367,9 @@ def load_segmenter(path: Path | str, device: torch.device | str = "cpu") -> Segm
             f"{Path(path) / WEIGHTS_FILE} does not fit {CONFIG_FILE} beside it: {first_line(error)}."
         ) from error
     description = json.loads((Path(path) / CONFIG_FILE).read_text())
-    segmenter.supervision, segmenter.class_name = Supervision.of(description), description.get("class_name")
+    segmenter.supervision = Supervision.of(description)
+    segmenter.class_name = description.get("class_name")
+    segmenter.example_images = dict(description.get("example_images", {}))
     if segmenter.instance_head is not None:
         segmenter.instance_head.settings = HeadSettings.from_description(description)
     return segmenter.to(device).eval()
@@ -376,7 +383,9 @@ def reconfigured(segmenter: Segmenter, config: SegmenterConfig) -> Segmenter:
         other.load_state_dict(weights)
     except RuntimeError as error:
         raise ValueError(first_line(error)) from error
-    other.supervision, other.class_name = segmenter.supervision, segmenter.class_name
+    other.supervision = segmenter.supervision
+    other.class_name = segmenter.class_name
+    other.example_images = segmenter.example_images
     if other.instance_head is not None:
         other.instance_head.settings = segmenter.head_settings
     return other.eval()

@@ -19,13 +19,18 @@ import torch
 
 import gwm
 from gwm.cli.main import main
+from gwm.commands.segment_plan import plan_segment
 from gwm.commands.train import train
+from gwm.config import SegmentConfig
+from gwm.extras.adapt.examples import STARTS_FROM_BUILTIN, without_examples
 from gwm.extras.demo.scenes import render_scene, write_video
 from gwm.extras.evaluate.validation_images import ValidationImages
 from gwm.formats.instance_record import UNCHECKED
 from gwm.formats.masks import encode_mask
+from gwm.formats.model import Model
 from gwm.formats.record import read_record
 from gwm.tracking.mlflow_models import _save
+from gwm.tracking.registered_model import copy_segmenter
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector import examples
@@ -231,6 +236,7 @@ def test_a_calibrated_model_of_small_objects_gives_the_same_objects_everywhere(
         shutil.copy(image, tmp_path / "same")
     scores = gwm.evaluate(fitted.model, tmp_path / "same/boxes.json", output=tmp_path / "scores", **NO_REPORT)
     assert (scores["ap"], scores["mask_ap"], scores["f1"]) == pytest.approx((1, 1, 1))
+    assert "examples_scored" not in scores
     validated = ValidationImages.open(str(tmp_path / "same/boxes.json")).score(load_segmenter(fitted.model))
     assert (validated.metrics["validation_ap_trained"], validated.metrics["validation_f1_trained"]) == (1, 1)
 
@@ -238,6 +244,49 @@ def test_a_calibrated_model_of_small_objects_gives_the_same_objects_everywhere(
 def test_only_the_objects_of_the_head_get_the_name_of_its_class(fitted: Fitted, tmp_path: Path) -> None:
     gwm.segment(fitted.images[0], tmp_path, model=fitted.model, **NO_REPORT)
     assert not read_record(str(tmp_path)).class_name
+
+
+def test_evaluate_says_if_it_scores_an_example_even_under_another_name(
+    fitted: Fitted, tmp_path: Path
+) -> None:
+    coco = json.loads((fitted.folder / "examples/boxes.json").read_text())
+    coco["images"] = [{"id": 0, "file_name": "copy.png"}]
+    coco["annotations"] = [annotation for annotation in coco["annotations"] if annotation["image_id"] == 0]
+    (tmp_path / "set").mkdir()
+    (tmp_path / "set/boxes.json").write_text(json.dumps(coco))
+    shutil.copy(fitted.folder / "examples/a.png", tmp_path / "set/copy.png")
+    gwm.segment(
+        tmp_path / "set/copy.png", tmp_path / "masks", model=fitted.model, write_objects=True, **NO_REPORT
+    )
+    for scored in (fitted.model, tmp_path / "masks"):
+        scores = gwm.evaluate(scored, tmp_path / "set/boxes.json", output=tmp_path / "scores", **NO_REPORT)
+        assert scores["examples_scored"] == 1
+        assert "1 image that the model was fitted to as examples (a.png)" in scores["warning"]
+
+
+def test_a_fit_says_if_it_cannot_start_from_the_model_before_its_examples(
+    fitted: Fitted, tmp_path: Path, capsys: Any
+) -> None:
+    assert not without_examples(Model.open(str(fitted.model))).finds_instances
+    assert STARTS_FROM_BUILTIN not in capsys.readouterr().err
+    copy = copy_segmenter(str(fitted.model), str(tmp_path / "registered"))
+    assert not without_examples(Model.open(copy)).finds_instances
+    assert STARTS_FROM_BUILTIN in capsys.readouterr().err
+
+
+def test_examples_that_cannot_apply_to_videos_are_warned_of_before_the_fit(
+    fitted: Fitted, make_video: Any, tmp_path: Path, capsys: Any
+) -> None:
+    config = SegmentConfig(
+        images=str(make_video("clip.mp4", num_frames=4)),
+        output=str(tmp_path / "out"),
+        model=str(fitted.model),
+        write_objects=True,
+        fast_path=True,
+    )
+    assert "class_name" not in plan_segment(config).job.values
+    plan_segment(replace(config, examples=str(fitted.folder / "examples/boxes.json")))
+    assert "examples= has no effect on videos, because with fast_path=true" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -242,6 +242,18 @@ class CropLabeller:
         return float(score + SAM_LABELS.still_surroundings_weight * (1 - self._moving[surroundings].mean()))
 
 
+def labels_for_scoring(crop: Crop, moving: Outlines) -> Outlines:
+    """Returns the labels against which a head is scored. It has no say in them, as it has in those of its training.
+
+    Whatever is at rest is IGNORED, since it may be an object. A crop without any object is an empty image: what moves
+    in it, such as foliage or light, is background.
+    """
+    is_object = moving.objects > 0
+    objects = moving.objects.copy() if is_object.any() else np.zeros_like(moving.objects)
+    objects[(crop.moving <= 0.5) & ~is_object] = IGNORED
+    return moving._replace(objects=objects)
+
+
 def agreement(crop: Crop, objects: Labels) -> Agreement:
     """Compares each component of a crop's motion with SAM's objects."""
     components = split_components(crop.moving > 0.5, SAM_LABELS.min_compared_share)

@@ -12,7 +12,9 @@ from gwm.io import storage
 FILE = "instance_head.json"
 PICTURES = ("instance labels", "objects")
 MIN_AP50 = 0.25
-"""A head that scores lower on the labels of held-out frames gets a warning."""
+"""A head that scores lower on the labels of held-out frames gets a warning, and is not calibrated."""
+MIN_STATED_SHARE = 0.1
+"""Components that were not compared are mentioned from this share of the moving area on."""
 SHARE_DECIMALS = 3
 UNCHECKED = (
     "This model's objects have not been checked against true ones: draw boxes around all objects of three images, and "
@@ -58,15 +60,14 @@ class InstanceRecord:
             else "the connected components of motion"
         )
         sentences = [f"The instance head learns from {kind}."]
-        if self.too_small:
+        if self.too_small >= MIN_STATED_SHARE:
             sentences.append(
                 f"In {100 * self.too_small:.0f} % of the moving area, the components are too small to be compared with "
                 "SAM 2's objects."
             )
         if self.agreement is not None:
-            area = "rest" if self.too_small else "moving area"
             sentences.append(
-                f"In {100 * self.agreement:.0f} % of the {area}, a component is one of SAM 2's objects."
+                f"Of the components that were compared, {100 * self.agreement:.0f} % by area match one of SAM 2's objects."
             )
         return " ".join(sentences)
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from gwm.formats.instance_record import InstanceRecord, picture_urls
+from gwm.formats.instance_record import MIN_AP50, InstanceRecord, picture_urls
 from gwm.io import storage
 from gwm.media.pictures import encode_jpeg, overlay_objects
 from gwm.training.batches import BatchLoader
@@ -39,8 +39,10 @@ def calibrate_head(
         head.settings = head.settings.calibrated(tiles=tiles)
     detections = [detect_in_frame(extractor, frame) for frame in held_out.frames]
     comparisons = [*map(compare_with_frame, detections, held_out.frames)]
-    threshold = calibrated_threshold(comparisons)
-    head.settings = head.settings.calibrated(threshold=threshold)
+    score = ap50(comparisons)
+    if score >= MIN_AP50:  # a head that misses its labels would reach their count only with false objects
+        head.settings = head.settings.calibrated(threshold=calibrated_threshold(comparisons))
+    threshold = head.settings.calibration.threshold
 
     shown_frames = []
     num_shown = loader.config.report.num_samples // 2
@@ -53,7 +55,7 @@ def calibrate_head(
         (video,) = loader.flow.sources([frame_id])
         _, frame_index, *_ = loader.reader.read_image(frame_id)
         shown_frames.append((video, frame_index))
-    return replace(record, ap50=round(ap50(comparisons), 4), frames=shown_frames)
+    return replace(record, ap50=round(score, 4), frames=shown_frames)
 
 
 def _from_worst_to_best(comparisons: Sequence[Comparison], count: int) -> list[int]:

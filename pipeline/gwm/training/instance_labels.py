@@ -32,6 +32,7 @@ from gwm_model.detector.labels.sam import (
     Outlines,
     agreement,
     crop_around_motion,
+    labels_for_scoring,
 )
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, digest_of, downscaled_size, resize_image
@@ -175,7 +176,10 @@ class InstanceLabeller:
         """Lets SAM outline only what moves, so that the head has no say in the labels by which it is scored."""
         crops = self._crops(frame_ids)
         outlines = self._outlines(crops)
-        frames = [self._frame(crop, outlines[frame_id]) for frame_id, crop in crops.items()]
+        frames = [
+            self._frame(crop, labels_for_scoring(crop, outlines[frame_id]))
+            for frame_id, crop in crops.items()
+        ]
         return Labels([*crops], frames, cutouts=[])
 
     def _grouped(self, labelled: dict[int, tuple[LabelledFrame, list[Cutout]]]) -> Labels:

@@ -30,7 +30,7 @@ def test_no_agreement_is_stated_for_components_that_are_too_small_to_compare() -
     assert not prefers_sam(compared)
     assert record.summary()["agreement"] is None
     assert "In 100 % of the moving area, the components are too small" in record.choice()
-    assert "is one of SAM" not in record.choice()
+    assert "match one of SAM" not in record.choice()
 
 
 def test_a_component_that_holds_several_objects_speaks_for_sam() -> None:

@@ -1,6 +1,7 @@
 """Fits a model to example masks, or its instance head to boxes, and records what to expect of it."""
 
-from collections.abc import Mapping, Sequence
+import posixpath
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
@@ -9,7 +10,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from PIL import UnidentifiedImageError
 
-from gwm.common.console import Progress, counted, inform, printable, say
+from gwm.common.console import Progress, counted, inform, printable, say, without_secrets
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.common.torch_setup import usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits
@@ -104,6 +105,7 @@ def fit_to_examples(
     device = _begin_fit(job, start)
     learner = example_learner(start.to(device), inputs, config.decode, config.precision)
     fitted = learner.learn([*examples.values()]).cpu()
+    fitted.example_images = _names_by_identity(examples)
     record = asdict(cast("Supervision", fitted.supervision))
     earlier = {} if record["is_fitted"] else read_validation(url)
     _record_fit(job, earlier | {"examples": record}, [*examples])
@@ -112,29 +114,35 @@ def fit_to_examples(
 
 def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfig) -> BoxedExamples:
     """Reads the image that each example brings, or else the input that it names. GwmError if there is none."""
-    paths = [each.path for each in truth.images if not each.url]
-    paired = dict(zip(paths, pairing.pair([(path, "") for path in paths], truth.root), strict=True))
+    paths = [labels.path for labels in truth.images if not labels.url]
+    named_inputs = dict(zip(paths, pairing.pair([(path, "") for path in paths], truth.root), strict=True))
     examples = BoxedExamples(truth, [], [])
-    for each in truth.images:
-        picture = shown = paired.get(each.path)
-        if each.url:
-            fitting = pairing.fitting(each.path, each.url)
-            if len(fitting) == 1 and (likeness(each.url, fitting[0], config.decode) or 0) >= SAME_VIEW:
-                shown = fitting[0]
-            elif fitting:
-                inform(f"gwm: the example is {each.url}, and not the input {fitting[0].title}.")
-            # Roboflow stretches its copies, so the original is the better example.
-            picture = shown if shown and ROBOFLOW.search(each.path) else Picture(image_at(each.url))
+    for labels in truth.images:
+        same_input = _input_like(labels, pairing, config.decode) if labels.url else named_inputs[labels.path]
+        # Roboflow stretches its copies, so the original is the better example.
+        prefers_input = not labels.url or (same_input is not None and ROBOFLOW.search(labels.path))
+        picture = same_input if prefers_input else Picture(image_at(labels.url))
         if picture is not None:
-            examples.images.append(_boxed_image(each, picture, config.decode))
-            examples.inputs.extend([shown] if shown else [])
-        elif each.objects or each.others:
+            examples.images.append(_boxed_image(labels, picture, config.decode))
+        elif labels.objects or labels.others:
             raise GwmError(
-                f"The example {printable(each.path)} has no image near its labels or in {config.images}."
+                f"The example {printable(labels.path)} has no image near its labels or in {config.images}."
             )
         else:
-            say(f"gwm: the empty example {each.path} has no image, and is left out.")
+            say(f"gwm: the empty example {labels.path} has no image, and is left out.")
+        if same_input is not None:
+            examples.inputs.append(same_input)
     return examples
+
+
+def _input_like(labels: ImageObjects, pairing: Pairing, limits: DecodeLimits) -> Picture | None:
+    """Returns the input that has the name of an example's own image and shows the same view, if there is one."""
+    namesakes = pairing.fitting(labels.path, labels.url)
+    if len(namesakes) == 1 and (likeness(labels.url, namesakes[0], limits) or 0) >= SAME_VIEW:
+        return namesakes[0]
+    if namesakes:
+        inform(f"gwm: the example is {labels.url}, and not the input {namesakes[0].title}.")
+    return None
 
 
 def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits) -> BoxedImage:
@@ -169,6 +177,8 @@ def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedEx
         )
     start.cpu()
     fitted.class_name = _class_name(examples.truth)
+    own_images = [Picture(image_at(labels.url)) for labels in examples.truth.images if labels.url]
+    fitted.example_images = _names_by_identity([*own_images, *examples.inputs])
     record = {"num_examples": len(examples.images), **examples.truth.summary(), **asdict(expected)}
     validation: dict[str, Any] = {"examples": record}
     warnings = []
@@ -182,6 +192,14 @@ def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedEx
     if warnings:
         say(f"gwm: {validation['warning']}")
     return fitted.cpu()
+
+
+def _names_by_identity(pictures: Iterable[Picture]) -> dict[str, str]:
+    """Returns what a model records of its examples, so that `gwm evaluate` recognises them."""
+    return {
+        picture.identity(): printable(without_secrets(posixpath.basename(picture.title)))
+        for picture in pictures
+    }
 
 
 def _class_name(truth: ObjectTruth) -> str | None:

@@ -20,6 +20,7 @@ from gwm.extras.evaluate.plan import ScoredFrames, check_inputs, evaluation_job,
 from gwm.extras.evaluate.predictions import changes_of, find_predictions
 from gwm.extras.evaluate.report import write_evaluate_report
 from gwm.extras.evaluate.score_sequence import ScoreMasks, ScoreSequence
+from gwm.extras.evaluate.seen_examples import frame_files, seen_examples
 from gwm.extras.evaluate.table import (
     doubts,
     protocol_means,
@@ -78,6 +79,7 @@ def evaluate(config: EvaluateConfig) -> dict[str, Any]:
             write_scores(running, table, score_metrics(means))
             num_resized = sum(some.num_resized for some in scored)
             scores = score_summary(means, truth) | quality_correlation(table)
+            scores |= seen_examples(job.config, frame_files(planned))
             summary = running.write_summary({"done": len(scored)}, **scores, resized_masks=num_resized)
         write_evaluate_report(job.config, scored, table, summary, executor=running.executor)
     return summary

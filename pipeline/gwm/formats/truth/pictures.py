@@ -10,9 +10,11 @@ import PIL.Image
 from PIL.ExifTags import Base
 from PIL.ImageOps import exif_transpose
 
+from gwm.common.console import without_secrets
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.formats.names import file_url, safe_key
+from gwm.inputs.checksums import UNKNOWN, checksum
 from gwm.inputs.image_files import image_bytes
 from gwm.inputs.kinds import KINDS, Source, suffix_of
 from gwm.inputs.sandbox import sandboxed
@@ -62,6 +64,16 @@ class Picture(NamedTuple):
             return file_url(self.source.name, "", ".png").lstrip("/")
         stem = bare_name(posixpath.basename(self.file)) or f"{self.frame_index:05d}"
         return f"{safe_key(self.source.name, is_folder=True)}/{stem}.png"
+
+    def identity(self) -> str:
+        """Returns a text that is the same for a copy under another name: the checksum of its file, and its frame.
+
+        An image without a checksum, as on the web or in an archive, is known only by its name.
+        """
+        file = self.file
+        if (value := checksum(image_at(file) if file else self.source)) == UNKNOWN:
+            return without_secrets(self.title)
+        return f"{value:08x}" if file else f"{value:08x}, frame {self.frame_index}"
 
     def read(self, limits: DecodeLimits, side_px: int = DOWNSCALED_SIDE_PX) -> tuple[Image, tuple[int, int]]:
         """The downscaled image, and the original's height and width; UnitError if it cannot be read."""

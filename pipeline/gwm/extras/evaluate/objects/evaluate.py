@@ -18,13 +18,14 @@ from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_sco
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
 from gwm.extras.evaluate.objects.truth import with_images
 from gwm.extras.evaluate.plan import IMAGES_AT_ONCE, evaluation_job
-from gwm.extras.evaluate.predictions import Place, Predictions, find_predictions
+from gwm.extras.evaluate.predictions import Paired, Place, Predictions, find_predictions
 from gwm.extras.evaluate.report import extreme_frames
+from gwm.extras.evaluate.seen_examples import seen_examples
 from gwm.extras.evaluate.table import write_scores
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
 from gwm.formats.truth.objects import ObjectTruth
-from gwm.formats.truth.pictures import image_at
+from gwm.formats.truth.pictures import Picture, image_at
 from gwm.io import storage
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, write_report
@@ -42,10 +43,15 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         option = "flow=" if config.flow else f"protocol={config.protocol}"
         raise GwmError(f"{option} is for true masks, and {config.data} has separate objects: leave it out.")
     predictions = None if config.masks is None else find_predictions(config.masks, config.decode)
-    truth, places, doubt = (
-        _paired(truth, predictions) if predictions else (with_images(truth, config), [], "")
+    if predictions is None:
+        truth = with_images(truth, config)
+        paired = Paired([], [Picture(image_at(image.url)) for image in truth.images], "")
+    else:
+        truth, paired = _paired(truth, predictions)
+    left, urls = (
+        {unit.first: unit for unit in _planned(truth, paired.places)},
+        [each.url for each in truth.images],
     )
-    left, urls = {unit.first: unit for unit in _planned(truth, places)}, [each.url for each in truth.images]
     job = evaluation_job(config, map(image_at, urls), of_objects=True)
     say(f"gwm: scoring {truth.in_words()}")
     stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
@@ -68,8 +74,9 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
             values["f1_confidence"], warning = _about_confidences(config, compared)
             if warning:
                 say(f"gwm: {warning}")
-            if doubt or warning:
-                values["warning"] = f"{doubt} {warning}".strip()
+            values |= seen_examples(job.config, paired.pictures)
+            if warnings := [*filter(None, [paired.doubt, warning, values.get("warning")])]:
+                values["warning"] = " ".join(warnings)
             summary = running.write_summary({"done": len(done)}, **values)
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, running.executor)
@@ -78,16 +85,14 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
     return summary
 
 
-def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, list[Place], str]:
+def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, Paired]:
     """Finds each image's mask. Labels that bring no image get the still image that their mask was made of."""
-    places, pictures, doubt = predictions.find_images(
-        [(each.path, each.url) for each in truth.images], truth.root
-    )
+    paired = predictions.find_images([(each.path, each.url) for each in truth.images], truth.root)
     images = [
         each if each.url or not place.source or frame is not None else each._replace(url=source.url)
-        for each, place, (source, frame) in zip(truth.images, places, pictures, strict=True)
+        for each, place, (source, frame) in zip(truth.images, paired.places, paired.pictures, strict=True)
     ]
-    return replace(truth, images=images), places, doubt
+    return replace(truth, images=images), paired
 
 
 def _planned(truth: ObjectTruth, places: Sequence[Place]) -> list[ImagesToCompare]:
