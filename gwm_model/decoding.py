@@ -1,8 +1,11 @@
 """Decodes image files of any format and bit depth to upright 8-bit pixels, for commands, servers and the API."""
 
 import io
+import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import cv2
@@ -13,8 +16,31 @@ from PIL.ExifTags import Base
 from PIL.ImageOps import exif_transpose
 
 from gwm_model.images import Image
-from gwm_model.originals import TURNED, Original, described, looks_as_stored, open_header
+from gwm_model.originals import (
+    Original,
+    described,
+    looks_as_stored,
+    open_header,
+    turned_upright,
+    with_metadata,
+    with_profile,
+)
+from gwm_model.tiff.pixels import Picture, TooLargeError
+from gwm_model.tiff.reader import TiffReader
+from gwm_model.tiff.stream import TiffError
+from gwm_model.value_range import FAR_BEYOND, between, bulk_range, common_range, values_of, with_objects
 
+NOTES = logging.getLogger(__name__)
+"""Gets a clause for the user wherever reading a file took a decision, such as which of its bands are colours."""
+CLIPPING_NOTE = (
+    "some images have objects that are brighter than white or darker than black, so their detail is clipped; "
+    "decode.value_range=[BLACK,WHITE] sets a wider range in a new output"
+)
+FIRST_FRAME_NOTE = "of a TIFF stack that is given as one image, only the first frame is read"
+CUT_OFF_NOTE = "a TIFF is cut off behind its first image, which is read as a still image"
+
+TIFF_MARK = re.compile(rb"II[*+]\0|MM\0[*+]")
+"""The magic bytes of TIFF and BigTIFF, in both byte orders."""
 JPEG_MARK, PNG_MARK = b"\xff\xd8\xff", b"\x89PNG"
 MARKS = {JPEG_MARK: b"\xff\xd9", PNG_MARK: b"IEND"}
 """The end marker of JPEG and PNG files, by their start marker; used to recognise truncated files."""
@@ -23,17 +49,8 @@ HEIF_MARK = re.compile(rb"....ftyp(?:avi[fs]|hei[cxms]|hev[cxms]|mif1|msf1)", re
 """Matches the first bytes of HEIC files, as phones write them, and of AVIF files."""
 IN_COLOUR = cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH
 AS_STORED = cv2.IMREAD_ANYCOLOR | cv2.IMREAD_ANYDEPTH
-ENDS = (0.1, 99.9)
-"""Percentiles that map to black and white in high-bit-depth images; values beyond may be a camera's broken pixels."""
-FAR_BEYOND = 8
-"""An image whose values span this many times the expected range is rejected, because it would come out white."""
-FULL_RANGE = 2**14
-"""A 16-bit image that reaches this value is taken to use its whole range, unlike 12-bit or 14-bit data."""
 MAX_PIXELS = 2**30
 """The default limit on an image's pixels, which is OpenCV's own."""
-
-Values = tuple[str, float, float]
-"""An image's dtype name, with its lowest and highest value apart from outliers."""
 
 
 class UnreadableImageError(ValueError):
@@ -52,6 +69,11 @@ def decode_file(
     `value_range` is black and white of an image with more than 8 bits: empty for the whole range of its type, and None
     to measure them in this image. Colours are those that a viewer shows (`Original.shown`).
     """
+    if TIFF_MARK.match(encoded) and flags == cv2.IMREAD_GRAYSCALE:
+        pixels = _decode_tiff(name, encoded, None, max_pixels).pixels
+        return np.asarray(cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY), np.uint8)
+    if TIFF_MARK.match(encoded):
+        return swapped(_decode_tiff(name, encoded, value_range, max_pixels).shown())
     image = _as_stored(name, encoded, flags, value_range, max_pixels)
     picture = None if flags == cv2.IMREAD_GRAYSCALE else open_header(encoded)
     if picture is None or looks_as_stored(picture):
@@ -64,8 +86,11 @@ def decode_original(
     name: str, encoded: bytes, value_range: Sequence[float] | None = None, max_pixels: int = MAX_PIXELS
 ) -> Original:
     """Decodes a file to its stored colour values, with alpha, profile and metadata; otherwise like `decode_file`."""
-    pixels = swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels))
     picture = open_header(encoded)
+    if TIFF_MARK.match(encoded):
+        original = _decode_tiff(name, encoded, value_range, max_pixels, with_16_bits=True)
+        return original if picture is None else with_metadata(original, picture)
+    pixels = swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels))
     deep = _with_16_bits(encoded, picture)
     deep = deep if deep is not None and deep.shape[:2] == pixels.shape[:2] else None
     return Original(pixels=pixels, deep=deep) if picture is None else described(pixels, picture, deep)
@@ -76,6 +101,68 @@ def swapped(image: Image) -> Image:
     return np.asarray(cv2.cvtColor(image, cv2.COLOR_BGR2RGB), np.uint8)
 
 
+@contextmanager
+def tiff_errors(name: str) -> Iterator[None]:
+    """Turns a TiffError into an UnreadableImageError that names the file."""
+    try:
+        yield
+    except TooLargeError as error:
+        raise UnreadableImageError(f"{name} has more pixels than decode.max_bytes allows") from error
+    except TiffError as error:
+        raise UnreadableImageError(f"{name} is not an image that can be read: {error}") from error
+
+
+def tiff_original(
+    name: str, picture: Picture, value_range: Sequence[float] | None, *, with_16_bits: bool = False
+) -> Original:
+    """Scales a frame of a TIFF to 8-bit RGB; `value_range` is as in `decode_file`. `with_16_bits` also fills `deep`."""
+    for note in picture.notes:
+        NOTES.warning(note)
+    values = picture.values
+    is_grey = values.ndim == 2
+    pixels = values if values.dtype == np.uint8 else _scaled(name, values, value_range)
+    if pixels is None:  # these are libtiff's two ways of rounding
+        pixels = (values >> 8 if is_grey else (values.astype(np.uint32) + 128) // 257).astype(np.uint8)
+    pixels = _with_three_channels(~pixels if picture.is_inverted else pixels)
+    deep = None
+    if with_16_bits and values.dtype == np.uint16:
+        deep = _with_three_channels(~values if picture.is_inverted else values)
+        deep = deep if picture.alpha is None else np.dstack([deep, picture.alpha])
+    alpha = None if picture.alpha is None else (picture.alpha >> 8).astype(np.uint8)
+    if alpha is not None and alpha.min() == 255:
+        alpha = None
+    return with_profile(Original(pixels=pixels, alpha=alpha, deep=deep), picture.profile, is_grey=is_grey)
+
+
+def first_tiff_picture(name: str, encoded: bytes, max_pixels: int) -> Picture:
+    """Decodes the first frame of a TIFF to the values that it stores; raises UnreadableImageError."""
+    with tiff_errors(name), closing(TiffReader(io.BytesIO(encoded), max_pixels)) as reader:
+        layout = reader.layout()
+        picture = reader.read(layout.frames[0])
+    notes = [*layout.notes, *picture.notes]
+    if len(layout.frames) > 1:
+        notes.append(FIRST_FRAME_NOTE)
+    elif layout.is_cut_off:
+        notes.append(CUT_OFF_NOTE)
+    return replace(picture, notes=notes)
+
+
+def _decode_tiff(
+    name: str,
+    encoded: bytes,
+    value_range: Sequence[float] | None,
+    max_pixels: int,
+    *,
+    with_16_bits: bool = False,
+) -> Original:
+    picture = first_tiff_picture(name, encoded, max_pixels)
+    return tiff_original(name, picture, value_range, with_16_bits=with_16_bits)
+
+
+def _with_three_channels(image: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    return image if image.ndim == 3 else np.asarray(cv2.cvtColor(image, cv2.COLOR_GRAY2BGR))
+
+
 def _with_16_bits(encoded: bytes, picture: PIL.Image.Image | None) -> npt.NDArray[np.uint16] | None:
     """Returns the upright 16-bit RGB or RGBA pixels of an integer image with more than 8 bits; otherwise None."""
     if picture is not None and picture.format == "HEIF" and picture.info.get("bit_depth", 8) > 8:
@@ -84,18 +171,15 @@ def _with_16_bits(encoded: bytes, picture: PIL.Image.Image | None) -> npt.NDArra
         found = np.array(open_heif(io.BytesIO(encoded), convert_hdr_to_8bit=False), np.uint16)
         return found if found.ndim == 3 else np.dstack([found] * 3)
     kind = None if picture is None else picture.format
-    if kind not in (None, "PNG", "TIFF", "JPEG2000") or (kind == "PNG" and encoded[24] <= 8):
+    if kind not in (None, "PNG", "JPEG2000") or (kind == "PNG" and encoded[24] <= 8):
         return None
     stored = cv2.imdecode(np.frombuffer(encoded, np.uint8), cv2.IMREAD_UNCHANGED)
     if stored is None or stored.dtype != np.uint16:
         return None
     channels = [0, 0, 0] if stored.ndim == 2 else [2, 1, 0, 3][: stored.shape[2]]
     found = np.atleast_3d(stored)[..., channels]
-    # OpenCV rotates TIFFs itself.
     orientation = picture.getexif().get(Base.Orientation, 1) if picture and kind == "PNG" else 1
-    found = found.swapaxes(0, 1) if orientation in TURNED else found
-    found = found[:: -1 if orientation in (3, 4, 7, 8) else 1, :: -1 if orientation in (2, 3, 6, 7) else 1]
-    return np.ascontiguousarray(found, np.uint16)
+    return turned_upright(found, orientation)
 
 
 def _as_stored(
@@ -157,36 +241,31 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
     image = cv2.imdecode(data, AS_STORED)
     if image is None or image.dtype == np.uint8:
         return None
-    kind, lowest, highest = own = values_of(image)
-    ends = common_range([own]) if value_range is None else value_range
-    if not ends and image.dtype == np.uint16:
+    scaled = _scaled(name, image, value_range)
+    if scaled is None:
         return np.asarray(cv2.imdecode(data, cv2.IMREAD_COLOR), np.uint8)
-    if not ends or highest - ends[0] > FAR_BEYOND * (ends[1] - ends[0]):
-        raise UnreadableImageError(
-            f"{name} has another range of values than the other images ({kind}, {lowest:g} to {highest:g}): process "
-            "it separately, or set black and white for all images with decode.value_range=[BLACK,WHITE] in a new "
-            "output"
-        )
-    grey = between(image, *ends)
-    return grey if grey.ndim == 3 else np.asarray(cv2.cvtColor(grey, cv2.COLOR_GRAY2BGR), np.uint8)
+    return _with_three_channels(scaled)
 
 
-def between(image: npt.NDArray[Any], black: float, white: float) -> Image:
-    """Scales values linearly to 8 bits, so that `black` is 0 and `white` is 255; values beyond are clipped."""
-    scaled = (np.nan_to_num(image.astype(np.float32), nan=black) - black) * (255 / max(white - black, 1e-9))
-    return np.asarray(np.rint(scaled.clip(0, 255)), np.uint8)
-
-
-def values_of(image: npt.NDArray[Any]) -> Values:
-    """Returns the dtype of an image and the range of its values, without outliers."""
-    finite = image[np.isfinite(image)]
-    lowest, highest = np.percentile(finite, ENDS) if finite.size else (0.0, 0.0)
-    return str(image.dtype), float(f"{lowest:.4g}"), float(f"{highest:.4g}")
-
-
-def common_range(found: Sequence[Values]) -> tuple[float, float] | None:
-    """Returns common black and white levels for images; None if they use their full range or differ in dtype."""
-    kinds, lowest, highest = ({*each} for each in zip(*found, strict=True)) if found else ((), (), ())
-    if len(kinds) != 1 or (kinds == {"uint16"} and max(highest) >= FULL_RANGE):
+def _scaled(name: str, image: npt.NDArray[Any], value_range: Sequence[float] | None) -> Image | None:
+    """Scales an image with more than 8 bits to `value_range`; returns None if that is the whole range of 16 bits."""
+    if value_range is None:
+        measured = common_range([values_of(image)])
+        return None if measured is None else between(image, *measured)
+    if not value_range and image.dtype == np.uint16:
         return None
-    return min(lowest), max(highest)
+    lowest, highest = bulk_range(image)
+    if not value_range or highest - value_range[0] > FAR_BEYOND * (value_range[1] - value_range[0]):
+        raise UnreadableImageError(
+            f"{name} has another range of values than the other images ({image.dtype}, {lowest:g} to {highest:g}): "
+            "process it separately, or set black and white for all images with decode.value_range=[BLACK,WHITE] in a "
+            "new output"
+        )
+    return in_range(image, *value_range)
+
+
+def in_range(image: npt.NDArray[Any], black: float, white: float) -> Image:
+    """Scales an image to a range that was chosen for many, and notes if that clips one of its objects."""
+    if with_objects(image, black, white) != (black, white):
+        NOTES.warning(CLIPPING_NOTE)
+    return between(image, black, white)

@@ -23,6 +23,10 @@ from gwm_model.images import Image
 
 TURNED = (5, 6, 7, 8)
 """Values of EXIF's orientation that exchange height and width."""
+UPSIDE_DOWN = (3, 4, 7, 8)
+"""Orientations whose rows run from bottom to top, once height and width are exchanged."""
+MIRRORED = (2, 3, 6, 7)
+"""Orientations whose columns run from right to left, once height and width are exchanged."""
 NEARLY_WHITE = 225
 """A transparent image whose visible pixels are mostly brighter than this is composited on black, any other on white."""
 XMP_RIGHTS = re.compile(rb"<dc:rights>.*?<rdf:li[^>]*>([^<]+)<", re.DOTALL)
@@ -96,9 +100,7 @@ def described(
     pixels: Image, picture: PIL.Image.Image, deep: npt.NDArray[np.uint16] | None = None
 ) -> Original:
     """Combines a file's upright pixels with the alpha, profile and metadata that Pillow reads; skips damaged ones."""
-    found = Original(pixels=pixels, deep=deep)
-    with suppress(Exception):
-        found = _with_notes(found, picture)
+    found = with_metadata(Original(pixels=pixels, deep=deep), picture)
     if deep is not None and deep.shape[2] == 4:
         found = replace(found, alpha=(deep[..., 3] >> 8).astype(np.uint8))
     elif picture.has_transparency_data and picture.mode[0] not in "IF":
@@ -107,6 +109,24 @@ def described(
             if own.alpha is not None and own.pixels.shape == pixels.shape:
                 found = replace(found, pixels=own.pixels, alpha=own.alpha)
     return _with_profile(found, picture)
+
+
+def with_metadata(found: Original, picture: PIL.Image.Image) -> Original:
+    """Adds the resolution, copyright and artist that Pillow reads, unless they are damaged."""
+    with suppress(Exception):
+        return _with_notes(found, picture)
+    return found
+
+
+def turned_upright(pixels: npt.NDArray[Any], orientation: int) -> npt.NDArray[Any]:
+    """Turns and mirrors stored pixels [H, W, ...] as the orientation of EXIF and TIFF says."""
+    if orientation in TURNED:
+        pixels = pixels.swapaxes(0, 1)
+    if orientation in UPSIDE_DOWN:
+        pixels = pixels[::-1]
+    if orientation in MIRRORED:
+        pixels = pixels[:, ::-1]
+    return np.ascontiguousarray(pixels)
 
 
 def _with_notes(found: Original, picture: PIL.Image.Image) -> Original:
@@ -141,24 +161,42 @@ def _text(value: object) -> str:
 
 
 def _with_profile(found: Original, picture: PIL.Image.Image) -> Original:
-    """Attaches an RGB colour profile, or converts grey and CMYK profiles to sRGB, because cut-outs are always RGB."""
     profile = picture.info.get("icc_profile")
-    mode = MODES.get(profile[16:20].decode("latin-1").strip()) if isinstance(profile, bytes) else None
-    if mode == "RGB":
-        return replace(found, profile=profile) if picture.mode != "CMYK" else found
-    transform = _transform(profile) if mode else None
-    if transform is not None and mode == "L" and picture.mode[0] in "1LI":
-        levels = np.asarray(transform.apply(PIL.Image.fromarray(np.arange(256, dtype=np.uint8)[None])))[
-            0, :, 1
-        ]
-        deep = None if found.deep is None else found.deep.copy()
-        if deep is not None:
-            deep[..., :3] = np.interp(deep[..., :3], 257 * np.arange(256), 257.0 * levels)
-        return replace(found, pixels=levels[found.pixels], deep=deep)
-    if transform is not None and mode == picture.mode == "CMYK":
-        with suppress(OSError, ValueError, SyntaxError):
-            return replace(found, pixels=np.array(transform.apply(exif_transpose(picture))), deep=None)
+    if picture.mode != "CMYK":
+        return with_profile(found, profile, is_grey=picture.mode[0] in "1LI")
+    with suppress(OSError, ValueError, SyntaxError):
+        if profile and (pixels := cmyk_in_srgb(np.asarray(exif_transpose(picture)), profile)) is not None:
+            return replace(found, pixels=pixels, deep=None)
     return found
+
+
+def with_profile(found: Original, profile: bytes | None, *, is_grey: bool) -> Original:
+    """Attaches an RGB colour profile, or converts a grey one to sRGB, because cut-outs are always RGB."""
+    mode = _mode_of(profile)
+    if mode == "RGB":
+        return replace(found, profile=profile)
+    transform = _transform(profile) if mode == "L" and is_grey else None
+    if transform is None:
+        return found
+    ramp = PIL.Image.fromarray(np.arange(256, dtype=np.uint8)[None])
+    levels = np.asarray(transform.apply(ramp))[0, :, 1]
+    deep = None if found.deep is None else found.deep.copy()
+    if deep is not None:
+        deep[..., :3] = np.interp(deep[..., :3], 257 * np.arange(256), 257.0 * levels)
+    return replace(found, pixels=levels[found.pixels], deep=deep)
+
+
+def cmyk_in_srgb(inks: npt.NDArray[np.uint8], profile: bytes) -> Image | None:
+    """Converts CMYK pixels [H, W, 4] to sRGB; returns None if the profile is damaged or not one of CMYK."""
+    transform = _transform(profile) if _mode_of(profile) == "CMYK" else None
+    if transform is None:
+        return None
+    height_px, width_px = inks.shape[:2]
+    return np.array(transform.apply(PIL.Image.frombytes("CMYK", (width_px, height_px), inks.tobytes())))
+
+
+def _mode_of(profile: object) -> str | None:
+    return MODES.get(profile[16:20].decode("latin-1").strip()) if isinstance(profile, bytes) else None
 
 
 def in_srgb(pixels: Image, profile: bytes | None, *, backwards: bool = False) -> Image:

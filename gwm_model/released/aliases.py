@@ -227,10 +227,8 @@ NAMES = {
         **_moved("gwm.inputs.files", "present"),
         **_moved("gwm.inputs.image_files", "are_unlike look_at_image"),
         **_moved("gwm.media.value_range", "used_values"),
-        **_moved(
-            "gwm_model.decoding",
-            "PNG_MARK ENDS FAR_BEYOND FULL_RANGE HEIF_MARK LAST_BYTES MARKS Values AS_STORED",
-        ),
+        **_moved("gwm_model.decoding", "PNG_MARK HEIF_MARK LAST_BYTES MARKS AS_STORED"),
+        **_moved("gwm_model.value_range", "ENDS FAR_BEYOND FULL_RANGE Values"),
         **_moved("gwm_model.originals", "TURNED"),
         **_moved("gwm.released", "decode_image_and_downscaled read_image_and_downscaled"),
     },

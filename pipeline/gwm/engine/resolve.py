@@ -16,7 +16,7 @@ from gwm.formats.record import DatasetRecord
 from gwm.inputs.archives import ALL_FIELDS
 from gwm.inputs.kinds import Source
 from gwm.io import config_paths, storage
-from gwm.media.value_range import value_range
+from gwm.media.value_range import check_old_range, value_range
 from gwm.resume.moves import with_moved_files
 
 Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
@@ -69,12 +69,15 @@ def with_original_decoding(
             tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
         decode = replace(decode, tar_field=decode.tar_field or tar_field, skip_noai=skip_noai)
         decode = existing.list_options(decode) if existing.knows_layouts else decode
+    if existing and existing.has_old_tiffs and not decode.value_range:
+        check_old_range(sources, decode, existing.value_range)
     if not decode.value_range and (
         found := existing.value_range if existing else value_range(sources, decode)
     ):
         black, white = found
         say_once(
-            f"gwm: in images with more than 8 bits, {black:g} is black and {white:g} is white (decode.value_range)."
+            f"gwm: in images with more than 8 bits, {black:.10g} is black and {white:.10g} is white "
+            "(decode.value_range)."
         )
         decode = replace(decode, value_range=(black, white))
     return replace(config, decode=decode)

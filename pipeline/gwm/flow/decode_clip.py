@@ -12,6 +12,7 @@ from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.flow.plan_clips import context_of, decoded_span
 from gwm.formats.flow_record import ContextFrame
+from gwm.inputs.sandbox import decoding_notes
 from gwm.media.video import Frames, fitted_size
 from gwm.resume.units import Clip, SampledClip
 from gwm.roi import RegionsOfInterest
@@ -43,10 +44,11 @@ class DecodeClip(Stage[Clip, Clip]):
     def work(self, unit: Clip) -> Iterator[Clip]:
         """Decodes a clip into its `frames`, and finds each one's `shot`. Raises NothingToDoError if nothing moves."""
         size = unit.height_px, unit.width_px
-        unit.frames = unit.files.read(
-            *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
-        )
-        unit.notes = [*unit.notes, *unit.files.notes(unit.source, self._limits)]
+        with decoding_notes() as notes:
+            unit.frames = unit.files.read(
+                *size, self._limits, num_threads=self._num_threads, keep_open=unit.is_continued
+            )
+        unit.notes = [*unit.notes, *notes, *unit.files.notes(unit.source, self._limits)]
         begins = _shot_starts(unit, unit.frames)
         unit.shot = np.maximum.accumulate(np.where(begins, unit.frame_index, 0), dtype=np.int32)
         if isinstance(unit, SampledClip):

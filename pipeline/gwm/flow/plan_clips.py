@@ -98,7 +98,7 @@ class PlanClips(Stage[Input, UnitGroup[Clip]]):
 
         index = index_as_begun(source, decode, self._output, units)
         clips = list(self._clips(source, index))
-        clips[0].notes = self._roi.check_video(source.name, index, self._output)
+        clips[0].notes = [*index.notes, *self._roi.check_video(source.name, index, self._output)]
         end = Unit(unit=self._unit(source, "end", *revision(index)), source=source.name)
         return clips, missing_end(self.name(), end, index), keyframes_before(index)
 

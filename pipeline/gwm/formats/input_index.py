@@ -126,6 +126,10 @@ class Ledger:
             first[~is_alone | (own["size"] != _as_kept(sizes)) | self._is_changed[first]] = -1
         return first
 
+    def mark_changed(self, name: str) -> None:
+        """Makes an input's results count as those of a file that was replaced since."""
+        self._is_changed[self._places(name)] = True
+
     def watch_rows(self, *, keeps_columns: bool) -> None:
         """Makes `verify` also note the inputs whose key or `keep_columns` may have been corrected, as for masks."""
         self._keeps_columns = keeps_columns

@@ -97,6 +97,8 @@ class DatasetRecord:
     """Whether the output was started by a version that numbered the frames of some videos differently."""
     has_old_times: bool = False
     """Whether the output was started by a version that timed some videos' frames differently and accepted any ROI."""
+    has_old_tiffs: bool = False
+    """Whether the output was started by a version that ignored the axes and bands of TIFFs, and sparse objects."""
     has_roi: bool = False
     """Whether the output was made with `decode.roi` or `decode.ignore`."""
     inputs: str = ""
@@ -167,6 +169,7 @@ def encode_record(
         "samples": True,
         "layouts": True,
         "recordings": True,
+        "tiff_axes": True,
     }
     if kind == "model":
         content |= {"probe": True, "steps_follow_batch": True, "teacher": True}
@@ -220,6 +223,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         is_shared=bool(found.get("shared", True)),
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),
+        has_old_tiffs=not found.get("tiff_axes"),
         has_roi="regions" in values,
         inputs=str(values.get("images") or values.get("videos") or ""),
         value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),

@@ -5,13 +5,14 @@ import os
 import posixpath
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
 from io import BytesIO
 from itertools import islice
+from threading import Semaphore
 from typing import BinaryIO, NamedTuple, TypeVar, cast
 
 import pyarrow as pa
@@ -40,10 +41,12 @@ from gwm.inputs.layouts import FRAMES_SUFFIX, annotation_members, frames_by_vide
 from gwm.inputs.parquet import ElsewhereError, ParquetReader
 from gwm.inputs.reach import LEADS_OUTSIDE, TRUST_VARIABLE, Reach, located
 from gwm.inputs.recordings import repeated_sequences
-from gwm.inputs.tiff import TIFF_MARK, is_stack
+from gwm.inputs.sandbox import sandboxed
+from gwm.inputs.tiff import is_stack, is_stack_at_a_glance
 from gwm.inputs.web import fetch_all, too_large
 from gwm.io import storage
 from gwm.io.storage_errors import is_about_one_file, was_replaced
+from gwm_model.decoding import TIFF_MARK
 from gwm_model.errors import first_line
 
 Reader = TarReader | ZipReader | ParquetReader
@@ -58,6 +61,10 @@ SMALL_BYTES = 2**25
 """Workers hold several files below this size at once. Larger ones are read in the sandbox, within decode.max_bytes."""
 DIRECTORY_BYTES = 2**14
 """The read-ahead when inspecting a remote TIFF, which is enough for the tags of one page."""
+AXES_LIMITS = DecodeLimits(timeout_s=60.0)
+"""Limits for reading the axes of a TIFF while inputs are listed."""
+AXES_SANDBOXES = Semaphore(4)
+"""Keeps the listing's many threads from starting a sandbox each."""
 TRUSTED_FOR_S = 1.0
 """How long an open remote archive is assumed to be unchanged before its version is checked again."""
 
@@ -120,12 +127,24 @@ def _look_into(url: str) -> Kind | None:
     with suppress(UnitError), present(url):
         start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
         if kind == "image" or TIFF_MARK.match(start):
-            with storage.open_read(url) as file:
-                if hasattr(file, "cache"):  # of an object, whose next 50 MB would be read ahead
-                    file.cache.blocksize = DIRECTORY_BYTES
-                return "video" if is_stack(file) else "image"
+            return "video" if _is_stack_at(url) else "image"
         return kind_by_content(start) or kind
     return kind if kind == "image" else None
+
+
+def _is_stack_at(url: str) -> bool:
+    """Whether a file is a TIFF stack. Metadata, which may be hostile, is interpreted only in the sandbox."""
+    if (answer := _inspected(url, is_stack_at_a_glance)) is not None:
+        return answer
+    with AXES_SANDBOXES:
+        return bool(sandboxed(AXES_LIMITS, _inspected, url, is_stack))
+
+
+def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | None:
+    with present(url), storage.open_read(url) as file:
+        if hasattr(file, "cache"):  # of an object, whose next 50 MB would be read ahead
+            file.cache.blocksize = DIRECTORY_BYTES
+        return inspect(file)
 
 
 def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:

@@ -13,6 +13,7 @@ slower: they return 32 frames in 154 and 299 ms, and this module in 19 ms.
 import errno
 import faulthandler
 import json
+import logging
 import os
 import pickle
 import re
@@ -21,9 +22,9 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 from threading import Semaphore, get_ident
@@ -31,6 +32,7 @@ from typing import IO, ParamSpec, TypeVar, cast
 
 import numpy as np
 
+from gwm.common.console import say_once
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.reach import TRUST_VARIABLE
@@ -40,10 +42,12 @@ P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 Child = subprocess.Popen[bytes]
-Answer = tuple[Exception | None, object]
-"""The child's reply to a call: the exception that the function raised, or None, and its return value."""
+Answer = tuple[Exception | None, object, list[str]]
+"""The child's reply to a call: the exception that the function raised or None, its return value, and its notes."""
 
 ATTEMPTS = 2
+NOTES_LOGGER = "gwm_model.decoding"
+"""The name of the logger to which decoders say how they have read a file."""
 VALUES_VARIABLE = "_GWM_VALUE_RANGE"
 """The environment variable with the black and white levels of images over 8 bits; empty for the full range."""
 URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
@@ -70,6 +74,9 @@ _idle: dict[tuple[int, int], dict[int, tuple[Child, dict[str, str]]]] = {}
 """Idle children and their fixed environments, by process ID (a fork needs its own), memory limit and thread. A thread
 reuses its own last child, which may have a video open, or else the most recent one."""
 
+_listeners: dict[int, list[str]] = {}
+"""The lists of all open `decoding_notes` blocks, by their ids."""
+
 TIMED_OUT = -getattr(signal, "SIGALRM", -1)
 """The child's exit code after a timeout. Without SIGALRM, as on Windows, faulthandler exits with 1."""
 _ends_at_s = 0.0
@@ -93,7 +100,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
     for _ in range(ATTEMPTS):
         child = _running_child(limits.max_bytes, environment)
         try:
-            error, result = _answer(child, call)
+            error, result, notes = _answer(child, call)
         except (EOFError, OSError, pickle.UnpicklingError):
             reason = _why_it_ended(child.wait(), limits)
             continue
@@ -102,12 +109,35 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
             child.wait()
             raise
         _idle.setdefault((os.getpid(), limits.max_bytes), {})[get_ident()] = child, environment
+        _pass_on(notes)
         if error is not None:
             raise error
         return cast("T", result)
     failure = UnitError(f"decoding {reason}")
     failure.attempts = ATTEMPTS
     raise failure
+
+
+@contextmanager
+def decoding_notes() -> Iterator[list[str]]:
+    """Collects the messages of decoders instead of printing them, since a worker's output does not reach the user."""
+    notes: list[str] = []
+    _listeners[id(notes)] = notes
+    try:
+        yield notes
+    finally:
+        del _listeners[id(notes)]
+
+
+def _pass_on(clauses: Sequence[str]) -> None:
+    listeners = [*_listeners.values()]
+    for clause in clauses:
+        message = f"gwm: {clause}."
+        if not listeners:
+            say_once(message)
+        for notes in listeners:
+            if message not in notes:
+                notes.append(message)
 
 
 def each_sandboxed(
@@ -216,8 +246,21 @@ def serve(max_bytes: int) -> None:
         os._exit(errno.ENOMEM if _lacks_memory(error) else 1)
 
 
+class _NoteCollector(logging.Handler):
+    """In the child, keeps the distinct notes of the current call."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.notes: dict[str, None] = {}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.notes[record.getMessage()] = None
+
+
 def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> None:
     is_limited = False
+    collector = _NoteCollector()
+    logging.getLogger(NOTES_LOGGER).addHandler(collector)
     while calls.peek(1):
         timeout_s, function, args, kwargs = pickle.load(calls)  # noqa: S301
         if not is_limited:  # what was imported until now does not count
@@ -225,13 +268,14 @@ def _answer_calls(calls: BufferedReader, answers: IO[bytes], max_bytes: int) -> 
                 _limit_memory(max_bytes)
             is_limited = True
         _end_in(timeout_s)
+        collector.notes.clear()
         answer: Answer
         try:
-            answer = None, function(*args, **kwargs)
+            answer = None, function(*args, **kwargs), [*collector.notes]
         except Exception as error:
             if _lacks_memory(error):
                 raise
-            answer = _portable(error), None
+            answer = _portable(error), None, []
         _end_in(0)
         _send(answer, answers)
         del args, kwargs, answer  # an idle child holds no download

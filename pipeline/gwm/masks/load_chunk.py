@@ -18,7 +18,7 @@ from gwm.formats.manifest import input_versions
 from gwm.inputs.checksums import UNKNOWN, checksum, checksum_of_bytes
 from gwm.inputs.files import is_bucket_object, read_if_small
 from gwm.inputs.kinds import Source, is_web, member_at
-from gwm.inputs.sandbox import each_sandboxed, sandboxed
+from gwm.inputs.sandbox import decoding_notes, each_sandboxed, sandboxed
 from gwm.inputs.web import Downloads, Fetched
 from gwm.masks.chunks import Chunk, FrameSpec, ImageChunk, LoadedChunk, LoadedImages, VideoChunk
 from gwm.media.frames import FrameList, channels_last
@@ -51,7 +51,9 @@ class LoadChunk(Stage[Chunk, LoadedChunk]):
 
     def work(self, unit: Chunk) -> Iterator[LoadedChunk]:
         """Decodes a chunk's images or video frames, and yields the chunk with their pixels."""
-        loaded = self._loader.load(unit)
+        with decoding_notes() as notes:
+            loaded = self._loader.load(unit)
+        unit.notes = [*unit.notes, *notes]
         is_cropped = not unit.as_stills and self._config.refine.runs("crop_refinement")
         if is_cropped and self._config.placement.segment_images.num_gpus:
             # The GPU's worker would take 3 ms a frame.

@@ -215,7 +215,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     as_stills=self._output.record.frames_as_stills,
                 )
             )
-        chunks[0].notes = self._roi.check_video(source.name, index, self._output)
+        chunks[0].notes = [*index.notes, *self._roi.check_video(source.name, index, self._output)]
         end = Unit(unit=unit_id(video, "end"), source=source.name)
         return chunks, missing_end(self.name(), end, index), keyframes_before(index)
 

@@ -21,6 +21,7 @@ from gwm.media.ffmpeg.streams import Numbers
 from gwm.media.images import decode_images
 from gwm.media.video import FROM_START, Frames, SizesPx, changes_size, close_video, decode_frames, probe
 from gwm_model.images import Image, decode_image, resize_image
+from gwm_model.tiff.layout import Frame
 
 T = TypeVar("T")
 
@@ -44,6 +45,8 @@ class FrameList:
     """For a video file that is not `timed`, the byte offset of each frame's keyframe."""
     checksums: tuple[int, ...] = ()
     """For a video file that is not `timed`, each frame's checksum, which verifies it after a seek."""
+    tiff_frames: tuple[Frame, ...] = ()
+    """For a TIFF stack, where the pages of each frame lie."""
     timed: bool = False
     """For a video file, whether `pts` are the container's timestamps rather than frame indices."""
     version: str = ""
@@ -67,6 +70,7 @@ class FrameList:
             seek_dts=picked(self.seek_dts),
             seek_bytes=picked(self.seek_bytes),
             checksums=picked(self.checksums),
+            tiff_frames=picked(self.tiff_frames),
         )
 
     def read(
@@ -120,6 +124,7 @@ class FrameList:
             seek_dts=frames.seek_dts,
             seek_bytes=frames.seek_bytes,
             checksums=frames.checksums,
+            tiff_frames=frames.tiff_frames,
             timed=frames.timed,
             version=frames.version,
             sizes_px=sizes_px,
@@ -167,6 +172,7 @@ def all_frames(source: Source, index: VideoIndex) -> FrameList:
         seek_dts=() if index.timed else of_keyframe(index.keyframe_dts),
         seek_bytes=() if index.timed else of_keyframe(index.keyframe_bytes),
         checksums=tuple(index.checksums.tolist()),
+        tiff_frames=tuple(index.tiff_frames),
         timed=index.timed,
         version=index.version,
     )

@@ -1,9 +1,8 @@
 """Reads videos in two steps: `probe` indexes the frames, and `decode_frames` decodes only the requested ones."""
 
 import math
-import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from itertools import repeat
 from typing import BinaryIO
@@ -20,22 +19,13 @@ from gwm.inputs.files import frames_in_archive, open_input, present
 from gwm.inputs.frame_names import frames_among, is_reordered
 from gwm.inputs.image_files import look_at_image, value_range_here
 from gwm.inputs.kinds import Source, member_at
-from gwm.inputs.sandbox import allow_more_time
-from gwm.inputs.tiff import Tiff, is_tiff
+from gwm.inputs.tiff import is_tiff
 from gwm.io import storage
-from gwm.media.ffmpeg.index import (
-    FPS,
-    PLAIN,
-    SLOWEST_BYTES_PER_S,
-    Look,
-    VideoIndex,
-    first_look,
-    numbered,
-    probe_file,
-)
+from gwm.media.ffmpeg.index import PLAIN, Look, VideoIndex, first_look, numbered, probe_file
 from gwm.media.ffmpeg.pixels import upright
 from gwm.media.ffmpeg.streams import Place, Reader, errors_of, open_stream
-from gwm.media.images import decode_photograph
+from gwm.media.stacks import Stack
+from gwm_model.tiff.layout import Frame
 
 Frames = npt.NDArray[np.uint8]
 """Upright RGB frames, uint8 [T, 3, H, W]."""
@@ -75,7 +65,8 @@ def probe(source: Source) -> VideoIndex:
         return _probe_folder(source)
     with errors_of(source.url), open_input(source.url) as file:
         if is_tiff(file):
-            index = _probe_stack(source, file)
+            with closing(Stack(source.url, file)) as stack:
+                index = stack.index()
         else:
             index = probe_file(source.url, source.name, file, has_value_range=bool(value_range_here()))
         return replace(index, version=storage.version_of(file))
@@ -91,23 +82,6 @@ def size_and_look(source: Source) -> tuple[tuple[int, int], Look]:
             index = None if is_tiff(file) else first_look(source.url, source.name, file)
     index = index or probe(source)
     return (index.height_px, index.width_px), index.look
-
-
-def _probe_stack(source: Source, file: BinaryIO) -> VideoIndex:
-    allow_more_time(file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
-    stack = Tiff(file)
-    pages, is_whole = stack.readable_frames()
-    if not pages:
-        raise UnitError(f"{source.name} has no page that can be read")
-    index = numbered(len(pages), *decode_photograph(source.url, stack.alone(pages[0], 0)).shape[:2])
-    return replace(
-        index,
-        pts_s=index.pts_s / FPS,
-        start_s=0.0,
-        keyframe_bytes=np.array(pages, np.int64),
-        declared_frames=len(pages) + (not is_whole),
-        num_undecodable=stack.num_unlike,
-    )
 
 
 def _probe_folder(source: Source) -> VideoIndex:
@@ -154,6 +128,7 @@ def decode_frames(
     seek_dts: Sequence[int] = (),
     seek_bytes: Sequence[int] = (),
     checksums: Sequence[int] = (),
+    tiff_frames: Sequence[Frame] = (),
     timed: bool,
     version: str = "",
     sizes_px: SizesPx,
@@ -164,8 +139,9 @@ def decode_frames(
 ) -> list[Frames]:
     """Decodes the frames at the ascending timestamps `pts` once, and returns them upright at each of `sizes_px`.
 
-    The `seek_*` arguments and `checksums` give each frame's `Place`. A fourth channel is alpha. Raises UnitError if the
-    file's `version` has changed, or if a frame cannot be decoded, unless `skip_broken` omits it.
+    The `seek_*` arguments and `checksums` give each frame's `Place`, and `tiff_frames` its pages in a TIFF stack. A
+    fourth channel is alpha. Raises UnitError if the file's `version` has changed, or if a frame cannot be decoded,
+    unless `skip_broken` omits it.
 
     With `keep_open`, the next call continues where this one ended, until `close_video`. So a long video that is read in
     clips is decoded once, even if these overlap by a few frames.
@@ -180,6 +156,7 @@ def decode_frames(
     with errors_of(url), ExitStack() as cleanup:
         cleanup.callback(close_video)
         video = _open_video(url, version, timed, num_threads, pts, sizes_px)
+        video.tiff_frames = dict(zip(pts, tiff_frames, strict=False))
         missing = [i for i in range(len(pts)) if not video.read(places[i], frames[i], following[i])]
         if keep_open:
             video.hold(pts, frames, missing)
@@ -204,14 +181,16 @@ class _Video:
         self.file, self.sizes_px = (url, version), sizes_px
         self._passed, self._reformatters = FROM_START, [VideoReformatter() for _ in sizes_px]
         self._held: dict[int, Sizes] = {}
+        self.tiff_frames: dict[int, Frame] = {}
+        """For a TIFF stack, the pages of the frames that are read next, by their numbers."""
         with ExitStack() as opened:
             file = opened.enter_context(_open_file(url, version))
-            self._reader: Reader | Tiff
+            self._reader: Reader | Stack
             if is_tiff(file):
-                self._reader = Tiff(file)
+                self._reader = Stack(url, file)
             else:
                 self._reader = Reader(url, file, timed=timed, num_threads=num_threads, far_frames=FAR_FRAMES)
-                opened.callback(self._reader.close)
+            opened.callback(self._reader.close)
             self._opened = opened.pop_all()
 
     def has_all(self, pts: Sequence[int]) -> bool:
@@ -230,9 +209,9 @@ class _Video:
                 size[:] = held
             return True
         self._passed, url = place.pts, self.file[0]
-        if isinstance(self._reader, Tiff):
-            page = self._reader.alone(place.seek_bytes or 0, place.pts)
-            decoded: VideoFrame | None = VideoFrame.from_ndarray(decode_photograph(url, page))
+        if isinstance(self._reader, Stack):
+            image = self._reader.image(self.tiff_frames[place.pts])
+            decoded: VideoFrame | None = VideoFrame.from_ndarray(image)
         else:
             decoded = self._reader.find(place, next_seek_pts)
             if decoded is not None and (decoded.width, decoded.height) != self._reader.first_size_px:

@@ -27,6 +27,7 @@ from gwm.io import storage
 from gwm.media.runs import WINDOW_CHUNKS
 from gwm.resume.comparison import was_video
 from gwm.resume.known import Findings, Known
+from gwm.resume.misread_tiffs import MisreadTiffs
 from gwm.resume.moves import follow_move
 from gwm.resume.shares import Recordings, Shares, share_budget
 from gwm.resume.units import Input, InputVideo, Outcome
@@ -71,6 +72,7 @@ class JobInputs:
         self._checksums: dict[str, int] = {}
         if found is not None:
             self.output = found = follow_move(found, self.spec, config.decode, self.ledger, writes=not is_dry)
+        self._misread = MisreadTiffs(found, config.decode) if found and found.record.has_old_tiffs else None
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""
@@ -148,6 +150,7 @@ class JobInputs:
         if not isinstance(config, PrepareConfig) or config.max_frames is None:
             return None
         ledger.verify(sources := [*self])
+        self._mark_misread(sources, ledger)
         recordings = (
             Recordings.of(sources, ledger, self._checksums) if self._record.knows_recordings else Recordings()
         )
@@ -232,6 +235,7 @@ class JobInputs:
         videos = [each for each in islice(self, among_first) if each.kind in ("video", "frames")]
         ledger = self.ledger() if videos and dataset else Ledger()
         ledger.verify(videos)
+        self._mark_misread(videos, ledger)
         new = (video for video in videos if not ledger.current(video))
         return [InputVideo(each, input_key(each.name, each.size_bytes)) for each in map(with_size, new)]
 
@@ -256,6 +260,7 @@ class JobInputs:
         group_size = self.config.chunk_images if isinstance(self.config, SegmentConfig) else 1
         run_length, sources = min(WINDOW_CHUNKS, max(1, FETCHED_AHEAD // group_size)), iter(self)
         while some := [*islice(sources, LOOKED_UP_AT_ONCE)]:
+            self._mark_misread(some, ledger)
             for source in known.without_plain(some):
                 found = None
                 if (before := known.as_before(source)).kind != "image":
@@ -274,9 +279,15 @@ class JobInputs:
                     yield found
             # A long run of finished inputs must not look like a listing that hangs.
             yield from known.flush(tidy=tidy)
+            if self._misread and tidy:
+                self._misread.record(some)
         yield from self._finish(known, dataset, ledger, tidy=tidy)
         if photographs:
             yield Input(sources=photographs, num_chunks=-(-len(photographs) // group_size))
+
+    def _mark_misread(self, sources: Sequence[Source], ledger: Ledger) -> None:
+        if self._misread and len(ledger):
+            self._misread.mark_outdated(sources, ledger)
 
     def _finish(self, known: Known, dataset: Dataset, ledger: Ledger, *, tidy: bool) -> Iterator[Outcome]:
         """Records which inputs were merely touched, and deals with those that the listing has not shown."""

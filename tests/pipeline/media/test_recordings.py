@@ -3,7 +3,6 @@
 import json
 import shutil
 import struct
-import zipfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,17 +12,15 @@ import pytest
 from av.stream import Disposition
 from PIL import Image
 
-from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits, ExportConfig, SegmentConfig
 from gwm.extras.export.export import export
 from gwm.extras.render.video_writer import VideoWriter
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
-from gwm.inputs.sources import find_images, unpacked
+from gwm.inputs.sources import find_images
 from gwm.masks.chunks import VideoChunk
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.frames import all_frames
-from gwm.media.images import downscale_fetched
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
 from gwm.resume.units import Failure
@@ -170,38 +167,6 @@ def test_a_video_with_more_than_8_bits_has_its_value_range(videos, pixels, lowes
     assert value_range(find_images(str(videos)), LIMITS) == (lowest + 40, lowest + 210)
     found = read(videos / "a.mkv", limits=replace(LIMITS, value_range=(lowest, lowest + 255)))
     assert np.array_equal(found, [picture(number) for number in range(1, 4)])
-
-
-@pytest.mark.parametrize(
-    "saving", [{}, {"compression": "tiff_lzw"}, {"compression": "jpeg"}, {"big_tiff": True}]
-)
-def test_a_stack_is_a_video_and_a_pyramid_a_photograph(videos, saving):
-    first, *others = (Image.fromarray(picture(number)) for number in range(5))
-    first.save(videos / "stack.tif", save_all=True, append_images=others, **saving)
-    first.save(videos / "pyramid.tif", save_all=True, append_images=[first.reduce(2)] * 2, **saving)
-    with zipfile.ZipFile(videos / "z.zip", "w", zipfile.ZIP_DEFLATED) as archive:
-        archive.write(videos / "stack.tif", "stack.tif")
-    found = unpacked(find_images(str(videos), archives=True), LIMITS, 9)
-    pyramid, *stacks = sorted(found, key=lambda source: source.name)
-    assert [source.kind for source in (pyramid, *stacks)] == ["image", "video", "video"]
-    assert [numbers(stack, [1, 4]) for stack in stacks] == [[1, 4]] * 2
-
-
-def test_a_stack_that_was_fetched_as_a_photograph_does_not_lose_its_pages_silently(videos):
-    first, second = (Image.fromarray(picture(number)) for number in range(2))
-    first.save(videos / "stack.tif", save_all=True, append_images=[second])
-    with pytest.raises(UnitError, match="is a TIFF stack"):
-        downscale_fetched(("https://example.org/stack.tif", (videos / "stack.tif").read_bytes()), [])
-
-
-def test_a_stack_of_16_bits_that_imagej_describes_once(videos):
-    pages = [(3000 + picture(number)[..., 0].astype("<u2")) for number in range(1, 4)]
-    Image.fromarray(pages[0]).save(videos / "a.tif", description="ImageJ=1.54f\nimages=4\n")
-    with (videos / "a.tif").open("ab") as file:
-        file.writelines(page.tobytes() for page in pages[1:])
-    (source,) = find_images(str(videos))
-    assert numbers(source, limits=replace(LIMITS, value_range=value_range([source], LIMITS))) == [1, 2, 3]
-    assert probe(source).declared_frames == 4, "it is cut off"
 
 
 def test_exports_name_frames_as_their_folder_does(videos, segment_stages, stages, tmp_path):

@@ -27,6 +27,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.tables import read_columns
 from gwm.media.images import Mask
 from gwm.media.video import probe
+from gwm.resume.misread_tiffs import unchecked_stacks
 from gwm.resume.moves import with_inputs_nearby
 
 T = TypeVar("T")
@@ -124,8 +125,12 @@ def each_shard_with_images(
     """`each_shard` of the masks, without videos whose masks an earlier version made of other frames than these."""
     dataset, outdated, left_out = mask_dataset(config), dict[str, bool](), dict[str, int]()
     checked = checked_urls(dataset.url)
-    for entry in dataset.entries() if dataset.record.has_old_frames else ():
-        if entry.is_video and checked_url(dataset.url, entry.input_name) not in checked:
+    stacks = unchecked_stacks(dataset)
+    for entry in dataset.entries() if dataset.record.has_old_frames or stacks else ():
+        is_unchecked = (
+            dataset.record.has_old_frames and checked_url(dataset.url, entry.input_name) not in checked
+        )
+        if entry.is_video and (is_unchecked or entry.source in stacks):
             shard = dataset.shard_url(entry.unit)
             if entry.source not in outdated:
                 outdated[entry.source] = _is_outdated(shard, config, inputs)

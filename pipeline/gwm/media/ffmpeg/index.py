@@ -36,6 +36,7 @@ from gwm.media.ffmpeg.clock import (
 from gwm.media.ffmpeg.mp4 import Tables
 from gwm.media.ffmpeg.pixels import is_deep, quarter_turns
 from gwm.media.ffmpeg.streams import Listed, Numbers, open_stream
+from gwm_model.tiff.layout import Frame
 
 UNTIMED_CONTAINERS = frozenset({"avi"})
 UNTIMED_CODECS = frozenset({("asf", "h264"), ("asf", "hevc")})
@@ -98,6 +99,10 @@ class VideoIndex:
     """Where the keyframes lie in the file; empty where `timed` is true."""
     checksums: Numbers = field(default_factory=lambda: np.zeros(0, np.int64))
     """Each frame's checksum, if the video was indexed by decoding it; otherwise empty."""
+    tiff_frames: Sequence[Frame] = ()
+    """For a TIFF stack, where the pages of each frame lie."""
+    notes: Sequence[str] = ()
+    """Messages for the user about how the frames were found."""
     num_undecodable: int = 0
     """The number of frames in the file that FFmpeg does not output. They get no frame index."""
     has_sound: bool = False

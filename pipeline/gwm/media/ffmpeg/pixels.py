@@ -12,8 +12,9 @@ from av.video.reformatter import ColorRange, Colorspace, Interpolation, VideoRef
 from av.video.stream import VideoStream
 
 from gwm.common.errors import UnitError
-from gwm_model.decoding import FAR_BEYOND, between
+from gwm_model.decoding import in_range
 from gwm_model.originals import Original
+from gwm_model.value_range import FAR_BEYOND
 
 HD_LINES = 720
 """Frames with an unspecified colour space are read as BT.709 from this height on, and as SD below it."""
@@ -58,7 +59,7 @@ def _in_8_bits(frame: VideoFrame, black: float, white: float) -> VideoFrame:
             "separately, or set black and white for all inputs with decode.value_range=[BLACK,WHITE] in a new output"
         )
     return VideoFrame.from_ndarray(
-        np.dstack([between(values, black, white)] * (1 if values.ndim == 3 else 3))
+        np.dstack([in_range(values, black, white)] * (1 if values.ndim == 3 else 3))
     )
 
 

@@ -1,0 +1,108 @@
+"""Chooses black and white for images with more than 8 bits, and scales them to 8 bits."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+
+from gwm_model.images import Image
+
+ENDS = (0.1, 99.9)
+"""Percentiles that map to black and white, unless objects lie beyond them; other values there may be broken pixels."""
+OBJECT_MARGIN = 0.25
+"""An object lies beyond a range if it exceeds it by this share of the range. Less is just the tail of a histogram."""
+OBJECT_SIDE_PX = 5
+"""An object fills most of a square of this side, unlike hot pixels and broken rows or columns."""
+OBJECT_PERCENTILE = 99
+"""The percentile of the objects' values that becomes white, if they are brighter than all else."""
+FAR_BEYOND = 8
+"""An image whose values span this many times the expected range is rejected, because it would come out white."""
+FULL_RANGE = 2**14
+"""A 16-bit image that reaches this value is taken to use its whole range, unlike 12-bit or 14-bit data."""
+NARROW_RANGE = 2**12
+"""Values that span less, such as a thermal camera's, would keep under 16 grey levels of the whole 16-bit range."""
+MIN_DIGITS = 4
+"""Black and white are rounded to so many significant digits, or to more if they are close together."""
+MAX_ROUNDING_SHARE = 0.01
+
+Values = tuple[str, float, float]
+"""An image's dtype name, with its lowest and highest value apart from outliers."""
+
+
+def between(image: npt.NDArray[Any], black: float, white: float) -> Image:
+    """Scales values linearly to 8 bits, so that `black` is 0 and `white` is 255; values beyond are clipped."""
+    clipped = image.astype(np.result_type(image.dtype, np.float32)).clip(black, white)
+    scaled = (np.nan_to_num(clipped, nan=black) - black) * (255 / ((white - black) or 1))
+    return np.asarray(np.rint(scaled.clip(0, 255)), np.uint8)
+
+
+def values_of(image: npt.NDArray[Any]) -> Values:
+    """Returns the dtype of an image and the range of its values, with sparse objects but without outliers."""
+    lowest, highest = with_objects(image, *bulk_range(image))
+    span = highest - lowest
+    return str(image.dtype), _rounded(lowest, span), _rounded(highest, span)
+
+
+def bulk_range(image: npt.NDArray[Any]) -> tuple[float, float]:
+    """Returns the range in which nearly all of an image's values lie."""
+    finite = image[np.isfinite(image)]
+    if not finite.size:
+        return 0.0, 0.0
+    if finite.dtype.kind == "i":  # differences would overflow
+        finite = finite.astype(np.result_type(finite.dtype, np.float32))
+    lowest, highest = np.percentile(finite, ENDS)
+    return float(lowest), float(highest)
+
+
+def with_objects(image: npt.NDArray[Any], black: float, white: float) -> tuple[float, float]:
+    """Widens a range to the objects of an image that are far darker or brighter, however few pixels they cover.
+
+    The ends of an integer type do not count: they are saturated or stand for no data, and have no detail to keep.
+    """
+    margin = OBJECT_MARGIN * (white - black)
+    limits = np.finfo(image.dtype) if image.dtype.kind == "f" else np.iinfo(image.dtype)
+    dark = _in_patches(image, (image < black - margin) & (image > limits.min))
+    bright = _in_patches(image, (image > white + margin) & (image < limits.max))
+    if dark.size:
+        black = float(np.percentile(dark, 100 - OBJECT_PERCENTILE))
+    if bright.size:
+        white = float(np.percentile(bright, OBJECT_PERCENTILE))
+    return black, white
+
+
+def exceeds(values: Values, black: float, white: float) -> bool:
+    """Whether measured values reach so far beyond a range that it would clip an object."""
+    _, lowest, highest = values
+    margin = OBJECT_MARGIN * (white - black)
+    return lowest < black - margin or highest > white + margin
+
+
+def common_range(found: Sequence[Values]) -> tuple[float, float] | None:
+    """Returns common black and white levels for images; None if they use their full range or differ in dtype."""
+    dtypes = {dtype for dtype, _, _ in found}
+    if len(dtypes) != 1:
+        return None
+    black = min(lowest for _, lowest, _ in found)
+    white = max(highest for _, _, highest in found)
+    is_narrow = 0 < white - black < NARROW_RANGE
+    if dtypes == {"uint16"} and white >= FULL_RANGE and not is_narrow:
+        return None
+    return black, white if white > black else black + max(1.0, abs(black))
+
+
+def _in_patches(image: npt.NDArray[Any], is_chosen: npt.NDArray[np.bool_]) -> npt.NDArray[np.float64]:
+    """Returns those of the chosen values that lie together in patches."""
+    if is_chosen.any():
+        is_crowded = cv2.medianBlur(np.ascontiguousarray(is_chosen, np.uint8), OBJECT_SIDE_PX)
+        is_chosen = is_chosen & (is_crowded.reshape(image.shape) > 0)
+    return image[is_chosen].astype(np.float64)
+
+
+def _rounded(value: float, span: float) -> float:
+    for digits in range(MIN_DIGITS, np.finfo(np.float64).precision):
+        rounded = float(f"{value:.{digits}g}")
+        if abs(rounded - value) <= MAX_ROUNDING_SHARE * span:
+            return rounded
+    return value

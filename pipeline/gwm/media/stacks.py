@@ -1,0 +1,76 @@
+"""Reads TIFF stacks as videos, one frame at a time and within the sandbox's limits."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import BinaryIO
+
+import numpy as np
+
+from gwm.common.errors import UnitError
+from gwm.inputs.files import shown
+from gwm.inputs.image_files import max_pixels_here, value_range_here
+from gwm.inputs.sandbox import allow_more_time
+from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, VideoIndex, numbered
+from gwm_model.decoding import UnreadableImageError, tiff_errors, tiff_original
+from gwm_model.images import Image
+from gwm_model.tiff.layout import Frame, Layout
+from gwm_model.tiff.pixels import Picture
+from gwm_model.tiff.reader import TiffReader
+
+
+class Stack:
+    """A TIFF in an open file. Its methods raise UnitError if it cannot be read."""
+
+    def __init__(self, url: str, file: BinaryIO) -> None:
+        self._name = shown(url)
+        self._file = file
+        with self._errors():
+            self._reader = TiffReader(file, max_pixels_here())
+
+    def layout(self) -> Layout:
+        """Finds the frames, and allows the time that reading the whole file may take."""
+        allow_more_time(self._file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
+        with self._errors():
+            return self._reader.layout()
+
+    def index(self) -> VideoIndex:
+        """Returns the stack's index as a video, which says where the pages of each frame lie."""
+        layout = self.layout()
+        first = self.picture(layout.frames[0])
+        height_px, width_px = first.values.shape[:2]
+        index = numbered(len(layout.frames), height_px, width_px)
+        return replace(
+            index,
+            pts_s=index.pts_s / FPS,
+            start_s=0.0,
+            keyframe_bytes=np.array([frame[0][0].directory for frame in layout.frames], np.int64),
+            tiff_frames=layout.frames,
+            declared_frames=len(layout.frames) + layout.is_cut_off,
+            num_undecodable=layout.num_lost_pages,
+            is_revised=not layout.is_page_by_page,
+            notes=[f"gwm: {note}." for note in layout.notes],
+        )
+
+    def picture(self, frame: Frame) -> Picture:
+        """Decodes a frame to the values that the file stores."""
+        with self._errors():
+            return self._reader.read(frame)
+
+    def image(self, frame: Frame) -> Image:
+        """Decodes a frame to RGB [H, W, 3], exactly as it would be decoded as a still image."""
+        with self._errors():
+            return tiff_original(self._name, self._reader.read(frame), value_range_here()).shown()
+
+    def close(self) -> None:
+        """Frees the cached parts of the file, and leaves the file open."""
+        self._reader.close()
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            with tiff_errors(self._name):
+                yield
+        except UnreadableImageError as error:
+            raise UnitError(str(error)) from error

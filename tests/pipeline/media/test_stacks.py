@@ -1,0 +1,155 @@
+"""TIFFs in the commands: which of them are videos, what the user is told, and outputs of earlier versions."""
+
+import shutil
+import tarfile
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tifffile
+from PIL import Image
+
+from gwm.common.errors import UnitError
+from gwm.config import DecodeLimits, ExportConfig
+from gwm.extras.export.export import export
+from gwm.extras.serve.finder import pixels_of
+from gwm.inputs.kinds import Source
+from gwm.inputs.sources import find_images, unpacked
+from gwm.masks.load_chunk import LoadChunk
+from gwm.media.frames import all_frames
+from gwm.media.images import downscale_fetched
+from gwm.media.value_range import value_range
+from gwm.media.video import probe
+from tests.numbered_videos import number_in, picture
+
+LIMITS = DecodeLimits()
+TESTS = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def videos(tmp_path):
+    (tmp_path / "videos").mkdir()
+    return tmp_path / "videos"
+
+
+def read(source, positions=None, limits=LIMITS):
+    frames = all_frames(source, probe(source))
+    return frames.pick(positions or range(len(frames))).read(32, 64, limits).transpose(0, 2, 3, 1)
+
+
+def numbers(*args, **options):
+    return [*map(number_in, read(*args, **options))]
+
+
+def write_hyperstack(path, num_frames, **options):
+    channels = np.array([picture(number).transpose(2, 0, 1) for number in range(num_frames)])
+    tifffile.imwrite(path, channels, photometric="minisblack", metadata={"axes": "TCYX"}, **options)
+
+
+def test_stacks_are_videos_and_pyramids_and_channels_are_images_also_in_archives(videos):
+    first, *others = (Image.fromarray(picture(number)) for number in range(5))
+    first.save(videos / "stack.tif", save_all=True, append_images=others, compression="jpeg")
+    first.save(videos / "pyramid.tif", save_all=True, append_images=[first.reduce(2)] * 2)
+    write_hyperstack(videos / "stack.ome.tif", 5, compression="lzw", bigtiff=True)
+    write_hyperstack(videos / "composite.tif", 1, imagej=True)
+    files = [*videos.iterdir()]
+    with (
+        zipfile.ZipFile(videos / "a.zip", "w", zipfile.ZIP_DEFLATED) as zipped,
+        tarfile.open(videos / "b.tar.gz", "w:gz") as tar,
+    ):
+        for file in files:
+            zipped.write(file, file.name)
+            tar.add(file, file.name.replace(".ome", "-ome"))
+    found = [*unpacked(find_images(str(videos), archives=True), LIMITS, 99)]
+    assert [source.kind for source in found] == [
+        "video" if "stack" in source.name else "image" for source in found
+    ]
+    assert [numbers(source, [1, 4]) for source in found if source.kind == "video"] == [[1, 4]] * 6
+
+
+def test_a_stack_that_was_fetched_as_a_photograph_does_not_lose_its_pages_silently(videos):
+    write_hyperstack(videos / "stack.tif", 2, imagej=True)
+    with pytest.raises(UnitError, match="is a TIFF stack"):
+        downscale_fetched(("https://example.org/stack.tif", (videos / "stack.tif").read_bytes()), [])
+
+
+def test_a_stack_of_16_bits_that_imagej_describes_once(videos):
+    pages = [(3000 + picture(number)[..., 0].astype("<u2")) for number in range(1, 4)]
+    Image.fromarray(pages[0]).save(videos / "a.tif", description="ImageJ=1.54f\nimages=4\n")
+    with (videos / "a.tif").open("ab") as file:
+        file.writelines(page.tobytes() for page in pages[1:])
+    (source,) = find_images(str(videos))
+    assert numbers(source, limits=replace(LIMITS, value_range=value_range([source], LIMITS))) == [1, 2, 3]
+    assert probe(source).declared_frames == 4, "it is cut off"
+
+
+def test_an_object_in_few_frames_of_a_stack_is_within_its_range(videos):
+    pages = np.random.default_rng(0).normal(300, 6, (30, 32, 64)).astype(np.uint16)
+    pages[1, 5:15, 5:15] = 2000
+    tifffile.imwrite(videos / "a.tif", pages)
+    assert value_range(find_images(str(videos)), LIMITS)[1] == 2000
+
+
+def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
+    volume = np.array(
+        [[picture(number).transpose(2, 0, 1) // 2, picture(number).transpose(2, 0, 1)] for number in (1, 2)]
+    )
+    tifffile.imwrite(videos / "cells.tif", volume, imagej=True, metadata={"axes": "TZCYX"})
+    bands = np.dstack([picture(3), picture(4)])
+    tifffile.imwrite(videos / "field.tif", bands, photometric="minisblack", planarconfig="contig")
+    source = Source(url=str(videos / "cells.tif"), name="cells.tif", kind="video")
+    assert np.array_equal(read(source), [picture(1), picture(2)])
+    assert np.array_equal(pixels_of(videos / "cells.tif"), picture(1))
+    assert np.array_equal(pixels_of(videos / "field.tif"), picture(3))
+    chunks = segment_stages.pass_on(segment_stages.config(), LoadChunk)
+    notes = " ".join(note for chunk in chunks for note in chunk.work_unit.notes)
+    for words in ("slices (axis Z)", "three channels", "further bands"):
+        assert notes.count(words) == 1
+
+
+@pytest.fixture
+def old_outputs(tmp_path):
+    """A copy of what 043925b6 made of TIFFs, as if it had made it here."""
+    shutil.copytree(TESTS / "released-043925b6" / "tiff", tmp_path, dirs_exist_ok=True)
+    for description in tmp_path.glob("*/dataset.json"):
+        description.write_text(description.read_text().replace("/tiff", str(tmp_path)))
+
+
+@pytest.mark.slow
+def test_earlier_masks_are_done_again_where_tiffs_were_misread(old_outputs, segment_stages, tmp_path, capsys):
+    config = segment_stages.config(
+        model=str(TESTS / "released" / "model"), chunk_images=4, precision="float32"
+    )
+    export(
+        ExportConfig(
+            masks=config.output, images=config.images, output=str(tmp_path / "images"), format="images"
+        )
+    )
+    assert "hyperstack.tif is left out" in capsys.readouterr().err
+
+    write_hyperstack(tmp_path / "videos" / "new.tif", 2, imagej=True)
+    done = {outcome.source for outcome in segment_stages.run(config) if outcome.entry}
+    assert done == {"archive.zip", "composite.tif to planar.tif", "hyperstack.tif", "new.tif"}
+    messages = capsys.readouterr().err
+    assert "misread the TIFFs of archive.zip and 3 more" in messages
+    assert "few grey levels" in messages, "the scrambled planes had been measured"
+    stills = [
+        "archive.zip/composite.tif",
+        "archive.zip/still.tif",
+        "composite.tif",
+        "planar.tif",
+        "still.tif",
+    ]
+    counts = {"hyperstack.tif": 4, "new.tif": 2, "plain.tif": 8}
+    frames = {(name, number) for name, count in counts.items() for number in range(count)}
+    assert segment_stages.masks(config).keys() == {(name, None) for name in stills} | frames
+    assert {outcome.source for outcome in segment_stages.plan(config)} == {""}, "nothing is done a third time"
+
+
+def test_earlier_flow_is_done_again_where_channels_were_frames(old_outputs, stages):
+    config = stages.config(decode={"clip_frames": 4}, skip_motionless=False, prune=True)
+    done = {outcome.source for outcome in stages.run(config) if outcome.entry and outcome.entry.num_rows}
+    assert done == {"hyperstack.tif"}
+    assert stages.table(config)["video"].to_pylist() == ["hyperstack.tif"] * 4 + ["plain.tif"] * 8
