@@ -6,7 +6,7 @@ The slices of a time point are projected. Any other axis makes frames, as do the
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import NamedTuple, cast
 
@@ -30,10 +30,17 @@ CHANNEL_AXES = "CSE"
 UNNAMED_AXES = "IQ"
 TIME_AXIS = "T"
 DEPTH_AXIS = "Z"
+MAX_IMAGEJ_CHANNELS = 7
+"""ImageJ blends no more. A longer axis is taken for frames if it is the only one: tifffile calls the axis of any
+stack channels, unless it is told otherwise."""
 
 OTHER_SIZES_NOTE = "of a TIFF with images of several sizes or kinds, only those like its main image are read"
 SERIES_NOTE = (
     "the series of a TIFF, such as stage positions, are read one after another as the frames of one video"
+)
+MISLABELLED_NOTE = (
+    f"an ImageJ stack of more than {MAX_IMAGEJ_CHANNELS} grey channels and no other axis is read as a video, with a "
+    "frame for each channel; save it as a composite to have it read as one image"
 )
 MISSING_PLANES_NOTE = (
     "a TIFF describes more planes than it has, as in a set of several files; each file is read by itself, and "
@@ -143,12 +150,16 @@ def _of_imagej(tiff: TiffFile) -> Layout | None:
     num_images = max(num_images, math.prod(lengths.values()))
     if num_images == 1:
         return None
+    is_mislabelled = MAX_IMAGEJ_CHANNELS < lengths["C"] == num_images and stated.get("mode") == "grayscale"
+    if is_mislabelled:
+        lengths["C"] = 1
     order = str(stated.get("order", "")).upper()[::-1]
     codes = order if sorted(order) == sorted(lengths) else "".join(lengths)
     planes, is_cut_off = _imagej_planes(tiff, num_images)
     num_hyperstacks = math.ceil(len(planes) / math.prod(lengths.values()))
     axes = [_Axis(UNNAMED_AXES[0], num_hyperstacks), *(_Axis(code, lengths[code]) for code in codes)]
-    return _arranged(planes, axes, is_coloured=first.samplesperpixel > 1, is_cut_off=is_cut_off)
+    layout = _arranged(planes, axes, is_coloured=first.samplesperpixel > 1, is_cut_off=is_cut_off)
+    return replace(layout, notes=[*layout.notes, MISLABELLED_NOTE]) if is_mislabelled else layout
 
 
 def _imagej_planes(tiff: TiffFile, num_images: int) -> tuple[list[Plane], bool]:

@@ -34,7 +34,7 @@ LEAST_OPAQUE = 2**14
 TWO_BANDS_NOTE = "the two channels or bands of a TIFF are read as magenta and green"
 THREE_BANDS_NOTE = "the three channels or bands of a TIFF are read as red, green and blue"
 FURTHER_BANDS_NOTE = (
-    "of a TIFF with further bands, the colour bands or else the first three are read, and no others"
+    "the further bands of a TIFF are left out: only its colours or its first three bands are read"
 )
 COMPOSITE_NOTE = (
     "the channels of a TIFF are blended in red, green, blue, grey, cyan, magenta and yellow, in turn"

@@ -140,9 +140,16 @@ def test_an_object_in_any_channel_can_be_seen(num_channels: int, caplog: pytest.
     channels = np.zeros((num_channels, *SIZE_PX), np.uint8)
     for channel in range(num_channels):
         channels[channel, channel] = 255
-    image = seen(written(channels, imagej=True, metadata={"axes": "CYX"}))
+    image = seen(written(channels, imagej=True, metadata={"axes": "CYX", "mode": "composite"}))
     assert (image.max((1, 2)) > 40).tolist() == [row < num_channels for row in range(SIZE_PX[0])]
     assert "channels" in caplog.text
+
+
+def test_a_long_imagej_stack_whose_axis_was_not_named_stays_a_video() -> None:
+    pages = noise(12, *SIZE_PX)
+    frames, layout = frames_of(written(pages, imagej=True))
+    assert np.array_equal(frames, pages)
+    assert "a frame for each channel" in layout.notes[0]
 
 
 def test_frames_inside_one_page_and_stacks_of_colour_images() -> None:

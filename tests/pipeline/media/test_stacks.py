@@ -17,6 +17,7 @@ from gwm.extras.export.export import export
 from gwm.extras.serve.finder import pixels_of
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, unpacked
+from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
 from gwm.media.frames import all_frames
 from gwm.media.images import downscale_fetched
@@ -67,6 +68,16 @@ def test_stacks_are_videos_and_pyramids_and_channels_are_images_also_in_archives
         "video" if "stack" in source.name else "image" for source in found
     ]
     assert [numbers(source, [1, 4]) for source in found if source.kind == "video"] == [[1, 4]] * 6
+
+
+@pytest.mark.slow
+def test_a_stack_is_read_from_a_bucket(videos, s3):
+    write_hyperstack(videos / "stack.ome.tif", 5, compression="zlib")
+    write_hyperstack(videos / "still.tif", 1, imagej=True)
+    for file in videos.iterdir():
+        storage.write_bytes(f"{s3.url}/{file.name}", file.read_bytes())
+    stack, still = find_images(s3.url)
+    assert (numbers(stack, [1, 4]), still.kind) == ([1, 4], "image")
 
 
 def test_a_stack_that_was_fetched_as_a_photograph_does_not_lose_its_pages_silently(videos):
