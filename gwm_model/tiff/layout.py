@@ -174,7 +174,8 @@ def _imagej_planes(tiff: TiffFile, num_images: int) -> tuple[list[Plane], bool]:
 
 def _of_series(tiff: TiffFile) -> Layout | None:
     """Returns the frames of the series that tifffile finds; None if the metadata is damaged or tells nothing."""
-    tiff.is_scanimage = tiff.pages.first.is_scanimage
+    # The file was opened without this flag, which costs nothing from here on.
+    tiff.is_scanimage = tiff.pages.first.is_scanimage  # type: ignore[attr-defined]
     try:
         all_series = [series for series in tiff.series if not series.keyframe.is_reduced]
     except (ValueError, KeyError, IndexError, RuntimeError):
@@ -252,7 +253,7 @@ def _arranged(
     notes = _axis_notes(axes, roles)
     num_described = math.prod(axis.length for axis in axes)
     if not is_cut_off and 0 < is_present.sum() < num_described:
-        kept = np.ix_(range(len(table)), is_present.any((0, 2)), is_present.any((0, 1)))
+        kept = np.ix_(is_present.any((1, 2)), is_present.any((0, 2)), is_present.any((0, 1)))
         table = table[kept]
         is_present = is_present[kept]
         notes = [*notes, MISSING_PLANES_NOTE] if is_present.sum() > 1 else [MISSING_PLANES_NOTE]

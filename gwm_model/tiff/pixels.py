@@ -161,7 +161,7 @@ def _in_whole_bytes(page: TiffPage, samples: Samples) -> Samples:
     if page.photometric == PHOTOMETRIC.PALETTE or not isinstance(bits, int):
         return samples
     if bits < 8:
-        return (samples.astype(np.uint16) * 255 // (2**bits - 1)).astype(np.uint8)
+        return np.asarray(samples.astype(np.uint16) * 255 // (2**bits - 1), np.uint8)
     return samples << (16 - bits) if samples.dtype == np.uint16 and bits < 16 else samples
 
 

@@ -4,9 +4,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import islice
+from typing import Any
 
 import cv2
 import numpy as np
+import numpy.typing as npt
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError
@@ -62,6 +64,7 @@ def _values_in_stack(stack: Stack) -> list[Values]:
 
 
 def _deep_values(encoded: bytes) -> list[Values]:
+    image: npt.NDArray[Any] | None
     with suppress(cv2.error, UnreadableImageError):
         if TIFF_MARK.match(encoded):
             image = first_tiff_picture("", encoded, max_pixels_here()).values

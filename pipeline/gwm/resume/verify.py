@@ -21,7 +21,8 @@ from gwm_model.errors import first_line
 
 COMMANDS = {"flow": "gwm prepare", "masks": "gwm segment"}
 OURS = re.compile(
-    r"ledger/checked/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
+    r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
+    r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
     rf"|to_correct\.txt|object-limit/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
