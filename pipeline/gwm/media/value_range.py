@@ -1,6 +1,6 @@
 """Estimates the black and white levels of images and videos with more than 8 bits per channel."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import islice
@@ -33,6 +33,8 @@ FRAMES_SEARCHED = 32
 DEEP_SUFFIXES = frozenset((".png", ".tif", ".tiff", ".pgm", ".ppm", ".jp2"))
 """The suffixes of image formats that may have more than 8 bits per channel."""
 IMAGES_MEASURED = 8
+IMAGES_SEARCHED = 32
+"""The number of images that are searched for objects beyond the range of the measured ones."""
 
 
 def values_in_video(url: str) -> list[Values]:
@@ -63,26 +65,37 @@ def _values_in_stack(stack: Stack) -> list[Values]:
     return [*found, *(values for values in measured(FRAMES_SEARCHED) if exceeds(values, *ends))]
 
 
-def _deep_values(encoded: bytes) -> list[Values]:
-    image: npt.NDArray[Any] | None
-    with suppress(cv2.error, UnreadableImageError):
-        if TIFF_MARK.match(encoded):
-            image = first_tiff_picture("", encoded, max_pixels_here()).values
-        else:
-            image = cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)
-        return [values_of(image)] if image is not None and image.dtype != np.uint8 else []
-    return []
+def _deep_images(urls: Sequence[str]) -> Iterator[npt.NDArray[Any]]:
+    """Yields the stored values of each image that has more than 8 bits and can be read."""
+    for url in urls:
+        image = None
+        with suppress(GwmError, UnitError, UnreadableImageError, cv2.error):  # a stage reports these
+            whole = image_bytes(url) if is_web(url) or member_at(url) else None
+            start = storage.read_bytes(url, 0, 25) if whole is None else whole
+            if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
+                image = _stored_values(whole or image_bytes(url))
+        if image is not None and image.dtype != np.uint8:
+            yield image
+
+
+def _stored_values(encoded: bytes) -> npt.NDArray[Any] | None:
+    if TIFF_MARK.match(encoded):
+        return first_tiff_picture("", encoded, max_pixels_here()).values
+    return cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)
 
 
 def values_in_images(urls: Sequence[str]) -> list[Values]:
     """Measures the value range of each image that has more than 8 bits and can be read."""
+    return [*map(values_of, _deep_images(urls))]
+
+
+def _values_of_objects(urls: Sequence[str], dtype: str, black: float, white: float) -> list[Values]:
+    """Measures those images whose background fits a range, but whose sparse objects do not."""
     found = []
-    for url in urls:
-        with suppress(GwmError, UnitError):  # a stage reports what cannot be read
-            whole = image_bytes(url) if is_web(url) or member_at(url) else None
-            start = storage.read_bytes(url, 0, 25) if whole is None else whole
-            if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
-                found += _deep_values(whole or image_bytes(url))
+    for image in _deep_images(urls):
+        has_same_background = image.dtype == dtype and black <= np.nanmedian(image) <= white
+        if has_same_background and exceeds(values := values_of(image), black, white):
+            found.append(values)
     return found
 
 
@@ -118,16 +131,28 @@ def check_old_range(sources: Iterable[Source], limits: DecodeLimits, recorded: S
 
 
 def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> list[Values]:
-    deep, videos, num_folders = Spread[str](IMAGES_MEASURED), Spread[str](IMAGES_MEASURED), 0
+    images = Spread[str](IMAGES_MEASURED)
+    searched = Spread[str](IMAGES_SEARCHED)
+    videos = Spread[str](IMAGES_MEASURED)
+    num_folders = 0
     for source in islice(unpacked(islice(sources, READ_AT_ONCE), limits, READ_AT_ONCE), READ_AT_ONCE):
-        url = source.url
+        urls = [source.url]
         if source.kind == "frames" and num_folders < IMAGES_MEASURED:
-            num_folders, url = num_folders + 1, next(iter(frame_urls(source)), "")
-        if source.kind == "video" or suffix_of(url) in DEEP_SUFFIXES:
-            (videos if source.kind == "video" else deep).add(url)
+            num_folders += 1
+            urls = frame_urls(source)
+        if source.kind == "video":
+            videos.add(source.url)
+        elif urls and suffix_of(urls[0]) in DEEP_SUFFIXES:
+            images.add(urls[0])
+            for position in anchor_positions(len(urls), IMAGES_SEARCHED):
+                searched.add(urls[position])
     brief = replace(limits, timeout_s=min(limits.timeout_s, LISTING_LIMITS.timeout_s))
     measured = each_sandboxed(brief, values_in_video, videos.chosen(), num_threads=1)
     found = [values for some in measured if not isinstance(some, UnitError) for values in some]
     with suppress(UnitError):  # what cannot be decoded is reported by a stage
-        found += sandboxed(limits, values_in_images, deep.chosen()) if deep.chosen() else []
+        found += sandboxed(limits, values_in_images, images.chosen()) if images.chosen() else []
+        others = [url for url in searched.chosen() if url not in images.chosen()]
+        if others and (ends := common_range(found)):
+            dtype, _, _ = found[0]
+            found += sandboxed(brief, _values_of_objects, others, dtype, *ends)
     return found

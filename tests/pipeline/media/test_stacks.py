@@ -96,11 +96,13 @@ def test_a_stack_of_16_bits_that_imagej_describes_once(videos):
     assert probe(source).declared_frames == 4, "it is cut off"
 
 
-def test_an_object_in_few_frames_of_a_stack_is_within_its_range(videos):
+@pytest.mark.parametrize("name", ["stack.tif", "{}.tif"])
+def test_an_object_in_one_of_many_images_is_within_their_range(videos, name):
     pages = np.random.default_rng(0).normal(300, 6, (30, 32, 64)).astype(np.uint16)
     pages[1, 5:15, 5:15] = 2000
-    tifffile.imwrite(videos / "a.tif", pages)
-    assert value_range(find_images(str(videos)), LIMITS)[1] == 2000
+    for number, page in enumerate(pages):
+        tifffile.imwrite(videos / name.format(number), page, append=True)
+    assert value_range(find_images(str(videos), frames=True), LIMITS)[1] == 2000
 
 
 def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
