@@ -67,7 +67,7 @@ class InstanceRecord:
             )
         if self.agreement is not None:
             sentences.append(
-                f"Of the components that were compared, {100 * self.agreement:.0f} % by area match one of SAM 2's objects."
+                f"Of the compared components, {100 * self.agreement:.0f} % by area match one of SAM 2's objects."
             )
         return " ".join(sentences)
 
