@@ -320,6 +320,6 @@ def _sprite(cutout: Cutout, height: int, width: int, random: Generator) -> Float
     colours = resize_image(cutout.pixels, height, width) * np.float32(random.uniform(*PASTING.brightness))
     alpha = cv2.resize(cutout.mask.astype(np.float32), (width, height))
     direction = random.choice([-1, 1])
-    colours = cv2.copyMakeBorder(colours[:, ::direction], *[PADDING_PX] * 4, cv2.BORDER_REPLICATE)
+    colours = np.pad(colours[:, ::direction], [(PADDING_PX,) * 2, (PADDING_PX,) * 2, (0, 0)], mode="edge")
     alpha = cv2.GaussianBlur(np.pad(alpha[:, ::direction], PADDING_PX), (0, 0), PASTING.edge_blur_px)
     return np.dstack([colours, alpha])

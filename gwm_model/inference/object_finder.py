@@ -27,9 +27,8 @@ from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, Re
 from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file, swapped
 from gwm_model.detector.decoding.merging import HeadViews
-from gwm_model.detector.decoding.views import View
 from gwm_model.detector.inference import whole_views
-from gwm_model.detector.tiles import FeatureExtractor, TiledImage
+from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
     Downscaled,
@@ -57,8 +56,8 @@ from gwm_model.inference.merge import (
 )
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, only_near, postprocess
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
-from gwm_model.inference.tiles import tiles_of, with_tiled_masks, with_tiled_view
-from gwm_model.inference.transfer import outputs_on_cpu, to_cpu
+from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, with_tiled_view
+from gwm_model.inference.transfer import outputs_on_cpu
 from gwm_model.inference.uncrop import uncropped, without_bars
 from gwm_model.inference.video_decision import FrameFlow, VideoDecision
 from gwm_model.memory import in_halves
@@ -181,15 +180,10 @@ class ObjectFinder:
                     outputs[at] = with_tiled_masks(outputs[at], own, self.tiles)
             return outputs
         tile_sizes = [input_size(self.inputs, *as_pixels(image).shape[:2]) for image in small]
-        order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
-        tiled = (TiledImage.of(images[index], tile_sizes[index], self.tiles) for index in order)
-        with torch.no_grad():
-            cells = [
-                self.segmenter.instance_cells([maps[None]])[0] for maps in self.extractor.of_tiles(tiled)
-            ]
-        for index, of_image in zip(order, to_cpu(cells), strict=True):
-            outputs[index] = with_tiled_view(outputs[index], View.of(of_image.numpy()), self.tiles)
-        return outputs
+        views = tiled_views(self.extractor, images, tile_sizes, self.tiles)
+        return [
+            with_tiled_view(output, view, self.tiles) for output, view in zip(outputs, views, strict=True)
+        ]
 
     @property
     def extractor(self) -> FeatureExtractor:

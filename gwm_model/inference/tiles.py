@@ -13,9 +13,26 @@ from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.decoding.views import View
 from gwm_model.detector.interface import NetworkOutput
 from gwm_model.detector.network import CELLS_PER_PATCH
+from gwm_model.detector.tiles import FeatureExtractor, TiledImage
 from gwm_model.images import Downscaled, Image, as_pixels, tile_zoom
+from gwm_model.inference.transfer import to_cpu
 from gwm_model.networks.object_probe import IMAGE_GATE, score_of
 from gwm_model.postprocessing.boxes import Window, pixels_of
+
+
+@torch.no_grad()
+def tiled_views(
+    extractor: FeatureExtractor,
+    images: Sequence[Downscaled],
+    tile_sizes: Sequence[tuple[int, int]],
+    tiles: int,
+) -> list[View]:
+    """Runs the instance head on the joined features of each image's tiles, which have this height and width."""
+    order = sorted(range(len(images)), key=tile_sizes.__getitem__)  # tiles of one shape share batches
+    features = extractor.of_tiles(TiledImage.of(images[index], tile_sizes[index], tiles) for index in order)
+    cells = to_cpu([extractor.segmenter.instance_cells([of_image[None]])[0] for of_image in features])
+    by_index = dict(zip(order, cells, strict=True))
+    return [View.of(by_index[index].numpy()) for index in range(len(images))]
 
 
 def with_tiled_view(whole: NetworkOutput, view: View, tiles: int) -> NetworkOutput:

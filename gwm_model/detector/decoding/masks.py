@@ -69,7 +69,8 @@ def decode_candidates(
 
 def _by_size(boxes: Boxes, small: float, large: float, settings: DecodingSettings) -> Float[np.ndarray, " N"]:
     """Interpolates a value for each box between that of small objects and that of large ones."""
-    return np.interp(size(boxes), (settings.small_object_cells, settings.large_object_cells), (small, large))
+    sizes = settings.small_object_cells, settings.large_object_cells
+    return np.asarray(np.interp(size(boxes), sizes, (small, large)))
 
 
 def _mask_windows(boxes: Boxes, size_px: np.ndarray, settings: DecodingSettings) -> GridBoxes:
