@@ -8,7 +8,8 @@ from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
 from gwm_model.detector.metrics import Comparison, count_error, match_boxes
 from gwm_model.detector.objects import Instance
 
-MIN_THRESHOLD = 0.05
+MIN_THRESHOLD = 0.2
+"""Labels include objects that no head finds, and reaching their count with lower scores would add only false ones."""
 MAX_THRESHOLD = 0.7
 
 
@@ -17,7 +18,8 @@ def calibrated_threshold(images: Sequence[Comparison]) -> float:
     scores = sorted((match.score for image in images for match in match_boxes(image)), reverse=True)
     num_true = sum(image.num_true for image in images)
     padded = [1.0, *scores, *[0.0] * (num_true + 1)]
-    return round(float(np.clip(np.mean(padded[num_true : num_true + 2]), MIN_THRESHOLD, MAX_THRESHOLD)), 4)
+    last_kept, first_dropped = padded[num_true : num_true + 2]
+    return round(float(np.clip((last_kept + first_dropped) / 2, MIN_THRESHOLD, MAX_THRESHOLD)), 4)
 
 
 def compare_with_frame(detections: Sequence[Instance], frame: LabelledFrame) -> Comparison:

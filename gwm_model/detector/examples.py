@@ -1,7 +1,8 @@
 """Fits the instance head to a few images with boxes, with the samples and steps by which it learns from videos.
 
 The examples are dealt into folds. Heads that each leave one fold out are scored on it, through the same path that
-`gwm segment` takes. Their scores say what to expect, and calibrate the final head, which is trained on all examples.
+`gwm segment` takes. Their scores say what to expect. The final head is trained on all examples, and is calibrated by
+their scores and by its own.
 """
 
 import math
@@ -196,7 +197,10 @@ class _Fit:
             key=lambda variant: average_precisions(comparisons[variant])[[*FIT.choice_ious]].sum(),
         )
         head = self._finished(head, best)
-        head.settings = head.settings.calibrated(threshold=calibrated_threshold(comparisons[best]))
+        # The final head is more confident than those of the folds, so their threshold alone lets false objects in.
+        of_final_head = [self._compare(head, example)[0] for example in scored]
+        threshold = max(calibrated_threshold(comparisons[best]), calibrated_threshold(of_final_head))
+        head.settings = head.settings.calibrated(threshold=threshold)
         self._segmenter.instance_head = head
         if not self._left_out:
             return expectation

@@ -76,10 +76,7 @@ Features = Literal["none", "compared", "all"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObjectFinder:
-    """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions.
-
-    For still images, it implements the interface `Detector`.
-    """
+    """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions."""
 
     segmenter: Segmenter
     merge: MergeConfig = field(default_factory=MergeConfig)
@@ -122,7 +119,7 @@ class ObjectFinder:
         features: Features = "none",
         within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
     ) -> list[NetworkOutput]:
-        """Runs the network on images of any shapes, and returns their probabilities on the CPU.
+        """Runs the network on images of any shapes; the outputs are on the CPU. For stills, this is a `Detector`.
 
         Args:
             images: downscaled frames, or stills from `downscaler`. Beside `resized`, they are read only for crops.
