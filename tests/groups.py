@@ -39,7 +39,7 @@ SLOW_GROUPS = {
         "pipeline/test_light.py",
     ),
 }
-"""How the paths of each group's files begin; the longest match counts. A group should take at most 15 minutes."""
+"""How the paths of each group's files begin; the longest match counts."""
 
 FIRST = ("pipeline/extras/recordings/", "pipeline/training/", "pipeline/test_", "test_architecture.py")
 """How the paths of the files that take longest begin."""

@@ -48,7 +48,7 @@ NUM_UNLABELLED = 32
 SIDE_PX = 2048
 """Larger examples are shrunk. All are kept as JPEG, so that 200 of them fit into memory."""
 PARTIAL = (
-    "The examples seem to be labelled only in part, and an object without a box teaches the model to miss such "
+    "The examples seem to be labelled only in part, and an object without a box trains the model to miss such "
     f"objects: label all objects of each image, as {GUIDE} says."
 )
 STARTS_FROM_BUILTIN = (
