@@ -127,7 +127,7 @@ def _by_object_size(
         return TileChoice(calibration.tiles, "the model's default suits the size of the objects in a sample")
     if trial(nearest).total_confidence < at_default.total_confidence:
         return TileChoice(
-            calibration.tiles, f"the model's default finds more in a sample than tiles={nearest}"
+            calibration.tiles, f"the model's default finds more in a sample than {nearest} x {nearest} tiles"
         )
     return TileChoice(
         nearest, "with it, the objects of a sample are nearest to the size that the model has learned"
@@ -149,7 +149,7 @@ def _by_object_count(
         if trials[tiles].total_confidence <= SCALE.min_count_gain * trials[best].total_confidence:
             break
         best = tiles
-    counts = ", ".join(f"{len(found.sizes)} with tiles={tiles}" for tiles, found in trials.items())
+    counts = ", ".join(f"{len(found.sizes)} with {tiles} x {tiles} tiles" for tiles, found in trials.items())
     verdict = (
         "no number is clearly better than the model's default" if best == default_tiles else "it finds more"
     )

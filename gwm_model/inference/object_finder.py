@@ -26,7 +26,6 @@ from gwm_model.bars import WHOLE, Content, find_content
 from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
 from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
 from gwm_model.decoding import decode_file, swapped
-from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.inference import whole_views
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.flow.shots import find_shots
@@ -299,9 +298,8 @@ class ObjectFinder:
             kept = torch.empty(len(indices), 0) if features == "none" else compared
             scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
             kept_maps = maps if features == "all" else []
-            views: Sequence[HeadViews | None] = [None] * len(indices)
-            if contents and with_views:
-                views = whole_views(self.segmenter, maps, [contents[index].window for index in indices])
+            windows = [contents[index].window for index in indices] if contents else []
+            views = whole_views(self.segmenter, maps, windows) if with_views else [None] * len(indices)
             rows = zip(indices, scores, views, regions, kept, objects, *kept_maps, strict=True)
             return {
                 index: NetworkOutput(

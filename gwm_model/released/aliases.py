@@ -247,7 +247,9 @@ NAMES = {
     "gwm.media.video": {
         "Times": "gwm.media.ffmpeg.streams:Listed",
         **_moved("gwm.media.ffmpeg.streams", "NO_OTHER_FILES"),
-        **_moved("gwm.media.ffmpeg.index", "EARLY_FRAME_S UNTIMED_CONTAINERS kept_frames"),
+        **_moved(
+            "gwm.media.ffmpeg.index", "EARLY_FRAME_S SLOWEST_BYTES_PER_S UNTIMED_CONTAINERS kept_frames"
+        ),
         **_moved("gwm.media.ffmpeg.pixels", "EXACT FULL_CHROMA HD_LINES UNNAMED_COLOURS"),
     },
     "gwm.engine.executor": {

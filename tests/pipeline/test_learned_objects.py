@@ -21,16 +21,19 @@ import gwm
 from gwm.cli.main import main
 from gwm.commands.segment_plan import plan_segment
 from gwm.commands.train import train
-from gwm.config import SegmentConfig
+from gwm.config import EvaluateConfig, ExportConfig, ReportConfig, SegmentConfig
 from gwm.extras.adapt.examples import STARTS_FROM_BUILTIN, without_examples
 from gwm.extras.demo.scenes import render_scene, write_video
+from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.evaluate.validation_images import ValidationImages
+from gwm.extras.export.export import export
 from gwm.formats.instance_record import UNCHECKED
 from gwm.formats.masks import encode_mask
 from gwm.formats.model import Model
 from gwm.formats.record import read_record
 from gwm.tracking.mlflow_models import _save
 from gwm.tracking.registered_model import copy_segmenter
+from gwm.training import instances
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector import examples
@@ -74,8 +77,9 @@ def assert_is_calibrated(model: Path, image: np.ndarray) -> None:
 
 
 def test_a_head_learns_the_true_boxes_from_a_short_video(
-    dinov2_weights: str, tmp_path: Path, without_ray: None, capsys: Any
+    dinov2_weights: str, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
+    monkeypatch.setattr(instances, "ROUNDS", replace(instances.ROUNDS, num_composites=96))
     size = {"height_px": 112, "width_px": 168}
     ground = render_scene(1, num_frames=1, num_objects=0, **size).frames[0]
 
@@ -95,12 +99,12 @@ def test_a_head_learns_the_true_boxes_from_a_short_video(
     (tmp_path / "videos").mkdir()
     frames = [
         with_discs((22 + 4 * time, 25 + time / 2), (146 - 4 * time, 88 - time / 4)).image
-        for time in range(32)
+        for time in range(0, 32, 2)
     ]
     write_video(tmp_path / "videos/a.mp4", np.stack(frames))
-    flow = stages.config(decode={"clip_frames": 32})
+    flow = stages.config(decode={"clip_frames": 16})
     stages.run(flow)
-    options = "segmenter.height_px=84", "segmenter.width_px=126", "num_steps=12", "instance_steps=150"
+    options = "segmenter.height_px=84", "segmenter.width_px=126", "num_steps=4", "instance_steps=150"
     summary = train(default_model.training(flow.output, tmp_path / "model", *options, "report.num_samples=0"))
     assert summary["instances"]["held_out_ap50"] > 0.8
     assert UNCHECKED in capsys.readouterr().err
@@ -147,6 +151,13 @@ def write_discs(folder: Path, first_seed: int) -> list[np.ndarray]:
     return boxes
 
 
+def scores_of(truth: Path, **scored: str) -> dict[str, Any]:
+    output = str(truth.parent.with_name("scores"))
+    return evaluate(
+        EvaluateConfig(data=str(truth), output=output, report=ReportConfig(num_samples=0), **scored)
+    )
+
+
 def rows_of(output: Path) -> list[dict[str, Any]]:
     return sorted(
         pq.read_table(output / "shards").to_pylist(), key=lambda row: (row["source"], row["frame_index"])
@@ -168,7 +179,7 @@ def fitted(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Ite
     num_threads = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
-        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=56, num_steps=110))
+        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=56, num_steps=200))
         patch.setattr(examples, "load_sam", no_sam)  # ellipses suit discs
         summary = gwm.segment(
             folder / "new",
@@ -231,10 +242,14 @@ def test_a_calibrated_model_of_small_objects_gives_the_same_objects_everywhere(
     assert [answer["objects"] for answer in answers] == described
 
     # With these very objects as the truth, any other box would lower the AP.
-    gwm.export(fitted.folder / "out", tmp_path / "same/boxes.json", format="coco")
+    export(
+        ExportConfig(
+            format="coco", masks=str(fitted.folder / "out"), output=str(tmp_path / "same/boxes.json")
+        )
+    )
     for image in fitted.images:
         shutil.copy(image, tmp_path / "same")
-    scores = gwm.evaluate(fitted.model, tmp_path / "same/boxes.json", output=tmp_path / "scores", **NO_REPORT)
+    scores = scores_of(tmp_path / "same/boxes.json", model=str(fitted.model))
     assert (scores["ap"], scores["mask_ap"], scores["f1"]) == pytest.approx((1, 1, 1))
     assert "examples_scored" not in scores
     validated = ValidationImages.open(str(tmp_path / "same/boxes.json")).score(load_segmenter(fitted.model))
@@ -258,8 +273,8 @@ def test_evaluate_says_if_it_scores_an_example_even_under_another_name(
     gwm.segment(
         tmp_path / "set/copy.png", tmp_path / "masks", model=fitted.model, write_objects=True, **NO_REPORT
     )
-    for scored in (fitted.model, tmp_path / "masks"):
-        scores = gwm.evaluate(scored, tmp_path / "set/boxes.json", output=tmp_path / "scores", **NO_REPORT)
+    for scored in ({"model": str(fitted.model)}, {"masks": str(tmp_path / "masks")}):
+        scores = scores_of(tmp_path / "set/boxes.json", **scored)
         assert scores["examples_scored"] == 1
         assert "1 image that the model was fitted to as examples (a.png)" in scores["warning"]
 

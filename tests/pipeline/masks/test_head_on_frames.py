@@ -248,16 +248,16 @@ def test_auto_chooses_the_tiles_for_the_objects_in_the_region_of_interest(
     assert (read_record(f"{tmp_path}/out").number("tiles") or 1) == tiles
 
 
-def test_a_gpu_gets_large_tiled_shards_whose_images_are_compressed(
+def test_a_gpu_gets_large_tiled_shards_whose_large_images_are_compressed(
     segment: Segment, segment_stages: Any, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cv2.imwrite(f"{tmp_path}/in/still.png", np.zeros((400, 600, 3), np.uint8))
+    cv2.imwrite(f"{tmp_path}/in/still.png", np.zeros((1200, 1300, 3), np.uint8))
     config = SegmentConfig(images=f"{tmp_path}/in", output=f"{tmp_path}/gpu", model=str(model), tiles=8)
-    monkeypatch.setattr("gwm_model.stills.MAX_UNCOMPRESSED_PIXELS", 1000)
     with monkeypatch.context() as patch:
         patch.setattr("gwm.engine.resources.usable_gpus", lambda: 1)
         assert plan_segment(replace(config, device="cpu")).job.config.chunk_images == 4
         assert 1_000_000 / plan_segment(config).job.config.chunk_images <= 10_000
         chunks = segment_stages.pass_on(config, load_chunk.LoadChunk)
-    assert [len(b"".join(each.loaded.pictures)) < 100_000 for each in chunks] == [True, True]
+    is_compressed = {unit.chunk.is_video: isinstance(unit.loaded.pictures[0], bytes) for unit in chunks}
+    assert is_compressed == {False: True, True: False}  # the video's frames are small
     assert [len(row.object_ids) for row in segment("tiles=2", "decode.stride=2")] == [2, 2, 2, 2, 0]

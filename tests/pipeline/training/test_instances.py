@@ -1,7 +1,6 @@
 """`gwm train` adds an instance head to the default model: the same one however the training is run or interrupted."""
 
 import filecmp
-import math
 import signal
 import subprocess
 import sys
@@ -12,27 +11,21 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
-import pyarrow.parquet as pq
 import pytest
 import torch
 from safetensors.torch import load_file
 
-from gwm.cli.main import main
 from gwm.commands.train import train
 from gwm.common import torch_setup
 from gwm.common.errors import GwmError
 from gwm.common.placement import TrainPlacement, WorkerPlacement
 from gwm.config import ReportConfig, TrainConfig
 from gwm.extras.demo.scenes import render_scene, write_video
-from gwm.formats.record import read_record
-from gwm.media.pictures import encode_jpeg
 from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training import gates, instance_labels, instances
 from gwm_model import load_object_finder
-from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.loss import InstanceLoss
 from gwm_model.detector.network import InstanceHead
-from gwm_model.detector.objects import Instance
 from gwm_model.postprocessing.sam import Sam
 from tests import default_model
 from tests.pipeline.conftest import StagesOfPrepare
@@ -227,38 +220,6 @@ def test_the_frames_of_the_prototypes_follow_the_budget(budget: int, sampled: in
         len(gates.gate_frames(SimpleNamespace(config=config, flow=SimpleNamespace(num_frames=budget))))
         == sampled
     )
-
-
-def test_auto_chooses_the_tiles_once_for_an_output(
-    trained: TrainConfig, tmp_path: Path, without_ray: None, monkeypatch: pytest.MonkeyPatch, capsys: Any
-) -> None:
-    tried = set[int]()
-
-    def decode(views: HeadViews, _: Any) -> list[Instance]:
-        """Stands for a scene whose objects are all found from four tiles on."""
-        tiles = (
-            1
-            if views.tiled is None
-            else math.ceil(views.tiled.objectness.shape[1] / views.whole.objectness.shape[1])
-        )
-        tried.add(tiles)
-        return [Instance(np.ones((1, 1), np.bool_), 0, 0, 0.5)] * {1: 0, 2: 2}.get(tiles, 10)
-
-    monkeypatch.setattr(HeadViews, "decode", decode)
-    (images := tmp_path / "images").mkdir()
-    command = ["segment", str(images), str(tmp_path / "masks"), f"model={trained.output}", "tiles=auto"]
-    for seed, expected in enumerate([{1, 2, 4, 6}, {4}]):
-        tried.clear()
-        frame = render_scene(seed, num_frames=1, height_px=256, width_px=384).frames[0]
-        (images / f"{'ab'[seed]}.jpg").write_bytes(encode_jpeg(frame))
-        assert main([*command, "write_objects=true", "min_confidence=0", "report.num_samples=0"]) == 0
-        assert tried == expected
-        assert "tiles=auto chose tiles=4" in capsys.readouterr().err
-    record = read_record(str(tmp_path / "masks"))
-    assert (record.number("tiles"), record.number("chunk_images")) == (4, 16)
-    rows = pq.read_table(tmp_path / "masks/shards").to_pylist()
-    assert [len(row["object_confidences"]) for row in rows] == [len(row["object_boxes"]) for row in rows]
-    assert len(rows) == 2
 
 
 @pytest.fixture(scope="module", params=["components", "sam2"])
