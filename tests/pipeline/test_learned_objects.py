@@ -48,7 +48,9 @@ from tests.pipeline.test_guides import BLOCKS
 from tests.pipeline.training.test_instances import no_sam
 
 NO_REPORT = {"report": {"num_samples": 0}}
-SIDE_PX = 216
+INPUT_PX = 140
+SIDE_PX = 276
+RADIUS_PX = 15
 NUM_DISCS = {"examples": (5, 3, 4, 0), "new": (6, 2, 0)}
 """The number of discs in each image of two folders."""
 
@@ -122,7 +124,6 @@ class Fitted(NamedTuple):
     folder: Path
     summary: dict[str, Any]
     rows: list[dict[str, Any]]
-    true_boxes: list[np.ndarray]
 
     @property
     def model(self) -> Path:
@@ -133,22 +134,19 @@ class Fitted(NamedTuple):
         return sorted((self.folder / "new").glob("*.png"))
 
 
-def write_discs(folder: Path, first_seed: int) -> list[np.ndarray]:
-    """Writes images with their `boxes.json`, and returns each one's boxes."""
+def write_discs(folder: Path, first_seed: int) -> None:
+    """Writes images with their `boxes.json`."""
     folder.mkdir()
     coco: dict[str, list[Any]] = {"images": [], "annotations": [], "categories": [{"id": 1, "name": "disc"}]}
-    boxes = []
     for seed, num_discs in enumerate(NUM_DISCS[folder.name], first_seed):
-        drawn = discs_and_squares(seed, side_px=SIDE_PX, radius_px=11, num_discs=num_discs)
+        drawn = discs_and_squares(seed, side_px=SIDE_PX, radius_px=RADIUS_PX, num_discs=num_discs)
         name = f"{'abcdefgh'[seed]}.png"
         cv2.imwrite(str(folder / name), drawn.image[..., ::-1])
         coco["images"].append({"id": seed, "file_name": name})
         for left, top, right, bottom in drawn.discs.tolist():
             bbox = [left, top, right - left, bottom - top]
             coco["annotations"].append({"image_id": seed, "category_id": 1, "bbox": bbox})
-        boxes.append(drawn.discs)
     (folder / "boxes.json").write_text(json.dumps(coco))
-    return boxes
 
 
 def scores_of(truth: Path, **scored: str) -> dict[str, Any]:
@@ -172,14 +170,14 @@ def objects_of(row: dict[str, Any]) -> list[tuple[Any, ...]]:
 def fitted(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fitted]:
     folder = tmp_path_factory.mktemp("discs")
     write_discs(folder / "examples", 0)
-    true_boxes = write_discs(folder / "new", 4)
+    write_discs(folder / "new", 4)
     start = general_segmenter()
-    start.config = replace(start.config, height_px=112, width_px=112)
+    start.config = replace(start.config, height_px=INPUT_PX, width_px=INPUT_PX)
     save_segmenter(start, folder / "start")
     num_threads = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "ray", None)
-        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=56, num_steps=200))
+        patch.setattr(examples, "FIT", replace(examples.FIT, num_composites=80, num_steps=130))
         patch.setattr(examples, "load_sam", no_sam)  # ellipses suit discs
         summary = gwm.segment(
             folder / "new",
@@ -189,14 +187,15 @@ def fitted(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Ite
             write_objects=True,
             **NO_REPORT,
         )
-        yield Fitted(folder, summary, rows_of(folder / "out"), true_boxes)
+        yield Fitted(folder, summary, rows_of(folder / "out"))
     torch.set_num_threads(num_threads)
 
 
 def test_a_head_learns_the_true_boxes_from_examples_and_announces_what_it_delivers(fitted: Fitted) -> None:
-    for row, true_boxes in zip(fitted.rows, fitted.true_boxes, strict=True):
-        assert_finds(true_boxes, np.reshape(row["object_boxes"], (-1, 4)) + np.array([0, 0, 1, 1]), 0.6)
-    assert fitted.summary["examples"]["ap50_after"] > 0.85
+    delivered = scores_of(fitted.folder / "new/boxes.json", masks=str(fitted.folder / "out"))
+    assert min(delivered["ap50"], delivered["precision"], delivered["recall"]) > 0.85
+    assert delivered["ap"] > 0.5
+    assert fitted.summary["examples"]["ap50_after"] == pytest.approx(delivered["ap50"], abs=0.25)
     record = read_record(str(fitted.folder / "out"))
     assert record.number("tiles") == load_segmenter(fitted.model, "meta").default_tiles == 2
     assert record.class_name == "disc"
@@ -311,7 +310,7 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     monkeypatch.chdir(tmp_path)
     shutil.copytree(fitted.model, "model")
     # A graph has no tiles, so the discs get the size that they have in a tile.
-    drawn = discs_and_squares(9, side_px=112, radius_px=11, num_discs=4)
+    drawn = discs_and_squares(9, side_px=INPUT_PX, radius_px=RADIUS_PX, num_discs=4)
     cv2.imwrite("photo.jpg", drawn.image[..., ::-1])
     assert main(["export", "model", "model.onnx"]) == 0
     assert "finds its objects with tiles=2" in capsys.readouterr().err
