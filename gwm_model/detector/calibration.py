@@ -11,15 +11,20 @@ from gwm_model.detector.objects import Instance
 MIN_THRESHOLD = 0.2
 """Labels include objects that no head finds, and reaching their count with lower scores would add only false ones."""
 MAX_THRESHOLD = 0.7
+NEW_SCENE_FACTOR = 0.85
+"""Objects in new scenes score lower than those in held-out frames of the training videos."""
 
 
-def calibrated_threshold(images: Sequence[Comparison]) -> float:
+def calibrated_threshold(images: Sequence[Comparison], *, for_new_scenes: bool = False) -> float:
     """Returns the score above which as many objects are found as there are true ones. Empty images count too."""
     scores = sorted((match.score for image in images for match in match_boxes(image)), reverse=True)
     num_true = sum(image.num_true for image in images)
     padded = [1.0, *scores, *[0.0] * (num_true + 1)]
     last_kept, first_dropped = padded[num_true : num_true + 2]
-    return round(float(np.clip((last_kept + first_dropped) / 2, MIN_THRESHOLD, MAX_THRESHOLD)), 4)
+    threshold = min((last_kept + first_dropped) / 2, MAX_THRESHOLD)
+    if for_new_scenes:
+        threshold *= NEW_SCENE_FACTOR
+    return round(max(threshold, MIN_THRESHOLD), 4)
 
 
 def compare_with_frame(detections: Sequence[Instance], frame: LabelledFrame) -> Comparison:

@@ -45,8 +45,6 @@ class DecodingSettings:
     keep a copy for them in `HeadSettings.of_older_model` when you retune.
     """
 
-    min_objectness: float = 0.2
-    """Cells with a lower objectness do not vote."""
     min_score: float = 0.02
     """Votes and boxes with a lower score are dropped."""
     nms_iou: float = 0.33
@@ -67,8 +65,6 @@ class DecodingSettings:
     """They keep their whole scores from this similarity on."""
     view_likeness_cells: int = 32
     """The number of cells whose mean similarity is that of the view."""
-    full_mask_fit: float = 0.55
-    """The score falls if the tight box of the mask has a lower IoU with the voted box, as for a part of an object."""
     small_object_cells: float = 5
     """The size of a small object. Margins and mask levels are interpolated between this size and the next."""
     large_object_cells: float = 10
@@ -81,7 +77,14 @@ class DecodingSettings:
     """The mask of a small object ends at this share of its peak objectness. It is high because cells blur it."""
     large_mask_level: float = 0.33
     """The same for a large object, which cells cover unevenly."""
-    tiny_shift: float = 1.0
+    tiny_length_cells: float = 2.5
+    """Cells blur a tiny object most. Up to this length of its longer side, its mask level is raised."""
+    tiny_level_rise: float = 0.08
+    """The amount by which it is raised."""
+    regular_length_cells: float = 4.0
+    """From this length on, the level is lowered instead. Between the two lengths, the change is interpolated."""
+    regular_level_drop: float = 0.02
+    """The amount by which it is lowered."""
     claim_power: float = 0.3
     """Boxes compete for a pixel by their IoU with the votes there, times their score to this power."""
     min_part_share: float = 0.1

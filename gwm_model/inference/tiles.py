@@ -19,6 +19,9 @@ from gwm_model.inference.transfer import to_cpu
 from gwm_model.networks.object_probe import IMAGE_GATE, score_of
 from gwm_model.postprocessing.boxes import Window, pixels_of
 
+MIN_SCORED_OBJECTNESS = 0.2
+"""Only the cells of tiles with a higher objectness count for an image's `object_score`."""
+
 
 @torch.no_grad()
 def tiled_views(
@@ -40,7 +43,7 @@ def with_tiled_view(whole: NetworkOutput, view: View, tiles: int) -> NetworkOutp
     views = replace(cast("HeadViews", whole.raw_objects), tiled=view)
     score = whole.object_score
     if score is not None:
-        is_object = view.objectness > views.settings.decoding.min_objectness
+        is_object = view.objectness > MIN_SCORED_OBJECTNESS
         patch_likeness = F.max_pool2d(torch.from_numpy(view.likeness * is_object)[None], CELLS_PER_PATCH)
         score = score.maximum(score_of(patch_likeness.view(1, 1, -1))[0, 0])
     return replace(whole, raw_objects=views, tiles=tiles, object_score=score)

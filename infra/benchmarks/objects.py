@@ -2,7 +2,7 @@
 
     python infra/benchmarks/objects.py WORK [PART ...] [--seed 0] [--name NAME]
 
-The parts are fields, scores, tiles, unlike, actors, redrawn, examples and detr.
+The parts are fields, scores, tiles, unlike, actors, redrawn, examples, decoding and detr.
 
 WORK/runs/NAME has the commands' outputs, and an interrupted run goes on. WORK/cache keeps the backbone's features and
 SAM's masks, so that another NAME pays only for what has changed.
@@ -13,10 +13,10 @@ import json
 import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import StringIO
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 import cv2
@@ -29,20 +29,39 @@ from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 from quality import cache_calls, features_of, gwm
 
+from gwm_model import load_object_finder
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.images import anchor_positions
+from gwm_model.detector.decoding.merging import HeadViews
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.images import anchor_positions, as_pixels
 from gwm_model.networks.backbone import Backbone
 from gwm_model.postprocessing.sam import Sam
 
 FIELDS = {
     name: Pair(videos_in(DATA / "fields" / name / "videos"), 96, name)
-    for name in ("pigs", "motorway", "sperm")
+    for name in ("pigs", "motorway", "sperm", "thermal", "cattle", "droplets")
 }
+WITHOUT_VIDEOS = ("cells", "blood", "chess")
+"""Further sets in the folder of the fields, which only examples can teach."""
 TRAINED_ON = {"highways": "traffic", "coco-people": "people", "reef": "fish", "football": "people"}
 DETR_CLASSES = {"highways": ("car", "bus", "truck"), "coco-people": ("person",), "football": ("person",)}
 """COCO has no fish, so on the reef every class counts."""
 FIGURES = "AP50, AP, F1, count, its error"
 Detections = list[dict[str, Any]]
+SWITCHED_OFF: dict[str, dict[str, Any]] = {
+    "nothing": {},
+    "support": {"support_power": 0},
+    "likeness of a box": {"min_box_likeness": 0, "full_box_likeness": 1e-3},
+    "likeness of a view": {"min_view_likeness": 0, "full_view_likeness": 1e-3},
+    "margins by size": {"small_margin": 0.15, "large_margin": 0.15},
+    "mask levels by size": {"small_mask_level": 0.35, "large_mask_level": 0.35},
+    "mask level of tiny objects": {"tiny_level_rise": 0, "regular_level_drop": 0},
+    "scores in the claims on pixels": {"claim_power": 0},
+    "removal of specks": {"min_part_share": 0},
+    "removal of duplicates": {"max_taken_share": 0.999},
+    "weight of the whole image": {"small_candidate_weight": 1},
+}
+"""For each step of the decoding, the values of `DecodingSettings` that switch it off."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +137,7 @@ def box_scores(
 
 
 def folder_of(name: str) -> Path:
-    return DATA / ("fields" if name in FIELDS else "objects") / name
+    return DATA / ("objects" if name in TRAINED_ON else "fields") / name
 
 
 def truth_of(name: str, file: str = "boxes.json") -> dict[str, Any]:
@@ -150,6 +169,14 @@ def redrawn(runs: Runs) -> None:
 
 def examples(runs: Runs) -> None:
     """Each field's three examples, alone and with the model of its videos; then three other images, and ten."""
+    for name in WITHOUT_VIDEOS:
+        fitted(
+            runs,
+            name,
+            None,
+            "three",
+            [image["file_name"] for image in truth_of(name, "examples.json")["images"]],
+        )
     for name in FIELDS:
         given, rest = (
             [each["file_name"] for each in truth_of(name, file)["images"]]
@@ -225,6 +252,43 @@ def actors(runs: Runs) -> None:
     show(f"actors: {FIGURES}", box_scores(truth, runs.detections("people", stills / "images", "tiles=1")))
 
 
+def decoding(runs: Runs) -> None:
+    """AP50 and AP without each step of the decoding in turn, on outputs of the network that are computed once."""
+    for name in (*TRAINED_ON, *FIELDS):
+        switch_off_steps(name, runs.model(TRAINED_ON.get(name, name)), truth_of(name))
+    for name in (*FIELDS, *WITHOUT_VIDEOS):
+        model = runs.folder / f"{name}-fitted"
+        gwm(
+            "adapt",
+            folder_of(name) / "images",
+            model,
+            f"examples={folder_of(name)}/examples.json",
+            "frames=false",
+        )
+        switch_off_steps(name, model, truth_of(name, "rest.json"))
+
+
+def switch_off_steps(name: str, model: Path, truth: dict[str, Any]) -> None:
+    finder = load_object_finder(model)
+    found: dict[str, dict[str, Detections]] = {step: {} for step in SWITCHED_OFF}
+    for image in truth["images"]:
+        pixels = np.asarray(
+            cv2.imread(str(folder_of(name) / "images" / image["file_name"]), cv2.IMREAD_COLOR_RGB)
+        )
+        downscaled = finder.downscaler(pixels)
+        views = cast("HeadViews", finder.predict([downscaled])[0].raw_objects)
+        size_px = pixels.shape[0], pixels.shape[1]
+        request = DecodingRequest(size_px=size_px, image=as_pixels(downscaled), min_confidence=0)
+        for step, values in SWITCHED_OFF.items():
+            settings = replace(views.settings, decoding=replace(views.settings.decoding, **values))
+            found[step][image["file_name"]] = [
+                {"bbox": instance.box.as_xywh(), "score": instance.confidence}
+                for instance in replace(views, settings=settings).decode(request)
+            ]
+    for step, detections in found.items():
+        show(f"{model.name} on {name}, without {step}: AP50, AP", box_scores(truth, detections)[:2])
+
+
 @torch.inference_mode()
 def detr(runs: Runs) -> None:
     """A detector that was trained on COCO's labels, at 480 px and without tiles. Its F1 is at a score of 0.9."""
@@ -245,7 +309,9 @@ def detr(runs: Runs) -> None:
         show(f"DETR on {name}: {FIGURES}", box_scores(truth_of(name), found, 0.9))
 
 
-PARTS = {each.__name__: each for each in (fields, scores, tiles, unlike, actors, redrawn, examples, detr)}
+PARTS = {
+    each.__name__: each for each in (fields, scores, tiles, unlike, actors, redrawn, examples, decoding, detr)
+}
 
 
 def cache_sam(folder: Path) -> None:

@@ -54,8 +54,7 @@ def clip_to_grid(boxes: Boxes, grid_edges: np.ndarray) -> GridBoxes:
 
 def decode_boxes(view: View, settings: DecodingSettings) -> ScoredBoxes:
     """Returns the boxes on which the votes of a view agree."""
-    is_object = view.objectness > settings.min_objectness
-    vote_scores = (view.objectness * view.expected_iou * is_object).ravel()
+    vote_scores = (view.objectness * view.expected_iou).ravel()
     voters = np.flatnonzero(vote_scores > settings.min_score)
     if not len(voters):
         return ScoredBoxes(np.zeros((0, 4)), np.zeros(0))

@@ -44,7 +44,7 @@ class Candidate(NamedTuple):
 def decode_candidates(
     view: View, image: Image | None, settings: HeadSettings, min_confidence: float
 ) -> list[Candidate]:
-    """Returns a view's objects, whose masks follow the edges of `image`. Some may lie below `min_confidence`."""
+    """Returns a view's objects from `min_confidence` on, whose masks follow the edges of `image`."""
     decoding = settings.decoding
     voted = decode_boxes(view, decoding)
     confidence = settings.calibration.confidence
@@ -56,15 +56,12 @@ def decode_candidates(
     masks = _masks(view, image, voted, windows_px, wanted, decoding)
     windows_px = windows_px[wanted]
     boxes_px = (voted.boxes[wanted] * CELL_PX).clip(0, size_px)
-    mask_fits = paired_ious(_tight_boxes(masks, windows_px), boxes_px)
-    scores = voted.scores[wanted] * (mask_fits / decoding.full_mask_fit).clip(0, 1)
 
     origin = np.array(view.window[:2] * 2)
     pixel_size = (view.window[2:] * 2 - origin) / size_px
     windows = (origin + windows_px * pixel_size).tolist()
     boxes = (origin + boxes_px * pixel_size).tolist()
-    candidates = map(Candidate, masks, windows, boxes, scores.tolist())
-    return [candidate for candidate in candidates if candidate.score > 0]
+    return [*map(Candidate, masks, windows, boxes, voted.scores[wanted].tolist())]
 
 
 def _by_size(boxes: Boxes, small: float, large: float, settings: DecodingSettings) -> Float[np.ndarray, " N"]:
@@ -78,6 +75,16 @@ def _mask_windows(boxes: Boxes, size_px: np.ndarray, settings: DecodingSettings)
     shares = _by_size(boxes, settings.small_margin, settings.large_margin, settings)
     margins_px = shares[:, None] * (boxes[:, 2:] - boxes[:, :2]) * CELL_PX + 1
     return clip_to_grid(np.rint(boxes * CELL_PX + np.hstack([-margins_px, margins_px])), size_px)
+
+
+def _mask_levels(boxes: Boxes, settings: DecodingSettings) -> Float[np.ndarray, " N"]:
+    """Returns the share of its peak objectness at which each box's mask ends."""
+    longer_sides = (boxes[:, 2:] - boxes[:, :2]).max(1)
+    lengths = settings.tiny_length_cells, settings.regular_length_cells
+    changes = np.interp(longer_sides, lengths, (settings.tiny_level_rise, -settings.regular_level_drop))
+    return np.asarray(
+        _by_size(boxes, settings.small_mask_level, settings.large_mask_level, settings) + changes
+    )
 
 
 def _masks(
@@ -95,10 +102,7 @@ def _masks(
     strongest_claim = np.zeros(objectness.shape, np.float32)
     for claim, place in zip(claims, places, strict=True):
         np.maximum(strongest_claim[place], claim, out=strongest_claim[place])
-    levels = _by_size(voted.boxes, settings.small_mask_level, settings.large_mask_level, settings)
-    levels += settings.tiny_shift * np.interp(
-        (voted.boxes[:, 2:] - voted.boxes[:, :2]).max(1), (2.5, 4.0), (0.08, -0.02)
-    )
+    levels = _mask_levels(voted.boxes, settings)
     masks = []
     for index in wanted:
         place = places[index]
@@ -133,8 +137,8 @@ def _claims(view: View, boxes: Boxes, weights: np.ndarray, windows_px: GridBoxes
 
 
 def _cleaned(mask: Plane, is_won: Bool[np.ndarray, "h w"], min_part_share: float) -> Plane:
-    """Smooths a soft mask, keeps it to the pixels that it has won, and removes its specks and pinholes."""
-    mask = cv2.blur(mask.clip(0, 1), (3, 3)) * is_won
+    """Keeps a soft mask to the pixels that it has won, and removes its specks and pinholes."""
+    mask = mask.clip(0, 1) * is_won
     is_inside = mask > 0.5
     contours, hierarchy = cv2.findContours(is_inside.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
     if len(contours) <= 1:
@@ -146,13 +150,6 @@ def _cleaned(mask: Plane, is_won: Bool[np.ndarray, "h w"], min_part_share: float
             cv2.fillPoly(mask, [contour], 1)
     is_speck = (mask > 0.5) & ~main_parts(mask > 0.5, min_part_share)
     return np.asarray(mask * (is_won & ~is_speck))
-
-
-def _tight_boxes(masks: list[Plane], windows_px: GridBoxes) -> Boxes:
-    """Returns the box around each mask, in the pixels of the view."""
-    rectangles = np.array([cv2.boundingRect((mask > 0.5).view(np.uint8)) for mask in masks])
-    corners = rectangles[:, :2] + windows_px[:, :2]
-    return np.hstack([corners, corners + rectangles[:, 2:]])
 
 
 def _enlarged_objectness(view: View, image: Image | None) -> Plane:

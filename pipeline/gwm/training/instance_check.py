@@ -41,7 +41,9 @@ def calibrate_head(
     comparisons = [*map(compare_with_frame, detections, held_out.frames)]
     score = ap50(comparisons)
     if score >= MIN_AP50:  # a head that misses its labels would reach their count only with false objects
-        head.settings = head.settings.calibrated(threshold=calibrated_threshold(comparisons))
+        head.settings = head.settings.calibrated(
+            threshold=calibrated_threshold(comparisons, for_new_scenes=True)
+        )
     threshold = head.settings.calibration.threshold
 
     shown_frames = []
