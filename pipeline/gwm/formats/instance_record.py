@@ -12,7 +12,7 @@ from gwm.io import storage
 FILE = "instance_head.json"
 PICTURES = ("instance labels", "objects")
 MIN_AP50 = 0.25
-"""A head that scores lower on the labels of held-out frames gets a warning, and is not calibrated."""
+"""A head that scores lower on the labels of held-out frames gets a warning."""
 MIN_STATED_SHARE = 0.1
 """Components that were not compared are mentioned from this share of the moving area on."""
 SHARE_DECIMALS = 3
