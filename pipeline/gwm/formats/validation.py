@@ -18,6 +18,8 @@ LEAST_AGREEMENT = 0.4
 MOST_FAILED = 0.25
 """The share of disagreeing videos that triggers a warning. A few may disagree merely because of parallax or water."""
 VIDEOS_NAMED = 3
+FEW_OBJECTS = 20
+"""With fewer objects in the examples, a single one changes the estimated AP50 by more than five points."""
 GUIDE = "infra/guides/examples.md"
 CORRECT_THEM = f"inspect them, and correct a few with gwm review or with boxes ({GUIDE})"
 
@@ -62,7 +64,13 @@ def _expected_objects(examples: Mapping[str, Any]) -> str:
     if examples["ap50_after"] is None:
         return f"The model is fitted to {given}, but gwm needs more to tell what to expect on other images."
     before = "no instance head" if examples["ap50_before"] is None else scores("before")
-    return f"With {given}, expect {scores('after')} on other images; before, the model had {before}."
+    sentence = f"With {given}, expect {scores('after')} on other images; before, the model had {before}."
+    num_objects = sum(of_class["true_objects"] for of_class in examples.get("classes", {}).values())
+    if 0 < num_objects < FEW_OBJECTS:
+        sentence += (
+            f" This estimate is rough, because the examples have only {counted(num_objects, 'object')}."
+        )
+    return sentence
 
 
 def read_validation_images(url: str) -> str | None:
