@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from gwm.formats.instance_record import read_instance_record
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.detector.settings import Calibration, DecodingSettings, HeadSettings
+from gwm_model.networks.segmenter import read_segmenter_config
 from tests.pipeline.extras.serve.test_objects_of_models import tiny_segmenter
 
 SETTINGS = HeadSettings(
@@ -63,3 +65,12 @@ def test_damaged_settings_are_refused(detector: dict[str, Any], saved: Path, tmp
     (tmp_path / "segmenter.json").write_text(json.dumps(description | {"detector": detector}))
     with pytest.raises(ValueError, match="does not describe a segmenter"):
         load_segmenter(tmp_path)
+
+
+def test_the_description_and_the_record_of_a_model_of_043925b6_are_read() -> None:
+    folder = Path(__file__).parents[2] / "released-043925b6/model"
+    description = json.loads((folder / "segmenter.json").read_text())
+    settings = HeadSettings.from_description(description)
+    assert read_segmenter_config(folder).architecture == "residual"
+    assert settings.description()["calibration"] == description["calibration"]
+    assert settings.labels == read_instance_record(str(folder)).labels == "components"
