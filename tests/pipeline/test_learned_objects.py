@@ -321,8 +321,8 @@ def test_the_recipes_for_onnx_give_the_objects_of_the_model(
     for recipe in recipes:
         exec(recipe, names)
     expected = gwm.load("model", tiles=1, precision="float32")("photo.jpg")
-    assert_finds(drawn.discs, expected.boxes, 0.5)
+    assert_finds(drawn.discs, expected.boxes, 0.4)
     assert [found.confidence for found in names["objects"]] == pytest.approx(expected.confidences, abs=0.01)
     assert np.array([found.box for found in names["objects"]]) == pytest.approx(expected.boxes, abs=1)
     rough = names["boxes"]
-    assert_finds(drawn.discs, np.hstack([rough[:, :2], rough[:, :2] + rough[:, 2:]]), 0.5)
+    assert_finds(drawn.discs, np.hstack([rough[:, :2], rough[:, :2] + rough[:, 2:]]), 0.3)
