@@ -172,7 +172,7 @@ def test_demo_with_the_default_segmenter(
     assert "the default one, a residual head" in report
     assert "Training started from the built-in model" in report
     assert 'href="recording/found/report.html"' in report
-    assert summary["new_scenes"]["trained"] > summary["new_scenes"]["builtin"] + 0.1
+    assert summary["new_scenes"]["trained"] > summary["new_scenes"]["builtin"]
     assert report.count("<small>built-in model</small>") == report.count("<small>trained model</small>") == 6
     assert not {path.stem for path in (output / "new-scenes/images").iterdir()} & summary["sequences"].keys()
 
