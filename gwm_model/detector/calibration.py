@@ -1,6 +1,7 @@
 """Chooses the score above which a detector's objects are as many as the true ones, on images that were held out."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain
 
 import numpy as np
 
@@ -17,9 +18,13 @@ NEW_SCENE_FACTOR = 0.85
 
 def calibrated_threshold(images: Sequence[Comparison], *, for_new_scenes: bool = False) -> float:
     """Returns the score above which as many objects are found as there are true ones. Empty images count too."""
-    scores = sorted((match.score for image in images for match in match_boxes(image)), reverse=True)
-    num_true = sum(image.num_true for image in images)
-    padded = [1.0, *scores, *[0.0] * (num_true + 1)]
+    scores = [match.score for image in images for match in match_boxes(image)]
+    return _threshold(scores, sum(image.num_true for image in images), for_new_scenes=for_new_scenes)
+
+
+def _threshold(scores: Iterable[float], num_true: int, *, for_new_scenes: bool = False) -> float:
+    """Returns the threshold that keeps `num_true` of the scores, within its limits."""
+    padded = [1.0, *sorted(scores, reverse=True), *[0.0] * (num_true + 1)]
     last_kept, first_dropped = padded[num_true : num_true + 2]
     threshold = min((last_kept + first_dropped) / 2, MAX_THRESHOLD)
     if for_new_scenes:
@@ -43,8 +48,11 @@ def count_at(image: Comparison, threshold: float) -> int:
 
 def expected_count_error(images: Sequence[Comparison]) -> float:
     """Returns the count error to expect on new images: each image is counted at the threshold of all the others."""
-    counts = [
-        count_at(image, calibrated_threshold([*images[:index], *images[index + 1 :]]))
-        for index, image in enumerate(images)
-    ]
-    return count_error(counts, [image.num_true for image in images])
+    scores_by_image = [[match.score for match in match_boxes(image)] for image in images]
+    true_counts = [image.num_true for image in images]
+    counts = []
+    for index, scores in enumerate(scores_by_image):
+        other_scores = chain(*scores_by_image[:index], *scores_by_image[index + 1 :])
+        threshold = _threshold(other_scores, sum(true_counts) - true_counts[index])
+        counts.append(sum(score >= threshold for score in scores))
+    return count_error(counts, true_counts)

@@ -12,7 +12,7 @@ from pycocotools import mask as coco_masks
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 
-from gwm_model.detector.objects import Instance
+from gwm_model.detector.objects import Box, Instance
 from gwm_model.postprocessing.boxes import Boxes
 
 MAX_DETECTIONS = 100
@@ -39,10 +39,10 @@ class Comparison:
         return Comparison(
             size_px=size_px,
             true=[
-                *({"bbox": _coco_box(box), "iscrowd": 0} for box in true.tolist()),
-                *({"bbox": _coco_box(box), "iscrowd": 1} for box in ignored.tolist()),
+                *({"bbox": Box(*box).as_xywh(), "iscrowd": 0} for box in true.tolist()),
+                *({"bbox": Box(*box).as_xywh(), "iscrowd": 1} for box in ignored.tolist()),
             ],
-            found=[{"bbox": _coco_box(instance.box), "score": instance.confidence} for instance in found],
+            found=[{"bbox": instance.box.as_xywh(), "score": instance.confidence} for instance in found],
         )
 
     @property
@@ -106,11 +106,6 @@ def count_error(found_counts: Sequence[int], true_counts: Sequence[int]) -> floa
     """Returns the mean error of an image's count, as a share of its true count, or of 1 in an empty image."""
     errors = [abs(found - true) / max(true, 1) for found, true in zip(found_counts, true_counts, strict=True)]
     return float(np.mean(errors))
-
-
-def _coco_box(box: Sequence[float]) -> list[float]:
-    left, top, right, bottom = box
-    return [left, top, right - left, bottom - top]
 
 
 def _indexed(images: Sequence[Comparison], annotations_by_image: Sequence[Sequence[Annotation]]) -> COCO:
