@@ -46,8 +46,8 @@ def count_at(image: Comparison, threshold: float) -> int:
     return sum(match.score >= threshold for match in match_boxes(image))
 
 
-def expected_count_error(images: Sequence[Comparison]) -> float:
-    """Returns the count error to expect on new images: each image is counted at the threshold of all the others."""
+def expected_count_error(images: Sequence[Comparison], scored: slice = slice(None)) -> float:
+    """Returns the count error to expect on new images: each scored one is counted at the threshold of all others."""
     scores_by_image = [[match.score for match in match_boxes(image)] for image in images]
     true_counts = [image.num_true for image in images]
     counts = []
@@ -55,4 +55,4 @@ def expected_count_error(images: Sequence[Comparison]) -> float:
         other_scores = chain(*scores_by_image[:index], *scores_by_image[index + 1 :])
         threshold = _threshold(other_scores, sum(true_counts) - true_counts[index])
         counts.append(sum(score >= threshold for score in scores))
-    return count_error(counts, true_counts)
+    return count_error(counts[scored], true_counts[scored])

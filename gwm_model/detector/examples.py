@@ -91,6 +91,9 @@ class Expectation:
     ap50_after: float | None = None
     count_error_before: float | None = None
     count_error_after: float | None = None
+    last_fold_ap50: float | None = None
+    last_fold_count_error: float | None = None
+    """The scores on the examples of `last_fold` alone, on which a compact detector is compared with this head."""
     seems_partial: bool = False
     """Whether many objects of the examples seem to have no box."""
     has_outlines: bool = True
@@ -151,6 +154,13 @@ def folds_to_leave_out(folds: Sequence[Sequence[BoxedImage]]) -> list[int]:
     return sorted(chosen)
 
 
+def last_fold(examples: Sequence[BoxedImage]) -> list[int]:
+    """Returns the indices of the examples that the last of the scored folds has; none if no fold is scored."""
+    folds = deal_folds(examples)
+    members = [example for index in folds_to_leave_out(folds)[-1:] for example in folds[index]]
+    return [index for index, example in enumerate(examples) if any(example is member for member in members)]
+
+
 class _Fit:
     """One fit, which gives the extractor's segmenter its new head."""
 
@@ -204,8 +214,11 @@ class _Fit:
         self._segmenter.instance_head = head
         if not self._left_out:
             return expectation
+        of_last_fold = slice(-len(self._folds[self._left_out[-1]]), None)
         return replace(
             expectation,
+            last_fold_ap50=ap50(comparisons[best][of_last_fold]),
+            last_fold_count_error=expected_count_error(comparisons[best], of_last_fold),
             ap50_after=ap50(comparisons[best]),
             count_error_after=expected_count_error(comparisons[best]),
             seems_partial=_seems_partial(comparisons[best], scored),

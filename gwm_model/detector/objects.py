@@ -47,6 +47,14 @@ class Box(NamedTuple):
         return [self.left, self.top, self.right - 1, self.bottom - 1]
 
 
+class Category(NamedTuple):
+    """A class of objects, as the examples' file has it."""
+
+    id: int
+    """Its number in that file: COCO's `category_id`, or YOLO's index."""
+    name: str
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Instance:
     """One object of an image."""
@@ -58,6 +66,8 @@ class Instance:
     confidence: float
     extent: tuple[int, int, int, int] | None = None
     """Its box, if examples have taught another than the tight one, such as one that includes hidden parts."""
+    category: Category | None = None
+    """Its class, if the detector tells classes apart."""
 
     @staticmethod
     def of(mask: Bool[np.ndarray, "H W"], confidence: float, left: int = 0, top: int = 0) -> "Instance":

@@ -21,7 +21,7 @@ from torch import Tensor
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.interface import NetworkOutput as NetworkOutput
-from gwm_model.detector.objects import Instance, component_instances
+from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.postprocessing.colour_cut import along_colours
 from gwm_model.postprocessing.components import MIN_AREA
@@ -48,6 +48,8 @@ class Prediction:
     """How much the image shows of the objects that the model was trained on, 0 to 1; None for models without one."""
     instances: Sequence[Instance] | None = field(default=None, kw_only=True)
     """The instance head's objects, the most confident first; None for a model without that head."""
+    classes: Sequence[Category] = field(default=(), kw_only=True)
+    """All classes that the model tells apart, whether the image shows them or not."""
     min_area: float = field(default=MIN_AREA, kw_only=True)
     """Without an instance head: a component that covers a smaller share of the image is no object."""
 

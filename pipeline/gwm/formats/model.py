@@ -26,6 +26,7 @@ from gwm_model.config import (
     SegmenterConfig,
     Supervision,
 )
+from gwm_model.detector.objects import Category
 from gwm_model.images import InputSize
 
 if TYPE_CHECKING:
@@ -190,6 +191,12 @@ def read_supervision(url: str) -> Supervision | None:
     """Reads from segmenter.json how a model was tuned on the user's labelled examples; None if it had none."""
     with model_description(url) as description:
         return Supervision.of(description)
+
+
+def read_classes(url: str) -> tuple[Category, ...]:
+    """Reads from segmenter.json the classes that a model tells apart: none, or at least two."""
+    with model_description(url) as description:
+        return tuple(Category(**category) for category in description.get("classes", ()))
 
 
 def refinement_for(url: str, refine: RefineConfig) -> RefineConfig:
