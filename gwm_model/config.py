@@ -26,6 +26,8 @@ MAX_TILES = 8
 CONFIG_FILE = "segmenter.json"
 WEIGHTS_FILE = "segmenter.safetensors"
 """The files of a segmenter's folder."""
+COMPACT_KEY = "compact_detector"
+"""The key in CONFIG_FILE that marks a model of `gwm distill`."""
 
 BACKBONE_VARIABLE = "GWM_BACKBONE_WEIGHTS"
 RAFT_VARIABLE = "GWM_RAFT_WEIGHTS"

@@ -2,19 +2,20 @@
 
 It has two steps, because they run on different workers where there is a GPU. `Detector.predict` runs the network, and
 `RawObjects.decode` makes objects of its output on a CPU. `ObjectFinder` implements the first step for the instance
-head, which shares its backbone with the foreground mask, and `HeadViews` the second.
+head, which shares its backbone with the foreground mask, and `HeadViews` the second. For a compact detector, these are
+`CompactFinder` and `CompactOutput`.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.objects import Instance
+from gwm_model.detector.objects import Category, Instance
 from gwm_model.images import Downscaled, Image
 from gwm_model.postprocessing.sam import Sam
 from gwm_model.stills import Downscaler
@@ -41,6 +42,21 @@ class RawObjects(Protocol):
 
     def decode(self, request: DecodingRequest) -> list[Instance]:
         """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
+        ...
+
+
+@runtime_checkable
+class OnlyObjects(RawObjects, Protocol):
+    """The output of a detector that predicts no foreground besides its objects."""
+
+    @property
+    def classes(self) -> Sequence[Category]:
+        """The classes that the detector tells apart."""
+        ...
+
+    @property
+    def is_unfamiliar(self) -> bool:
+        """Whether the image is unlike all that the detector was trained on."""
         ...
 
 

@@ -11,6 +11,13 @@ LabelSource = Literal["components", "sam2", "examples"]
 """What a head was trained on: connected components of motion, outlines by SAM 2, or a user's boxes."""
 
 
+def calibrated_confidence(scores: Any, threshold: float) -> Any:
+    """Scales the odds of a score, or of a tensor of them, so that `threshold` becomes the default `min_confidence`."""
+    in_favour = scores * MIN_CONFIDENCE * (1 - threshold)
+    against = (1 - scores) * (1 - MIN_CONFIDENCE) * threshold
+    return in_favour / (in_favour + against)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calibration:
     """What training has measured about a head. The defaults are those of a head that was not calibrated."""
@@ -31,10 +38,8 @@ class Calibration:
         require(0 <= self.voted_share <= 1, "the calibration's voted_share must lie between 0 and 1")
 
     def confidence(self, score: float) -> float:
-        """Scales the odds of a score from 0 to 1, so that `threshold` becomes the default `min_confidence`."""
-        in_favour = score * MIN_CONFIDENCE * (1 - self.threshold)
-        against = (1 - score) * (1 - MIN_CONFIDENCE) * self.threshold
-        return in_favour / (in_favour + against)
+        """Returns the confidence that is reported for a score."""
+        return float(calibrated_confidence(score, self.threshold))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,7 +19,7 @@ from jaxtyping import Bool, Float
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.interface import DecodingRequest, OnlyObjects
 from gwm_model.detector.interface import NetworkOutput as NetworkOutput
 from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
@@ -116,6 +116,9 @@ def postprocess(
         within: where the object may be; None for anywhere.
         min_confidence: objects with a lower confidence are left out.
     """
+    if isinstance(output.raw_objects, OnlyObjects):
+        request = DecodingRequest(size_px=size_px, within=within, min_confidence=min_confidence)
+        return union_of_objects(output.raw_objects, request, with_regions=with_regions)
     is_read = config.needs_image and (with_regions or output.raw_objects is not None or not output.is_refined)
     pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
     refined = (
@@ -149,6 +152,17 @@ def postprocess(
         min_area=MIN_AREA / output.tiles**2,
         instances=instances and [each for each in instances if each.confidence >= min_confidence],
     )
+
+
+def union_of_objects(raw: OnlyObjects, request: DecodingRequest, *, with_regions: bool = False) -> Prediction:
+    """Returns a detector's objects, with their union as the mask and their highest confidence as its quality."""
+    instances = raw.decode(request)
+    mask = np.zeros(request.size_px, np.bool_)
+    for instance in instances:
+        mask[instance.place] |= instance.mask
+    quality = instances[0].confidence if instances else 0.0
+    regions = np.stack([~mask, mask]).astype(np.float32) if with_regions else None
+    return Prediction(mask, quality, regions=regions, instances=instances, classes=raw.classes)
 
 
 def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:

@@ -18,9 +18,9 @@ from gwm.formats.manifest import ShardEntry
 from gwm.formats.model import Model, write_cached_logits
 from gwm.formats.validation import read_validation
 from gwm.io import storage
+from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
-from gwm.masks.object_limit import object_limit_summary
 from gwm.report.masks import write_segment_report
 
 
@@ -56,7 +56,7 @@ def segment_with_model(
             images=running.totals.num_rows,
             errors=running.totals.num_errors,
             **running.sum_up(),
-            **object_limit_summary(job.output, running.entries),
+            **flagged_summary(job.output, running.entries),
             **videos.check(running),
             **rendered,
             **validation_of(job, running.entries),

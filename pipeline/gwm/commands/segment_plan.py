@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 DEFAULT_CHUNK_IMAGES = SegmentConfig(images="", output="").chunk_images
 LARGE_CHUNK_IMAGES, MANY_IMAGES = 256, 20_000
 TILED_CHUNK_IMAGES_ON_GPU = 128
+MAX_CHUNK_PIXELS = 2**26
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,15 +99,24 @@ def job_with_model(
     if existing is None:
         will_have_head = str(contents.get("examples_sha256")).startswith(OF_OBJECTS)
         _check_model_has_scores(config, model, has_head=model.finds_instances if model else will_have_head)
+    if model and model.is_compact and not config.allows_head_on_frames:
+        option = "fast_path" if config.fast_path else "refine.use_flow"
+        raise GwmError(
+            f"model={config.model} is a compact detector, which looks at every frame: leave {option} out."
+        )
     config = with_chosen_tiles(config, model, existing, inputs)
-    config = inputs.config = with_chunk_size(config, inputs)
+    config = inputs.config = with_chunk_size(config, inputs, model)
     return masks_job(config, inputs, model, contents)
 
 
 def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_head: bool) -> None:
     """Raises GwmError if a threshold is set for a score that the model does not give."""
     advice = "use a model that this version of gwm train has trained with the default architecture"
-    if config.min_object_score is not None and model and model.segmenter().object_probe is None:
+    if (
+        config.min_object_score is not None
+        and model
+        and (model.is_compact or model.segmenter().object_probe is None)
+    ):
         raise GwmError(
             f"min_object_score needs a model with an object_score, and model={config.model} has none: {advice}."
         )
@@ -116,15 +126,20 @@ def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_h
         )
 
 
-def with_chunk_size(config: SegmentConfig, inputs: JobInputs) -> SegmentConfig:
+def with_chunk_size(config: SegmentConfig, inputs: JobInputs, model: Model | None = None) -> SegmentConfig:
     """Adjusts the default chunk size to the job.
 
     It rises for a large set of images, because the driver's overhead is per chunk. It falls for many tiles, so that a
-    chunk on a CPU still takes minutes and not an hour; a GPU needs only seconds for a large one.
+    chunk on a CPU still takes minutes and not an hour; a GPU needs only seconds for a large one. It also falls where
+    a compact detector keeps images so large that a chunk of them would not fit into memory.
     """
     if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
-    if (tiles := int(config.tiles or 1)) > 1:
+    if model and model.is_compact:
+        side_px = model.downscaler(config.refine, int(config.tiles or 1)).side_px
+        if (fitting := MAX_CHUNK_PIXELS // side_px**2) < LARGE_CHUNK_IMAGES:
+            return replace(config, chunk_images=max(1, min(fitting, DEFAULT_CHUNK_IMAGES)))
+    elif (tiles := int(config.tiles or 1)) > 1:
         if with_devices(config).placement.segment_images.num_gpus:
             return replace(config, chunk_images=TILED_CHUNK_IMAGES_ON_GPU)
         return replace(config, chunk_images=min(DEFAULT_CHUNK_IMAGES, LARGE_CHUNK_IMAGES // tiles**2))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError, as_gwm_error, parsing
@@ -26,14 +26,21 @@ from gwm_model.config import (
     SegmenterConfig,
     Supervision,
 )
+from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, Pyramid
 from gwm_model.detector.objects import Category
-from gwm_model.images import InputSize
+from gwm_model.images import InputSize, tile_zoom
+from gwm_model.stills import Downscaler
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from gwm_model import ObjectFinder, Segmenter
+    from gwm_model.detector.compact.model import CompactDetector
+    from gwm_model.inference.compact_finder import CompactFinder
     from gwm_model.networks.backbone import Backbone
+
+    Network = Segmenter | CompactDetector
+    AnyFinder = ObjectFinder | CompactFinder
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
 QUICK_MARK = "quick"
@@ -42,19 +49,28 @@ CACHED_LOGITS = "work/known.safetensors"
 """The file in a model's folder that caches its logits for the training images until `gwm segment` has used them."""
 
 
+class _Traits(NamedTuple):
+    """What stages without a network need to know of a model."""
+
+    inputs: InputSize
+    needs_anchors: bool = False
+    finds_instances: bool = True
+    pyramid: Pyramid | None = None
+    """Only a compact detector has one."""
+    classes: tuple[Category, ...] = ()
+
+
 @dataclass(slots=True, kw_only=True)
 class Model:
-    """A handle to a trained segmenter's folder. It caches the network, and a worker that receives it reloads it."""
+    """A handle to a trained model's folder. It caches the network, and a worker that receives it reloads it."""
 
     url: str
     sha256: str
     """The hash of the model's files, which detects a different model under the same path."""
     scale: float = 1.0
     """The largest input scale."""
-    _inputs: InputSize | None = field(default=None, compare=False, repr=False)
-    _needs_anchors: bool | None = field(default=None, compare=False, repr=False)
-    _finds_instances: bool | None = field(default=None, compare=False, repr=False)
-    _opened: "Segmenter | None" = field(default=None, compare=False, repr=False)
+    _traits: _Traits | None = field(default=None, compare=False, repr=False)
+    _opened: "Network | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
     def open(url: str, scales: Sequence[float] = (1.0,), *, has_served: bool = False) -> "Model":
@@ -69,42 +85,66 @@ class Model:
         return Model(url=path, sha256=sha256, scale=scale, _opened=segmenter)
 
     @staticmethod
-    def of(segmenter: "Segmenter", url: str, sha256: str) -> "Model":
+    def of(segmenter: "Network", url: str, sha256: str) -> "Model":
         """Wraps a segmenter that was just saved. With an empty `sha256` it is unsaved, and cannot go to workers."""
         return Model(url=url, sha256=sha256, _opened=segmenter)
 
     @property
     def inputs(self) -> InputSize:
         """Returns the resolutions to which frames are resized for this model's neural network."""
-        if self._inputs is None:
-            self._inputs = self._loaded().inputs(self.scale)
-        return self._inputs
+        return self._known().inputs
 
     @property
     def needs_anchors(self) -> bool:
         """Whether sample frames of each shot are needed to decide which regions are the object."""
-        if self._needs_anchors is None:
-            self._needs_anchors = not self._loaded().finds_objects(still=False)
-        return self._needs_anchors
+        return self._known().needs_anchors
 
     @property
     def finds_instances(self) -> bool:
-        """Whether the model has an instance head, which gives each object of a still image a confidence."""
-        if self._finds_instances is None:
-            self._finds_instances = self._loaded().finds_instances
-        return self._finds_instances
+        """Whether the model tells objects apart, and gives each a confidence."""
+        return self._known().finds_instances
+
+    @property
+    def is_compact(self) -> bool:
+        """Whether the model is a compact detector, as `gwm distill` writes it, and not a segmenter."""
+        return self._known().pyramid is not None
+
+    @property
+    def classes(self) -> tuple[Category, ...]:
+        """The classes that the model tells apart: none, or at least two."""
+        return self._known().classes
 
     @property
     def default_tiles(self) -> int:
         """The number of tiles with which the model's objects are found, unless the user gives another."""
-        return self._loaded().default_tiles
+        return 1 if self.is_compact else cast("Segmenter", self._loaded()).default_tiles
+
+    def downscaler(self, refine: RefineConfig, tiles: int, *, as_frames: bool = False) -> Downscaler:
+        """Returns what resizes still images for this model, without loading its network."""
+        if pyramid := self._known().pyramid:
+            return AreaResizer(pyramid.zoomed(self.scale * tile_zoom(tiles)).side_px)
+        return Downscaler.of(self.inputs, refine, tiles, as_frames=as_frames)
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
-        return self._loaded().to(device)
+        if self.is_compact:
+            raise GwmError(
+                f"{self.url} is a compact detector, which cannot be trained further or fitted to examples: use its "
+                "teacher instead, or run gwm distill again with examples= and without this model."
+            )
+        return cast("Segmenter", self._loaded()).to(device)
 
-    def _loaded(self) -> "Segmenter":
-        """Loads the segmenter once and returns it on its current device, where a pipeline stage may be using it."""
+    def compact_detector(self) -> "CompactDetector":
+        """Returns the detector of a model that `is_compact`."""
+        return cast("CompactDetector", self._loaded())
+
+    def _known(self) -> _Traits:
+        if self._traits is None:
+            self._traits = _traits_of(self._loaded(), self.scale)
+        return self._traits
+
+    def _loaded(self) -> "Network":
+        """Loads the network once and returns it on its current device, where a pipeline stage may be using it."""
         if self._opened is None:
             segmenter, sha256 = _load(self.url)
             if self.sha256 and sha256 != self.sha256:
@@ -117,27 +157,32 @@ class Model:
 
     def __reduce__(self) -> tuple[Callable[[], "Model"], tuple[()]]:
         """Pickles what is known about the network, and not the network itself."""
-        unopened = partial(
-            Model,
-            url=self.url,
-            sha256=self.sha256,
-            scale=self.scale,
-            _inputs=self.inputs,
-            _needs_anchors=self.needs_anchors,
-            _finds_instances=self.finds_instances,
-        )
-        return unopened, ()
+        return partial(Model, url=self.url, sha256=self.sha256, scale=self.scale, _traits=self._known()), ()
 
 
-def _load(url: str) -> "tuple[Segmenter, str]":
-    """Returns a model folder's segmenter and the SHA-256 of its files. Raises GwmError if it cannot be used."""
+def _traits_of(network: "Network", scale: float) -> _Traits:
+    from gwm_model import Segmenter
+
+    if isinstance(network, Segmenter):
+        return _Traits(network.inputs(scale), not network.finds_objects(still=False), network.finds_instances)
+    side_px = network.pyramid.side_px
+    return _Traits(
+        InputSize((side_px, side_px), MULTIPLE_PX), pyramid=network.pyramid, classes=network.classes
+    )
+
+
+def _load(url: str) -> "tuple[Network, str]":
+    """Returns a model folder's network and the SHA-256 of its files. Raises GwmError if it cannot be used."""
     # Torch takes seconds to import, and stages without a network need none.
     from gwm_model import load_segmenter
+    from gwm_model.detector.compact.model import load_compact_detector
+    from gwm_model.networks.segmenter import is_compact_detector
 
     with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
         folder = _fetched(url, Path(temporary))
         with as_gwm_error((ValueError, OSError), f"model={url} cannot be used"):
-            return load_segmenter(folder), _sha256(folder)
+            network = load_compact_detector(folder) if is_compact_detector(folder) else load_segmenter(folder)
+            return network, _sha256(folder)
 
 
 def _fetched(url: str, to: Path) -> Path:
@@ -259,15 +304,30 @@ def read_cached_logits(url: str) -> "dict[str, Tensor]":
     return {} if (content := storage.read_if_present(path)) is None else load(content)
 
 
-def write_segmenter(segmenter: "Segmenter", url: str) -> str:
-    """Saves a segmenter's two files and returns their SHA-256. segmenter.json is written last, to mark completion."""
-    from gwm_model import save_segmenter
-
+def write_segmenter(segmenter: "Network", url: str) -> str:
+    """Saves a model's two files and returns their SHA-256. segmenter.json is written last, to mark completion."""
     with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
-        save_segmenter(segmenter, folder)
+        segmenter.save_pretrained(folder)
         for name in (WEIGHTS_FILE, CONFIG_FILE):
             storage.write_bytes(storage.join(url, name), Path(folder, name).read_bytes())
         return _sha256(Path(folder))
+
+
+def open_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "AnyFinder":
+    """Builds what finds the objects of still images, for a model of either kind."""
+    if not model.is_compact:
+        return open_object_finder(config, model, device)
+    from gwm_model.inference.compact_finder import CompactFinder
+    from gwm_model.inference.object_finder import default_batch_size
+
+    check_precision(config.precision, model, device)
+    zoom = max(config.input_scales) * tile_zoom(int(config.tiles or 1))
+    return replace(
+        CompactFinder.of(model.compact_detector(), device, zoom),
+        batch_size=config.batch_size or default_batch_size(device),
+        precision=config.precision,
+        min_confidence=getattr(config, "min_confidence", 0.0),
+    )
 
 
 def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
@@ -296,7 +356,8 @@ def check_precision(precision: InferencePrecision, model: Model, device: str) ->
     if precision == "int8":
         from gwm_model.networks.precision import int8_obstacle
 
-        if obstacle := int8_obstacle(model.segmenter(), device):
+        network = model.compact_detector().network if model.is_compact else model.segmenter()
+        if obstacle := int8_obstacle(network, device):
             raise GwmError(obstacle)
 
 

@@ -61,6 +61,8 @@ def with_chosen_tiles(
         return replace(config, tiles=1)
     elif config.tiles is None:
         return replace(config, tiles=_default_tiles(config, model))
+    elif model.is_compact:
+        choice = TileChoice(1, "a compact detector has learned the size of its objects")
     elif model.finds_instances:
         choice = _best_on_sample(with_original_decoding(config, inputs, None), model)
     else:

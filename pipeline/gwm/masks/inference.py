@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import groupby
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
-from gwm.formats.model import open_object_finder, read_cached_logits
+from gwm.formats.model import Model, open_finder, open_object_finder, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -28,12 +28,12 @@ from gwm.masks.chunks import (
     rows_of,
     watched_regions,
 )
-from gwm.masks.object_limit import object_limit_file
+from gwm.masks.flagged import AT_OBJECT_LIMIT, UNFAMILIAR
 from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
-from gwm_model.detector.interface import Detector, NoObjects
+from gwm_model.detector.interface import Detector, NoObjects, OnlyObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
 from gwm_model.inference.object_finder import ObjectFinder
@@ -133,6 +133,18 @@ class ModelNetwork:
             yield slice(start, stop), decisions[shot]
 
 
+class CompactModelNetwork:
+    """A compact detector on a worker's device. It takes video frames as still images."""
+
+    def __init__(self, job: Job[SegmentConfig], device: str) -> None:
+        self._finder = open_finder(job.config, cast("Model", job.model), device)
+
+    def __call__(self, unit: LoadedChunk) -> PredictedChunk:
+        """Runs the network on a chunk. Decoding needs no pixels, so they are not passed on."""
+        outputs = self._finder.predict(unit.loaded.pictures)
+        return PredictedChunk(unit.chunk, replace(unit.loaded, pictures=()), as_regions(outputs))
+
+
 def predict_stills(
     detector: Detector, images: Sequence[Downscaled], watched: Sequence[Mask | None]
 ) -> list[NetworkOutput]:
@@ -186,7 +198,14 @@ def postprocess_chunk(
         columns = map(without_ids, columns)
     rows = rows_of(chunk, loaded, columns)
     full = [frame_path(row) for row in rows if row.num_objects >= MAX_OBJECTS and row.has_confidences]
-    return MaskedChunk(chunk, rows, object_limit_file(config.output, chunk.unit, full))
+    unfamiliar = [
+        frame_path(row)
+        for row, output in zip(loaded.readable(rows), outputs, strict=True)
+        if isinstance(output.raw_objects, OnlyObjects) and output.raw_objects.is_unfamiliar
+    ]
+    files = AT_OBJECT_LIMIT.file(config.output, chunk.unit, full)
+    files |= UNFAMILIAR.file(config.output, chunk.unit, unfamiliar)
+    return MaskedChunk(chunk, rows, files)
 
 
 def _emptied(output: NetworkOutput) -> NetworkOutput:

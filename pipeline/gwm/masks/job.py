@@ -72,9 +72,8 @@ def _values_of_head(
         values["frames_as_stills"] = existing.frames_as_stills
         values["class_name"] = existing.class_name
     elif model is not None and model.finds_instances:
-        values["frames_as_stills"] = (
-            config.write_objects or config.tiles != 1
-        ) and config.allows_head_on_frames
+        needs_objects = config.write_objects or config.tiles != 1 or model.is_compact
+        values["frames_as_stills"] = needs_objects and config.allows_head_on_frames
         # The foreground mask, and the parts into which it falls, are not of the head's class.
         if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
             with model_description(model.url) as description:

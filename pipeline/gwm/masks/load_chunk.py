@@ -122,7 +122,7 @@ class ChunkLoader:
         """Returns the arguments with which a chunk's images or frames are read as still images."""
         config, as_frames = self._config, self._job.output.record.stills_as_frames
         tiles = int(config.tiles or 1)
-        downscaler = Downscaler.of(self._model.inputs, config.refine, tiles, as_frames=as_frames)
+        downscaler = self._model.downscaler(config.refine, tiles, as_frames=as_frames)
         return {
             "limits": config.decode,
             "downscaler": downscaler,

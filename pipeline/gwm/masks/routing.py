@@ -31,8 +31,10 @@ class ModelPredictor:
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:
         """Loads the job's segmentation model onto a worker's device."""
-        from gwm.masks.inference import ModelNetwork
+        from gwm.masks.inference import CompactModelNetwork, ModelNetwork
 
+        if cast("Model", job.model).is_compact:
+            return CompactModelNetwork(job, device)
         return ModelNetwork(job, device, num_threads, self.notes)
 
     def encode(

@@ -24,7 +24,7 @@ OURS = re.compile(
     r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
     r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
-    rf"|to_correct\.txt|object-limit/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
+    rf"|to_correct\.txt|(object-limit|unfamiliar-images)/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
 """Paths that gwm writes into a dataset."""
 ABANDONED_AFTER_S = 600.0

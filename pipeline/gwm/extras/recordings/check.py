@@ -125,9 +125,10 @@ def _record(job: Job[SegmentConfig], found: Mapping[str, Checked]) -> None:
     in_training, advice = training_scores(job, [*checks.agreements, *found]), ADVICE_FOR_OTHER_VIDEOS
     # Tiles add objects that rest, or whose motion is too small to measure.
     is_tiled = job.output.record.frames_as_stills and job.config.tiles != 1
+    is_compact = job.model is not None and job.model.is_compact
     for name, checked in found.items():
         checks.doubts.update({name: checked.doubt} if checked.doubt else {})
-        if (score := checked.agreement) is None or has_examples or is_tiled:
+        if (score := checked.agreement) is None or has_examples or is_tiled or is_compact:
             checks.unscored[name] = score is not None and score < LEAST_AGREEMENT
         else:
             checks.agreements[name] = round(min(score, in_training.get(name, 1.0)), 3)
@@ -267,6 +268,10 @@ def agreements(
     those that have changed most: less motion counts there, and one that cannot be judged counts as missed.
     """
     if not rows:
+        return
+    if cast("Model", job.model).is_compact:  # it lacks the features by which motion is judged
+        if not has_event and not all(row.area_fraction for row in rows):
+            yield 0.0
         return
     from gwm.extras.adapt.sampled_motion import sample_motion
     from gwm_model.learning.motion_agreement import LEAST_AREA

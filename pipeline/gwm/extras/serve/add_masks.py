@@ -53,8 +53,7 @@ class AddMasks:
             options: as in `gwm.load`.
         """
         self._find, self._column = load(model, device, **options), column
-        finder = self._find.object_finder
-        self._with_objects = finder.segmenter.finds_instances if write_objects is None else write_objects
+        self._with_objects = self._find.finds_instances if write_objects is None else write_objects
         fields = [*COLUMNS, *OBJECT_SCHEMA] if self._with_objects else COLUMNS
         self._fields = {field.name: field.with_name(prefix + field.name) for field in fields}
 

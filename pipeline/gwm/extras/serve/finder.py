@@ -15,7 +15,7 @@ from io import BytesIO
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, Any, Literal, TypeVar, cast, overload
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 import cv2
 import numpy as np
@@ -29,7 +29,7 @@ from gwm.common.torch_setup import usable_gpus
 from gwm.config import DecodeLimits, TrackingConfig
 from gwm.extras.render.cutouts import cutout_file, cutout_picture, read_background
 from gwm.extras.serve.single_images import AT_ONCE, check_min_confidence, single_image_config
-from gwm.formats.model import Model, builtin_segmenter, open_object_finder
+from gwm.formats.model import Model, builtin_segmenter, open_finder
 from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
@@ -51,6 +51,9 @@ from gwm_model.inference.postprocess import Prediction
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
 from gwm_model.stills import Downscaler
+
+if TYPE_CHECKING:
+    from gwm.formats.model import AnyFinder
 
 T = TypeVar("T")
 Picture = (
@@ -126,8 +129,14 @@ class Found(Prediction):
 class Finder:
     """A trained model. Call it with an image, or with many."""
 
-    def __init__(self, finder: ObjectFinder, name: str, limits: DecodeLimits = LIMITS) -> None:
+    def __init__(self, finder: "AnyFinder", name: str, limits: DecodeLimits = LIMITS) -> None:
         self.object_finder, self.limits, self._name = finder, limits, name
+
+    @property
+    def finds_instances(self) -> bool:
+        """Whether the model tells objects apart. If not, its objects are the components of its mask."""
+        finder = self.object_finder
+        return not isinstance(finder, ObjectFinder) or finder.segmenter.finds_instances
 
     @overload
     def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]
@@ -190,7 +199,7 @@ def load(
         survive_fork(where)
     opened = _open_model(model, revision)
     check_min_confidence(config, opened)
-    finder = open_object_finder(config, opened, where)
+    finder = open_finder(config, opened, where)
     return Finder(finder, str(model or "(built-in)"), config.decode)
 
 

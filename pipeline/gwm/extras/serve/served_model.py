@@ -8,7 +8,7 @@ import base64
 import binascii
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -26,12 +26,14 @@ from gwm.extras.serve.single_images import (
     single_image_config,
 )
 from gwm.formats.masks import MaskRow, decode_mask
-from gwm.formats.model import Model, open_object_finder
+from gwm.formats.model import Model, open_finder
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.images import downscale_single
 from gwm.media.pictures import encode_mask_png
 from gwm.tracking.mlflow_models import IMAGE, MIN_CONFIDENCE_PARAM, served_values
-from gwm_model import ObjectFinder
+
+if TYPE_CHECKING:
+    from gwm.formats.model import AnyFinder
 
 Answer = dict[str, Any]
 
@@ -44,7 +46,7 @@ class ServedModel:
         check_min_confidence(config, model)
         device = "cuda" if usable_gpus() else "cpu"
         set_up_torch(torch.get_num_threads(), device)
-        self._finder, self._limits = open_object_finder(config, model, device), config.decode
+        self._finder, self._limits = open_finder(config, model, device), config.decode
         self._config = config
         self._model = model
 
@@ -60,7 +62,7 @@ class ServedModel:
             rows = columns_of(finder, opened, objects=True)
             return [answer(MaskRow(source="", **columns)) for columns in rows]
 
-    def _finder_for(self, params: Mapping[str, Any]) -> ObjectFinder:
+    def _finder_for(self, params: Mapping[str, Any]) -> "AnyFinder":
         """Returns the finder with a request's `min_confidence`. Other requests may run meanwhile, so it is a copy."""
         min_confidence = params.get(MIN_CONFIDENCE_PARAM)
         if min_confidence is None:

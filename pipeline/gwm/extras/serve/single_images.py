@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError
@@ -12,9 +12,11 @@ from gwm.formats.masks import instance_columns, mask_columns
 from gwm.formats.model import Model
 from gwm.formats.objects import ObjectList
 from gwm.media.images import Size
-from gwm_model import ObjectFinder
 from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
 from gwm_model.images import Downscaled
+
+if TYPE_CHECKING:
+    from gwm.formats.model import AnyFinder
 
 AT_ONCE = 8
 """Images that are read ahead, or a batch if that is larger."""
@@ -39,7 +41,7 @@ def check_min_confidence(config: SegmentConfig, model: Model) -> None:
         say_once("gwm: min_confidence has no effect, because this model has no instance head.")
 
 
-def columns_of(finder: ObjectFinder, images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
+def columns_of(finder: "AnyFinder", images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
     """Yields each image's values in the columns of a mask shard. Only a few images are opened at a time."""
     while some := [*islice(images, max(AT_ONCE, finder.batch_size))]:
         readable = [each for each in some if not isinstance(each, str)]

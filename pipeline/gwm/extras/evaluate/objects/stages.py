@@ -12,14 +12,14 @@ from gwm.extras.evaluate.objects.scores import ComparedImage, compare
 from gwm.extras.evaluate.predictions import Place, Predictions, read_predictions, shard_rows
 from gwm.extras.evaluate.score_sequence import ScoreSequence
 from gwm.formats.masks import MaskRow, encode_mask, instance_columns, mask_columns
-from gwm.formats.model import open_object_finder
+from gwm.formats.model import open_finder
 from gwm.formats.objects import columns_to_read, field_name
 from gwm.formats.truth.objects import ImageObjects
 from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm_model import ObjectFinder
+    from gwm.formats.model import AnyFinder
 
 AT_ONCE = 8
 """Images whose masks are in memory together, or a batch if that is larger."""
@@ -90,14 +90,14 @@ class CompareModelObjects(CompareObjects):
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._finder = open_object_finder(self._config, self._model, device)
+        self._finder = open_finder(self._config, self._model, device)
 
     def _rows(self, unit: ImagesToCompare) -> Iterator[MaskRow]:
         with as_gwm_error((UnitError, FloatingPointError), "An image of the ground truth cannot be scored"):
             yield from segmented(self._finder, [each.path for each in unit.images], self._config.decode)
 
 
-def segmented(finder: "ObjectFinder", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
+def segmented(finder: "AnyFinder", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
     """Yields the row that `gwm segment write_objects=true` writes for each image. UnitError if one cannot be read."""
     size = max(AT_ONCE, finder.batch_size)
     for some in (tuple(urls[first : first + size]) for first in range(0, len(urls), size)):

@@ -111,6 +111,7 @@ class Students:
         if (
             videos
             and job.output.record.frames_as_stills
+            and not cast("Model", job.model).is_compact
             and config.fast_path is None
             and not config.needs_full_model
         ):

@@ -1,0 +1,131 @@
+"""The compact detector's targets and losses. Targets are dense maps, so that a step never waits for its device."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from jaxtyping import Float, Int64, UInt8
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.detector.compact.network import STRIDE_PX, Cells
+from gwm_model.detector.compact.pieces import UNKNOWN_CLASS, LabelledImage
+from gwm_model.images import resize_map
+from gwm_model.postprocessing.boxes import centre, size
+
+CENTRE_RADIUS = 0.25
+"""The cells within this share of a box's sides from its centre predict it."""
+MIN_RADIUS_PX = 0.8 * STRIDE_PX
+"""With this radius, even the smallest box has a cell."""
+MIN_SCORE_TARGET = 0.1
+MIN_CELLS = 16
+"""Losses are divided by at least this many cells, so that a nearly empty batch makes no large step."""
+LABEL_SMOOTHING = 0.05
+LOSS_WEIGHTS = {"box_loss": 2.0, "score_loss": 2.0, "class_loss": 1.0, "mask_loss": 1.0, "offset_loss": 1.0}
+
+
+class Batch(NamedTuple):
+    """Training crops with the targets of their P cells."""
+
+    images: UInt8[Tensor, "B H W 3"]
+    distances: Float[Tensor, "B P 4"]
+    classes: Int64[Tensor, "B P"]
+    box_weights: Float[Tensor, "B P"]
+    """Positive near the centres of boxes, and lower for large ones, which have many such cells."""
+    score_weights: Float[Tensor, "B P"]
+    """0 in ignored regions, and 1 elsewhere."""
+    masks: Float[Tensor, "B P"]
+    mask_weights: Float[Tensor, "B P"]
+    """1 in and next to boxes. No mask is read elsewhere."""
+    offsets: Float[Tensor, "B P 2"]
+    offset_weights: Float[Tensor, "B P"]
+    """The inverse of the size of the object that a cell shows, or 0."""
+
+    @staticmethod
+    def of(crops: Sequence[LabelledImage]) -> "Batch":
+        """Computes the targets of some crops of one size."""
+        stacked = (torch.from_numpy(np.stack(arrays)) for arrays in zip(*map(_targets, crops), strict=True))
+        return Batch(*(tensor.float() if tensor.dtype == torch.float64 else tensor for tensor in stacked))
+
+    def to(self, device: torch.device) -> "Batch":
+        """Returns the batch on a device."""
+        return Batch(*(tensor.to(device, non_blocking=True) for tensor in self))
+
+
+def _is_in_any(points: np.ndarray, boxes: np.ndarray, margin_px: float = 0.0) -> np.ndarray:
+    x, y = points.T[..., None]
+    left, top, right, bottom = (boxes + margin_px * np.array([-1, -1, 1, 1])).T
+    return np.asarray(((x > left) & (x < right) & (y > top) & (y < bottom)).any(1))
+
+
+def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
+    """Returns one crop's values for the fields of `Batch`."""
+    grid = [side // STRIDE_PX for side in crop.size_px]
+    points = (np.indices(grid)[::-1].reshape(2, -1).T + 0.5) * STRIDE_PX
+    # As in `owners`, the number 0 is the background. Its box is too far away for any cell.
+    boxes = np.concatenate([[[-100, -100, -99, -99]], crop.boxes])
+    classes = np.concatenate([[UNKNOWN_CLASS], crop.classes])
+    radii = np.maximum(CENTRE_RADIUS * (boxes[:, 2:] - boxes[:, :2]), MIN_RADIUS_PX)
+    remoteness = np.square((points[:, None] - centre(boxes)) / radii).sum(2)
+    is_near = remoteness.min(1) < 1
+    # Where the centres of two objects meet, the much smaller one gets the cells, for it has no others.
+    nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes), np.inf).argmin(1)
+    distances = np.concatenate([points - boxes[nearest, :2], boxes[nearest, 2:] - points], 1)
+    shown = crop.owners[STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX].ravel()
+    return (
+        crop.image,
+        distances,
+        classes[nearest],
+        is_near / np.sqrt(np.bincount(nearest)[nearest]),
+        (is_near | ~_is_in_any(points, crop.ignored)).astype(float),
+        resize_map(crop.owners > 0, grid).ravel(),
+        _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
+        centre(boxes)[shown] - points,
+        (shown > 0) / np.maximum(size(boxes), 2 * STRIDE_PX)[shown],
+    )
+
+
+def _generalised_iou(some: Float[Tensor, "B P 4"], others: Float[Tensor, "B P 4"]) -> Float[Tensor, "B P"]:
+    """Returns the GIoU of boxes that are given by their distances from the same points."""
+
+    def area(distances: Tensor) -> Tensor:
+        width, height = (distances[..., :2] + distances[..., 2:]).relu().unbind(-1)
+        return width * height
+
+    intersection = area(torch.minimum(some, others))
+    union = area(some) + area(others) - intersection
+    return intersection / union + union / area(torch.maximum(some, others)) - 1
+
+
+def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
+    """Returns each term of the loss, and their weighted sum as `loss`."""
+    giou = _generalised_iou(cells.distances.flatten(2).mT, batch.distances)
+    is_near = batch.box_weights > 0
+    box_weights = batch.box_weights / batch.box_weights.sum().clamp(min=MIN_CELLS**0.5)
+
+    # The quality focal loss (Li et al., 2020).
+    score_logits = cells.score_logits.flatten(1)
+    qualities = giou.detach().clamp(min=MIN_SCORE_TARGET) * is_near
+    focal = F.binary_cross_entropy_with_logits(score_logits, qualities, batch.score_weights, reduction="none")
+    focal = focal * (score_logits.sigmoid() - qualities).square()
+
+    class_errors = F.cross_entropy(
+        cells.class_logits.flatten(2),
+        batch.classes,
+        ignore_index=UNKNOWN_CLASS,
+        reduction="none",
+        label_smoothing=LABEL_SMOOTHING,
+    )
+    mask_errors = F.binary_cross_entropy_with_logits(
+        cells.mask_logits.flatten(1), batch.masks, batch.mask_weights, reduction="sum"
+    )
+    offset_errors = (cells.offsets.flatten(2).mT - batch.offsets).abs().sum(2) * batch.offset_weights
+    terms = {
+        "box_loss": ((1 - giou) * box_weights).sum(),
+        "score_loss": focal.sum() / is_near.sum().clamp(min=MIN_CELLS),
+        "class_loss": (class_errors * box_weights).sum(),
+        "mask_loss": mask_errors / batch.mask_weights.sum().clamp(min=MIN_CELLS),
+        "offset_loss": offset_errors.sum() / batch.masks.sum().clamp(min=MIN_CELLS),
+    }
+    return {"loss": torch.stack([LOSS_WEIGHTS[name] * term for name, term in terms.items()]).sum(), **terms}

@@ -1,0 +1,118 @@
+"""From the compact network's maps to objects: each foreground pixel joins the box whose centre it points at."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+import torch
+from jaxtyping import Float, Int16
+
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.compact.boxes import MASK_MAPS, detect, in_image
+from gwm_model.detector.compact.network import STRIDE_PX
+from gwm_model.detector.compact.scale import LEVEL_FACTOR, Pyramid
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.objects import MAX_OBJECTS, Box, Category, Instance
+
+FREE = 0
+OUTSIDE = -1
+"""The owners of pixels that no object has, inside and outside the region of interest. Objects count from 1."""
+
+
+class _Candidate(NamedTuple):
+    box: Box
+    confidence: float
+    class_index: int
+    level: int
+
+    @property
+    def place(self) -> tuple[slice, slice]:
+        return slice(self.box.top, self.box.bottom), slice(self.box.left, self.box.right)
+
+    @property
+    def centre(self) -> tuple[int, int]:
+        return (self.box.top + self.box.bottom) // 2, (self.box.left + self.box.right) // 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompactOutput:
+    """The `RawObjects` of a compact detector."""
+
+    levels: Sequence[Float[np.ndarray, "9 _ _"]]
+    """The maps of each level of the pyramid."""
+    input_px: tuple[int, int]
+    pyramid: Pyramid
+    threshold: float
+    classes: tuple[Category, ...]
+    embedding: Float[np.ndarray, " E"]
+    is_unfamiliar: bool
+    """Whether the image is unlike all that the detector was trained on."""
+
+    def decode(self, request: DecodingRequest) -> list[Instance]:
+        """Returns the image's objects, the most confident first. No pixel belongs to two of them."""
+        candidates = self._candidates(request)
+        owners = self._owners(candidates, request)
+        instances = []
+        for number, candidate in enumerate(candidates, 1):
+            mask = owners[candidate.place] == number
+            if candidate.confidence >= request.min_confidence and mask.any():
+                instance = Instance.of(mask, candidate.confidence, candidate.box.left, candidate.box.top)
+                category = self.classes[candidate.class_index] if self.classes else None
+                instances.append(replace(instance, extent=candidate.box, category=category))
+        return instances
+
+    def _candidates(self, request: DecodingRequest) -> list[_Candidate]:
+        """Returns the boxes that are asked for or have the default confidence, if their centres are watched."""
+        found = detect([*map(torch.tensor, self.levels)], self.pyramid, self.threshold)
+        found = found.pick(found.scores >= min(request.min_confidence, MIN_CONFIDENCE))
+        boxes = in_image(found.boxes, torch.tensor(self.input_px[::-1]), torch.tensor(request.size_px[::-1]))
+        columns = found.scores.tolist(), found.class_indices.tolist(), found.levels.tolist()
+        candidates = [*map(_Candidate, map(Box._make, boxes.int().tolist()), *columns)]
+        if request.within is not None:
+            candidates = [candidate for candidate in candidates if request.within[candidate.centre]]
+        return candidates[:MAX_OBJECTS]
+
+    def _owners(self, candidates: Sequence[_Candidate], request: DecodingRequest) -> Int16[np.ndarray, "H W"]:
+        """Returns the number of the object that each pixel belongs to.
+
+        Objects of the default confidence compete for pixels. The others get what is left in turn, so that
+        `min_confidence` changes no mask.
+        """
+        owners = np.zeros(request.size_px, np.int16)
+        costs = np.zeros(request.size_px, np.float32)
+        if request.within is not None:
+            owners[~request.within] = OUTSIDE
+        for number, candidate in enumerate(candidates, 1):
+            place = candidate.place
+            logits, cost = self._claim(candidate, request.size_px)
+            is_open = owners[place] == FREE
+            may_compete = candidate.confidence >= MIN_CONFIDENCE
+            is_won = (logits > 0) & (is_open | (may_compete & (cost < costs[place])))
+            # A cost of 0 cannot be beaten, so each box keeps its best pixel, even if its mask is empty otherwise.
+            if (allowed := is_won if is_won.any() else is_open | (may_compete & (costs[place] > 0))).any():
+                best = np.where(allowed, cost, np.inf).argmin()
+                is_won.flat[best] = True
+                cost.flat[best] = 0
+            np.copyto(owners[place], number, where=is_won)
+            np.copyto(costs[place], cost, where=is_won)
+        return owners
+
+    def _claim(self, candidate: _Candidate, size_px: tuple[int, int]) -> tuple[np.ndarray, np.ndarray]:
+        """Returns, for each pixel of a box, the mask's logit and the squared distance of its vote from the centre."""
+        left, top, width, height = candidate.box.as_xywh()
+        zoom_y, zoom_x = (np.divide(self.input_px, size_px) / LEVEL_FACTOR**candidate.level).tolist()
+        step_x = zoom_x / STRIDE_PX
+        step_y = zoom_y / STRIDE_PX
+        to_cells = np.array(
+            [[step_x, 0, (left + 0.5) * step_x - 0.5], [0, step_y, (top + 0.5) * step_y - 0.5]]
+        )
+        flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
+        logits, offset_x, offset_y = (
+            cv2.warpAffine(values, to_cells, (width, height), flags=flags, borderMode=cv2.BORDER_REPLICATE)
+            for values in self.levels[candidate.level][MASK_MAPS]
+        )
+        miss_x = offset_x / zoom_x + (np.arange(width, dtype=np.float32) - (width - 1) / 2)
+        miss_y = offset_y / zoom_y + (np.arange(height, dtype=np.float32) - (height - 1) / 2)[:, None]
+        return logits, miss_x**2 + miss_y**2

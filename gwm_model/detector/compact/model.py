@@ -1,0 +1,91 @@
+"""A compact detector with all that it stores. Its two files have the same names as those of a segmenter."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+import torch
+from jaxtyping import Float
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from gwm_model.config import COMPACT_KEY, CONFIG_FILE, MIN_CONFIDENCE, WEIGHTS_FILE, require
+from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.scale import Pyramid
+from gwm_model.detector.objects import Category
+from gwm_model.errors import first_line
+
+FORMAT_VERSION = 1
+SCENES = "scenes"
+"""The name of `CompactDetector.scenes` in the weights file."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompactDetector:
+    """A compact network, the pyramid that it was trained for, its classes and its calibration."""
+
+    network: CompactNetwork
+    pyramid: Pyramid
+    classes: tuple[Category, ...] = ()
+    """The classes that it tells apart, in the order of its logits: none, or at least two."""
+    class_name: str | None = None
+    example_images: Mapping[str, str] = field(default_factory=dict)
+    """This and `class_name` are as in `Segmenter`."""
+    threshold: float = MIN_CONFIDENCE
+    """The score that is reported as the default `min_confidence`."""
+    scenes: Float[Tensor, "S E"] | None = None
+    """The embeddings of some training images, of unit length."""
+    min_resemblance: float = 0.0
+    """An image is unfamiliar if its cosine similarity to all `scenes` is lower than this."""
+
+    def __post_init__(self) -> None:
+        require(0 < self.threshold < 1, "the threshold must lie between 0 and 1")
+
+    def save_pretrained(self, folder: Path | str) -> None:
+        """Writes the weights and their description into an existing folder."""
+        tensors = self.network.state_dict()
+        if self.scenes is not None:
+            tensors[SCENES] = self.scenes
+        save_file(
+            {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}, Path(folder, WEIGHTS_FILE)
+        )
+        description = {
+            "format_version": FORMAT_VERSION,
+            COMPACT_KEY: {
+                "pyramid": asdict(self.pyramid),
+                "threshold": self.threshold,
+                "min_resemblance": self.min_resemblance,
+            },
+            "classes": [category._asdict() for category in self.classes],
+            "class_name": self.class_name,
+            "example_images": self.example_images,
+        }
+        Path(folder, CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
+
+
+def load_compact_detector(folder: Path) -> CompactDetector:
+    """Loads a compact detector onto the CPU. Raises ValueError if its files are damaged or do not match."""
+    try:
+        description = json.loads((folder / CONFIG_FILE).read_text())
+        require(description["format_version"] == FORMAT_VERSION, "a later version of gwm has written it")
+        classes = tuple(Category(int(entry["id"]), str(entry["name"])) for entry in description["classes"])
+        weights = load_file(folder / WEIGHTS_FILE)
+        scenes = weights.pop(SCENES, None)
+        with torch.random.fork_rng([]):  # the initial weights must not use up the caller's random numbers
+            network = CompactNetwork(max(1, len(classes)))
+        network.load_state_dict(weights)
+        settings = description[COMPACT_KEY]
+        return CompactDetector(
+            network=network.eval(),
+            pyramid=Pyramid(**settings["pyramid"]),
+            classes=classes,
+            class_name=description["class_name"],
+            example_images=dict(description["example_images"]),
+            threshold=float(settings["threshold"]),
+            scenes=None if scenes is None else scenes.clone(),
+            min_resemblance=float(settings["min_resemblance"]),
+        )
+    except (KeyError, TypeError, ValueError, RuntimeError, SafetensorError) as error:
+        raise ValueError(f"{folder} holds no usable compact detector: {first_line(error)}.") from error

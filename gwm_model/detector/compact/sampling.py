@@ -1,0 +1,103 @@
+"""Decides what each training crop shows. A crop follows from its seed alone, so that a training resumes exactly."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from gwm_model.detector.compact.augmentation import clutter, pasted, random_crop, recoloured
+from gwm_model.detector.compact.pieces import LabelledImage, Piece
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SamplingSettings:
+    """The tuned shares of the training crops."""
+
+    clutter_share: float = 0.04
+    example_share: float = 0.5
+    aimed_share: float = 0.7
+    """These crops are aimed at an object, and at each class equally often. The others lie anywhere."""
+    pasted_share: float = 0.3
+
+
+SAMPLING = SamplingSettings()
+
+
+class PieceEntry(NamedTuple):
+    """What is known of a stored piece without reading it."""
+
+    name: str
+    area_px: float
+    """Its area as the network sees it."""
+    targets: Sequence[tuple[int, int]]
+    """The classes of the objects at which crops can be aimed, each with the number of these."""
+
+    @staticmethod
+    def of(name: str, piece: Piece) -> "PieceEntry":
+        """Describes a piece."""
+        counts = Counter(piece.labelled.classes[piece.is_target].tolist())
+        return PieceEntry(name, piece.labelled.owners.size * piece.zoom**2, sorted(counts.items()))
+
+
+class _WeightedNames:
+    """Draws names in proportion to their weights, in logarithmic time."""
+
+    def __init__(self, weights: dict[str, float]) -> None:
+        self._names = [*weights]
+        self._bounds = np.cumsum([*weights.values()])
+
+    def draw(self, random: np.random.Generator) -> str:
+        return self._names[np.searchsorted(self._bounds, random.uniform(0, self._bounds[-1]))]
+
+
+class CropPool:
+    """Draws crops from some stored pieces."""
+
+    def __init__(self, entries: Sequence[PieceEntry], read: Callable[[str], Piece], side_px: int) -> None:
+        self._read = read
+        self._side_px = side_px
+        self._by_area = _WeightedNames({entry.name: entry.area_px for entry in entries})
+        weights = defaultdict[int, dict[str, float]](dict)
+        for entry in entries:
+            for class_index, count in entry.targets:
+                weights[class_index][entry.name] = count**0.5  # crowded images must not take all crops
+        self._by_class = [
+            (class_index, _WeightedNames(weights[class_index])) for class_index in sorted(weights)
+        ]
+
+    def draw(self, random: np.random.Generator, *, is_aimed: bool) -> LabelledImage:
+        """Returns a crop around an object of a random class, or one that lies anywhere."""
+        if not is_aimed or not self._by_class:
+            return random_crop(self._read(self._by_area.draw(random)), self._side_px, None, random)
+        class_index, names = self._by_class[random.integers(len(self._by_class))]
+        piece = self._read(names.draw(random))
+        targets = np.flatnonzero(piece.is_target & (piece.labelled.classes == class_index))
+        return random_crop(piece, self._side_px, int(random.choice(targets)), random)
+
+
+class CropSampler:
+    """Mixes crops of the images that the teacher has labelled and of the examples. One of the two may be missing."""
+
+    def __init__(
+        self,
+        pseudo_labelled: Sequence[PieceEntry],
+        examples: Sequence[PieceEntry],
+        read: Callable[[str], Piece],
+        side_px: int,
+    ) -> None:
+        self._pseudo_labelled = CropPool(pseudo_labelled or examples, read, side_px)
+        self._examples = CropPool(examples, read, side_px) if examples else self._pseudo_labelled
+        self._side_px = side_px
+
+    def crop(self, seed: Sequence[int]) -> LabelledImage:
+        """Returns the augmented crop of a seed."""
+        random = np.random.default_rng(seed)
+        if random.random() < SAMPLING.clutter_share:
+            return LabelledImage.empty(clutter(self._side_px, random))
+        pool = self._examples if random.random() < SAMPLING.example_share else self._pseudo_labelled
+        crop = pool.draw(random, is_aimed=random.random() < SAMPLING.aimed_share)
+        if random.random() < SAMPLING.pasted_share:
+            crop = pasted(crop, self._examples.draw(random, is_aimed=True), random)
+        return recoloured(crop, random)

@@ -1,0 +1,152 @@
+"""Runs a compact detector on images. It takes the place of `ObjectFinder` for the models of `gwm distill`."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import torch
+from jaxtyping import Bool, Float, Shaped
+from torch import Tensor
+from torch.nn import functional as F
+
+from gwm_model.config import MIN_CONFIDENCE, InferencePrecision
+from gwm_model.cores import on_all_cores, on_device, survive_fork
+from gwm_model.detector.compact.boxes import as_maps, levels_of
+from gwm_model.detector.compact.masks import CompactOutput
+from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.network import STRIDE_PX, CompactNetwork
+from gwm_model.detector.compact.scale import AreaResizer, Pyramid
+from gwm_model.detector.interface import DecodingRequest, NetworkOutput
+from gwm_model.images import Downscaled, as_pixels, batches_by_key
+from gwm_model.inference.postprocess import Prediction, union_of_objects
+from gwm_model.memory import in_halves
+from gwm_model.networks.precision import autocast
+from gwm_model.stills import Downscaler
+
+WINDOW_PX = 2048
+"""A larger image passes the network in windows of this side, which bounds its memory."""
+MARGIN_PX = 144
+"""The context around a window. It covers the network's receptive field, so that windows change no result."""
+BATCH_PIXELS = {"cpu": 2**18, "cuda": 2**24}
+"""The most pixels in a batch of several images: what suits a core's cache, and a share of a GPU's memory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CompactFinder:
+    """A `Detector` whose foreground mask is the union of its objects. The options are as in `ObjectFinder`."""
+
+    detector: CompactDetector
+    network: CompactNetwork
+    """The detector's network, fused and on the device."""
+    pyramid: Pyramid
+    batch_size: int = 2
+    precision: InferencePrecision = "auto"
+    min_confidence: float = MIN_CONFIDENCE
+    progress: Callable[[int], None] | None = None
+
+    @staticmethod
+    def of(detector: CompactDetector, device: str = "cpu", zoom: float = 1.0) -> "CompactFinder":
+        """Prepares a detector for a device, to see images `zoom` times as large as in its training."""
+        network = detector.network.fused().to(device)
+        return CompactFinder(detector=detector, network=network, pyramid=detector.pyramid.zoomed(zoom))
+
+    @property
+    def tiles(self) -> int:
+        """Always 1: the network takes an enlarged image whole."""
+        return 1
+
+    @property
+    def device(self) -> torch.device:
+        """The device that holds the network."""
+        return self.network.head.weight.device
+
+    @property
+    def downscaler(self) -> Downscaler:
+        """Resizes images to the network's input."""
+        return AreaResizer(self.pyramid.side_px)
+
+    def predict(
+        self,
+        images: Sequence[Downscaled],
+        *,
+        within: Sequence[Bool[np.ndarray, "H W"] | None] = (),  # noqa: ARG002  decoding applies it
+    ) -> list[NetworkOutput]:
+        """Returns `raw_objects` in the form that the masks job passes on, without a foreground of their own."""
+        nothing = torch.empty(0, 0, 0)
+        return [
+            NetworkOutput(nothing, nothing, torch.empty(0, 0), raw_objects=raw)
+            for raw in self.raw_objects(images)
+        ]
+
+    def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
+        """Finds the objects of images, which are given from `downscaler` and with their original sizes."""
+        requests = [DecodingRequest(size_px=size, min_confidence=self.min_confidence) for size in sizes_px]
+        pairs = zip(self.raw_objects(images), requests, strict=True)
+        return [*on_all_cores(lambda pair: union_of_objects(*pair), pairs)]
+
+    def raw_objects(self, images: Sequence[Downscaled]) -> list[CompactOutput]:
+        """Runs the network on images from `downscaler`. Raises FloatingPointError if its output is not finite."""
+        survive_fork(self.device.type)
+        pixels = [*map(as_pixels, images)]
+        shapes = {index: image.shape for index, image in enumerate(pixels)}
+        fitting = BATCH_PIXELS["cpu" if self.device.type == "cpu" else "cuda"] // self.pyramid.side_px**2
+        batches = batches_by_key(shapes, max(1, min(self.batch_size, fitting)))
+        outputs: dict[int, CompactOutput] = {}
+        for of_batch in on_device(self.device, partial(self._run_indices, pixels), batches):
+            outputs |= of_batch
+            if self.progress:
+                self.progress(len(of_batch))
+        return [outputs[index] for index in range(len(pixels))]
+
+    def _run_indices(self, images: Sequence[np.ndarray], indices: Sequence[int]) -> dict[int, CompactOutput]:
+        batch = torch.from_numpy(np.stack([images[index] for index in indices]))
+        outputs = (output for part in in_halves(batch, self._run_batch) for output in part)
+        return dict(zip(indices, outputs, strict=True))
+
+    @torch.inference_mode()
+    def _run_batch(self, images: Shaped[Tensor, "B H W 3"]) -> list[CompactOutput]:
+        levels = levels_of(images.to(self.device).permute(0, 3, 1, 2), self.pyramid.num_levels)
+        maps, embeddings = zip(*map(self._run_level, levels), strict=True)
+        if not all(of_level.sum().isfinite() for of_level in maps):
+            raise FloatingPointError("the detector returned values that are not finite")
+        return [
+            CompactOutput(
+                levels=[of_level[index].numpy() for of_level in maps],
+                input_px=(images.shape[1], images.shape[2]),
+                pyramid=self.pyramid,
+                threshold=self.detector.threshold,
+                classes=self.detector.classes,
+                embedding=embedding.numpy(),
+                is_unfamiliar=self._is_unfamiliar(embedding),
+            )
+            for index, embedding in enumerate(embeddings[0])
+        ]
+
+    def _run_level(
+        self, images: Shaped[Tensor, "B 3 H W"]
+    ) -> tuple[Float[Tensor, "B 9 h w"], Float[Tensor, "B E"]]:
+        """Returns the maps and the embeddings of one level, on the CPU."""
+        strips = []
+        embeddings = []
+        for rows, kept_rows in _windows(images.shape[2]):
+            strip = []
+            for columns, kept_columns in _windows(images.shape[3]):
+                with autocast(self.device, self.precision):
+                    cells = self.network(images[:, :, rows, columns])
+                strip.append(as_maps(cells)[:, :, kept_rows, kept_columns].cpu())
+                embeddings.append(cells.embedding)
+            strips.append(torch.cat(strip, 3))
+        return torch.cat(strips, 2).contiguous(), F.normalize(torch.stack(embeddings).mean(0)).cpu()
+
+    def _is_unfamiliar(self, embedding: Float[Tensor, " E"]) -> bool:
+        scenes = self.detector.scenes
+        return scenes is not None and float((scenes @ embedding).max()) < self.detector.min_resemblance
+
+
+def _windows(length_px: int) -> Iterator[tuple[slice, slice]]:
+    """Divides one side of an image; yields each window's pixels with their margins, and its cells without them."""
+    for start in range(0, length_px, WINDOW_PX):
+        margin_px = min(start, MARGIN_PX)
+        cells = slice(margin_px // STRIDE_PX, (margin_px + WINDOW_PX) // STRIDE_PX)
+        yield slice(start - margin_px, start + WINDOW_PX + MARGIN_PX), cells
