@@ -3,17 +3,19 @@
 import sys
 
 from gwm_model.config import BackboneConfig
+from gwm_model.detector.compact.network import BACKBONE
 from gwm_model.errors import first_line
 from gwm_model.flow.raft_weights import downloaded_checkpoint
-from gwm_model.networks.hub import published_dinov2
+from gwm_model.networks.hub import HUB_FILE, hub_file, published_dinov2
 from gwm_model.postprocessing.sam import published_sam
 
 
 def main() -> None:
-    """Downloads DINOv2, SAM 2 and both sizes of RAFT unless they are cached."""
+    """Downloads DINOv2, SAM 2, ResNet-18 and both sizes of RAFT unless they are cached."""
     try:
         published_dinov2(BackboneConfig().name)
         published_sam()
+        hub_file(f"timm/{BACKBONE}", HUB_FILE, "main")
         downloaded_checkpoint("raft_large", "DEFAULT")
         downloaded_checkpoint("raft_small", "DEFAULT")
     except OSError as error:

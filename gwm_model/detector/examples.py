@@ -113,11 +113,12 @@ def fit_to_boxes(
     examples: Sequence[BoxedImage],
     detector_of: DetectorFactory,
     report: Callable[[float], None] = lambda _: None,
+    sam: Sam | None = None,
 ) -> tuple[Segmenter, Expectation]:
     """Returns a copy of the extractor's segmenter whose instance head finds the objects of the examples.
 
-    `report` is told the share of the work that is done. Raises ValueError if there is no box, or if the model cannot
-    have an instance head.
+    `report` is told the share of the work that is done, and `sam` comes from `outliner_for`. Raises ValueError if there
+    is no box, or if the model cannot have an instance head.
     """
     backbone = extractor.segmenter.backbone
     if backbone is None or not backbone.is_transformer:
@@ -127,13 +128,22 @@ def fit_to_boxes(
     if not any((area(example.boxes) > 0).any() for example in examples):
         raise ValueError("The examples have no box: at least one image must show an object.")
     extractor = replace(extractor, segmenter=deepcopy(extractor.segmenter).eval())
-    needs_sam = any(mask is None for example in examples for mask in example.masks)
-    sam = None
-    if needs_sam:
-        with suppress(ValueError):
-            sam = load_sam(str(extractor.device), QUICK_SIDE_PX)
     expectation = _Fit(extractor, examples, detector_of, report).run(sam)
-    return extractor.segmenter, replace(expectation, has_outlines=sam is not None or not needs_sam)
+    return extractor.segmenter, replace(
+        expectation, has_outlines=sam is not None or not _lack_masks(examples)
+    )
+
+
+def outliner_for(examples: Sequence[BoxedImage]) -> Sam | None:
+    """Loads SAM 2 onto the CPU, if some boxes have no mask and if it can be had."""
+    if _lack_masks(examples):
+        with suppress(ValueError):
+            return load_sam("cpu", QUICK_SIDE_PX)
+    return None
+
+
+def _lack_masks(examples: Sequence[BoxedImage]) -> bool:
+    return any(mask is None for example in examples for mask in example.masks)
 
 
 def deal_folds(examples: Sequence[BoxedImage]) -> list[list[BoxedImage]]:

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 from gwm.common.placement import (
     AdaptPlacement,
+    DistillPlacement,
     EvaluatePlacement,
     PreparePlacement,
     SegmentPlacement,
@@ -460,6 +461,51 @@ class AdaptConfig:
         at_least(
             1, max_photographs=self.max_photographs, max_frames=self.max_frames, num_steps=self.num_steps
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DistillConfig:
+    """gwm distill: images or videos, and a teacher or example boxes -> a compact detector."""
+
+    images: str
+    """Images and videos, without labels: a file, a folder, a glob or a prefix, also of archives or lists."""
+    output: str
+    model: str | None = None
+    """The teacher: a model with an instance head, named as in gwm segment. With `examples`, the default is builtin."""
+    examples: str | None = None
+    """Boxes or instance masks of a few images, in COCO, YOLO, Pascal VOC or LabelMe files. The teacher is first fitted
+    to them, and the detector learns their classes."""
+    classes: tuple[str, ...] = ()
+    """The categories of `examples` and `validation` to find, by name; by default all. The others are background."""
+    validation: str | None = None
+    """Images with true boxes, as gwm evaluate reads them. The detector and its teacher are scored on up to 200 of them,
+    also if the detector is finished already."""
+    frames: bool | None = None
+    """Whether folders of images are videos. By default, numbered images of one size and without camera tags are."""
+    device: Device = "auto"
+    """Where the networks run: auto uses GPUs if there are any; cpu or cuda forces the choice."""
+    max_frames: int = 64
+    """The most images and frames that the teacher labels. They are spread over the videos and folders."""
+    tiles: int | None = None
+    """The teacher looks at N x N tiles of each image, as in gwm segment; by default as many as it was trained with."""
+    num_steps: int = 0
+    """0 takes 1,000 steps for up to 64 labelled images, and grows with the square root of their number."""
+    batch_size: int = 8
+    """The crops of one step: divided over the workers."""
+    num_workers: int = 1
+    """The number of DDP workers; without a cluster, a single worker trains in the command's own process."""
+    seed: int = 0
+    decode: FrameSelection = FrameSelection()
+    report: ReportConfig = ReportConfig(num_samples=6)
+    tracking: TrainTrackingConfig = TrainTrackingConfig()
+    placement: DistillPlacement = DistillPlacement()
+
+    def __post_init__(self) -> None:
+        at_least(0, num_steps=self.num_steps, seed=self.seed)
+        at_least(1, max_frames=self.max_frames, batch_size=self.batch_size, num_workers=self.num_workers)
+        _check_tiles(self.tiles)
+        whole = self.batch_size % self.num_workers == 0
+        require(whole, f"batch_size must be a multiple of num_workers ({self.num_workers})")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,6 +34,8 @@ class BoxedImage(NamedTuple):
     """Regions, such as crowds, that are neither objects nor background."""
     others: Float[np.ndarray, "K 4"]
     """Objects of other categories, which are background."""
+    categories: Sequence[str] = ()
+    """The name of each box's class. The instance head ignores it."""
 
 
 def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sam | None) -> LabelledFrame:
@@ -71,7 +73,7 @@ def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sa
         outlines = dict(zip(prompted, sam.outlines(image, boxes[prompted]), strict=True))
     for index in largest_first:
         place = pixels_of(boxes[index], shape)
-        objects[place][_mask_in_box(place, shape, example.masks[index], outlines.get(index))] = index + 1
+        objects[place][mask_in_box(place, shape, example.masks[index], outlines.get(index))] = index + 1
     return LabelledFrame(
         image=resize_image(image, *shape),
         objects=objects,
@@ -80,7 +82,7 @@ def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sa
     )
 
 
-def _mask_in_box(
+def mask_in_box(
     place: tuple[slice, slice], shape: tuple[int, int], given: np.ndarray | None, outline: Outline | None
 ) -> Bool[np.ndarray, "h w"]:
     """Returns an object's mask within the rows and columns of its box, in an image of this shape."""

@@ -18,7 +18,7 @@ from gwm.inputs.sources import find_images, matched_by
 from gwm.inputs.tables import LIST_SUFFIXES
 from gwm.io import storage
 
-MEDIA_COMMANDS = ("prepare", "adapt", "segment")
+MEDIA_COMMANDS = ("prepare", "adapt", "distill", "segment")
 """Commands that read the user's own images and videos."""
 MEDIA_SUFFIXES = tuple(IMAGE_SUFFIXES | VIDEO_SUFFIXES)
 FILES_LOOKED_AT = 1000

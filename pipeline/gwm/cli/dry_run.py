@@ -18,6 +18,7 @@ from gwm.common.placement import ClusterPlacement
 from gwm.config import (
     AdaptConfig,
     DecodeConfig,
+    DistillConfig,
     EvaluateConfig,
     PrepareConfig,
     SegmentConfig,
@@ -60,7 +61,7 @@ class _Inputs(JobInputs):
 
 def describe(config: object) -> dict[str, Any]:
     """Returns a job's plan: the inputs that were found, and how much work is done and how much remains."""
-    if isinstance(config, PrepareConfig | AdaptConfig | SegmentConfig | TrainConfig):
+    if isinstance(config, PrepareConfig | AdaptConfig | DistillConfig | SegmentConfig | TrainConfig):
         needs_no_gpu = isinstance(config, PrepareConfig) and not config.estimate_flow.has_network
         if _runs_here(config):
             # Raises GwmError if the job cannot be placed.
@@ -70,6 +71,8 @@ def describe(config: object) -> dict[str, Any]:
             return _prepare(config)
         case AdaptConfig():
             return _adapt(config)
+        case DistillConfig():
+            return _distill(config)
         case SegmentConfig():
             return _segment(config)
         case TrainConfig():
@@ -110,7 +113,7 @@ def _prepare(config: PrepareConfig) -> dict[str, Any]:
     return {"command": "prepare", **found, "frames": num_frames, "fraction_read": fraction}
 
 
-def _runs_here(config: PrepareConfig | SegmentConfig | AdaptConfig | TrainConfig) -> bool:
+def _runs_here(config: PrepareConfig | SegmentConfig | AdaptConfig | DistillConfig | TrainConfig) -> bool:
     """Whether a job's devices are known without joining a cluster, as checking its options needs them."""
     return is_one_machine(ClusterPlacement(address=config.placement.address))
 
@@ -148,13 +151,27 @@ def _segment(config: SegmentConfig) -> dict[str, Any]:
 def _adapt(config: AdaptConfig) -> dict[str, Any]:
     from gwm.extras.adapt.plan import check_rerun, inputs_of  # it imports torch
 
-    model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
     if read_record(config.output) and not is_registered(config.model or "") and _runs_here(config):
         check_rerun(config, inputs_of(config))
-    sources = Counter(source.kind for source in inputs_of(config))
+    return _model_plan("adapt", config, inputs_of(config))
+
+
+def _distill(config: DistillConfig) -> dict[str, Any]:
+    from gwm.extras.adapt.plan import inputs_of  # it imports torch
+    from gwm.extras.distill.plan import checked_examples
+
+    checked_examples(config)
+    return _model_plan("distill", config, inputs_of(config))
+
+
+def _model_plan(
+    command: str, config: AdaptConfig | DistillConfig, inputs: Iterator[Source]
+) -> dict[str, Any]:
+    model = {} if config.model is None else {"model": _model(config.model, config.tracking)}
+    sources = Counter(source.kind for source in inputs)
     is_done = int(storage.exists(storage.join(config.output, CONFIG_FILE)))
     return {
-        "command": "adapt",
+        "command": command,
         **model,
         "sources": {**sources},
         "output": storage.absolute(config.output),

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, fields
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from gwm.cli.places import TABLES
 from gwm.common.console import say
@@ -18,12 +18,10 @@ from gwm.common.fingerprint import flatten
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import entries_of
+from gwm.formats.model import Model
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, PARQUET, suffix_of
 from gwm.inputs.sources import find_images
 from gwm.tracking.registered_model import model_folder
-
-if TYPE_CHECKING:  # it imports torch
-    from gwm_model.networks.segmenter import Segmenter
 
 
 @dataclass(frozen=True)
@@ -51,19 +49,18 @@ class Finished:
         return found
 
     @cached_property
-    def segmenter(self) -> "Segmenter":
+    def model(self) -> Model:
         """The model that it was given, or that it trained."""
-        from gwm.formats.model import Model
-
         config = self.config
         if getattr(config, "makes_model", False):
-            return Model.open(str(self.masks.record.text("model"))).segmenter()
-        return Model.open(model_folder(config.model, config.tracking, config.output)).segmenter()
+            return Model.open(str(self.masks.record.text("model")))
+        return Model.open(model_folder(config.model, config.tracking, config.output))
 
     def merges(self, *kinds: str) -> bool:
         """Whether the model's regions had to be merged, for "stills" or "videos" among the inputs."""
-        return any(
-            not self.segmenter.finds_objects(still=kind == "stills") for kind in self.inputs & {*kinds}
+        return not self.model.is_compact and any(
+            not self.model.segmenter().finds_objects(still=kind == "stills")
+            for kind in self.inputs & {*kinds}
         )
 
     def reads_tables(self) -> bool:
@@ -103,12 +100,13 @@ CAMERA_NETWORKS = Need(
 )
 HEAD = Need(
     "unless an instance head finds the objects",
-    lambda run: run.config.write_objects and run.segmenter.finds_instances,
+    lambda run: run.config.write_objects and run.model.finds_instances,
 )
 HEAD_ON_FRAMES = Need(
     "on these videos: that takes a new output of gwm segment, a model with an instance head, and no fast_path=true",
     lambda run: "videos" not in run.inputs or run.masks.record.frames_as_stills,
 )
+SEGMENTER = Need("on a compact detector", lambda run: not run.model.is_compact)
 MERGING = Need("on a model that predicts the object directly", lambda run: run.merges("stills", "videos"))
 ANCHORS = Need(MERGING.otherwise, lambda run: run.merges("videos"))
 MERGER = Need("without merge.features=backbone", lambda run: run.config.merge.features == "backbone")
@@ -142,15 +140,17 @@ OF_JOBS: Table = {
 
 def _of_inference(model: Need) -> Table:
     return {
-        "input_scales batch_size precision merge.features refine.method refine.remove_bars": [model],
+        "input_scales batch_size precision": [model],
+        "merge.features refine.method refine.remove_bars": [model, SEGMENTER],
         "refine.crop_refinement refine.colour_cut refine.remove_specks refine.remove_faint_components": [
-            model
+            model,
+            SEGMENTER,
         ],
-        "refine.radius_cells refine.epsilon": [model, GUIDED_FILTER],
+        "refine.radius_cells refine.epsilon": [model, SEGMENTER, GUIDED_FILTER],
         "flow refine.use_flow": [model, VIDEOS],
         "merge.method merge.drop_stray_parts": [model, MERGING],
         "merge.backbone merge.height_px": [model, MERGER, MERGING],
-        "merge.drop_full_masks": [model, Need(STILLS.otherwise, _sees_stills)],
+        "merge.drop_full_masks": [model, SEGMENTER, Need(STILLS.otherwise, _sees_stills)],
         "anchor_frames": [model, VIDEOS, ANCHORS],
     }
 

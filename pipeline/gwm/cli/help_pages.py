@@ -25,6 +25,7 @@ Commands:
   prepare   videos -> optical flow, to train on
   train     optical flow -> a model
   segment   images or videos -> masks
+  distill   images or videos, and a model or boxes -> a fast detector
   adapt     images or videos -> a model for those same inputs
   review    masks -> a page on which you correct a few, as training examples
   evaluate  masks and ground truth -> scores
@@ -58,7 +59,7 @@ OUT   a folder for the results; default: IN-masks
 Open OUT/report.html to see them. A rerun processes only what is missing.
 
 Common options:
-  model=MODEL             a trained model: the output of gwm train or gwm adapt,
+  model=MODEL             a trained model: from gwm train, distill or adapt,
                           or masks/model. Without one, gwm first trains
                           on IN, which takes minutes, and keeps OUT/model.
                           model=builtin uses the built-in model, without any
@@ -92,6 +93,27 @@ Common options:
   model=START             a model to start from, or builtin
   examples=FOLDER         masks or boxes of a few images to fit the model to;
                           classes=[pig] chooses their categories
+  device=cpu              use CPUs even if there is a GPU
+"""
+
+DISTILL = f"""
+Trains a compact detector on images that a slower model, the teacher, labels.
+
+  gwm distill videos/ detector/ model=model
+  gwm distill photos/ detector/ examples=boxes.json
+
+{IN}
+MODEL a folder or bucket for the detector; default: IN-detector
+
+It needs model=, examples= or both. The detector knows only scenes like those
+of IN. MODEL/report.html sets it beside its teacher. Rerun to resume.
+
+Common options:
+  model=TEACHER           the output of gwm train
+  examples=FILE           boxes of a few images (COCO, YOLO, VOC, LabelMe). It
+                          learns their classes, or those in classes=[car,bus]
+  validation=FILE         true boxes of other images, to score both models on
+  max_frames=640          label more images than 64, and train for longer
   device=cpu              use CPUs even if there is a GPU
 """
 

@@ -128,7 +128,7 @@ def _config_command(name: str) -> Callable[..., int]:
     return command
 
 
-for _name in ("segment", "adapt", "prepare", "train", "evaluate"):
+for _name in ("segment", "adapt", "prepare", "train", "distill", "evaluate"):
     _register(_config_command(_name), _name)
 
 

@@ -18,7 +18,14 @@ from gwm.tracking.registered_model import PREFIX, is_named, is_registered
 KEY = re.compile(r"([a-z_][a-z0-9_.]*)=")
 PATHS = ("videos", "images", "flow", "masks", "data", "model", "initial_model", "output")
 """The options that name files, folders or buckets."""
-RESULTS = {"prepare": "flow", "train": "model", "adapt": "model", "segment": "masks", "evaluate": "scores"}
+RESULTS = {
+    "prepare": "flow",
+    "train": "model",
+    "adapt": "model",
+    "distill": "detector",
+    "segment": "masks",
+    "evaluate": "scores",
+}
 """What each command produces, which is the suffix of its default output name."""
 TABLES = ("counts", "videos", "events", "tracks", "objects")
 FORMATS = {"coco": ".json", "prompts": ".jsonl", "onnx": ".onnx", "torch_export": ".pt2", "cvat": ".xml"}

@@ -85,6 +85,13 @@ class AdaptPlacement(ClusterPlacement):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DistillPlacement(ClusterPlacement):
+    """Resources of gwm distill. The teacher runs on these workers, and training uses GPUs if they do."""
+
+    segment_images: StagePlacement = StagePlacement()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentPlacement(ClusterPlacement):
     """Resources of the segment stages."""
 

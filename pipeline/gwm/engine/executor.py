@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import chain, count, islice
-from typing import Any
+from typing import Any, cast
 
 import joblib
 
@@ -73,6 +73,13 @@ class Executor:
             may_retry=callable(pending),
         )
         return _with_failure_limit(results, limits.watched_units)
+
+    def run_single(self, stage: Stage[Any, Any], unit: object) -> Any:
+        """Runs a stage with a network on one unit of work, and so on only one worker; returns its result."""
+        one_worker = replace(cast("StagePlacement", self._resources_of(stage)), num_actors=1)
+        placement = replace(cast("Any", self.placement), **{stage.placed_as or stage.name(): one_worker})
+        (result,) = replace(self, placement=placement).run([stage], lambda: [unit])
+        return result
 
     def run_once(
         self, stages: Stages, units: Iterable[Any], faulty_devices: Mapping[str, int]

@@ -20,6 +20,7 @@ OUTPUTS: Mapping[str, tuple[Kind, int]] = {
     "segment": ("masks", MASK_SCHEMA_VERSION),
     "train": ("model", 1),
     "adapt": ("model", 1),
+    "distill": ("model", 1),
 }
 """The kind of output that each command writes, and the version of its format."""
 

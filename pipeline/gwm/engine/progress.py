@@ -173,6 +173,7 @@ STAGES = {
     "prepare": "optical flow",
     "train": "training",
     "adapt": "learning",
+    "distill": "distilling",
     "segment": "masks",
     "evaluate": "scores",
 }

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from gwm.common.console import say_once
 from gwm.common.fingerprint import Scalar, result_values
 from gwm.common.local_ray import is_one_machine
-from gwm.config import AdaptConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
+from gwm.config import AdaptConfig, DistillConfig, EvaluateConfig, PrepareConfig, SegmentConfig, TrainConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import network_stage, torch_device, with_devices
 from gwm.formats.dataset import Dataset
@@ -19,7 +19,9 @@ from gwm.io import config_paths, storage
 from gwm.media.value_range import check_old_range, value_range
 from gwm.resume.moves import with_moved_files
 
-Config = TypeVar("Config", PrepareConfig, TrainConfig, AdaptConfig, SegmentConfig, EvaluateConfig)
+Config = TypeVar(
+    "Config", PrepareConfig, TrainConfig, AdaptConfig, DistillConfig, SegmentConfig, EvaluateConfig
+)
 Inference = TypeVar("Inference", SegmentConfig, EvaluateConfig)
 
 

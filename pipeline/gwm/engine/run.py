@@ -27,7 +27,7 @@ from gwm.formats.model import Model
 from gwm.tracking.mlflow_logger import MlflowLogger, Status, store_model
 from gwm.tracking.registered_model import tracking_uri
 
-ALWAYS_TRACKED = ("prepare", "train")
+ALWAYS_TRACKED = ("prepare", "train", "distill")
 """Commands that always get an MLflow run. Others may finish in less than the seconds that a new store takes."""
 
 

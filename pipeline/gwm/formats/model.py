@@ -69,6 +69,7 @@ class Model:
     """The hash of the model's files, which detects a different model under the same path."""
     scale: float = 1.0
     """The largest input scale."""
+    _inputs: InputSize | None = field(default=None, compare=False, repr=False)
     _traits: _Traits | None = field(default=None, compare=False, repr=False)
     _opened: "Network | None" = field(default=None, compare=False, repr=False)
 
@@ -92,7 +93,7 @@ class Model:
     @property
     def inputs(self) -> InputSize:
         """Returns the resolutions to which frames are resized for this model's neural network."""
-        return self._known().inputs
+        return self._inputs or self._known().inputs
 
     @property
     def needs_anchors(self) -> bool:

@@ -53,6 +53,18 @@ def decode_mask(rle: bytes, height_px: int, width_px: int) -> npt.NDArray[np.boo
     )
 
 
+def decode_in_box(rle: bytes, size_px: Sequence[int]) -> tuple[npt.NDArray[np.bool_], Box]:
+    """Returns a mask within its tight box, and that box. The time does not depend on the image's width."""
+    box = tight_box(rle, size_px)
+    height_px = size_px[0]
+    ends = np.append(run_lengths(rle).cumsum(), box.right * height_px).clip(
+        box.left * height_px, box.right * height_px
+    )
+    values = np.append(np.arange(len(ends) - 1) % 2 == 1, False)
+    columns = values.repeat(np.diff(ends, prepend=box.left * height_px)).reshape(-1, height_px)
+    return columns.T[box.top : box.bottom].copy(), box
+
+
 def run_lengths(rle: bytes | str) -> npt.NDArray[np.int64]:
     """Decodes a COCO RLE string to run lengths. A character has five bits, lowest first, and a continuation bit."""
     codes = np.frombuffer(rle.encode() if isinstance(rle, str) else rle, np.uint8).astype(np.int64) - ord("0")

@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from gwm.common.console import Progress
+from gwm.common.console import Progress, say_once
 from gwm.common.fingerprint import WORK_SIZES, Scalar
 from gwm.config import SegmentConfig
 from gwm.engine.executor import Executor
@@ -28,6 +28,13 @@ from gwm.resume.lost_files import lost_files
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import InputVideo
 from gwm_model.config import RefineConfig
+
+SLOW_JOB_S = 300.0
+"""The time of all workers' networks after which a job counts as slow. Distilling takes about as long."""
+TRY_DISTILL = (
+    "gwm: for many images of the same scenes, gwm distill turns this model into a detector that is several times as "
+    "fast; gwm distill --help has examples."
+)
 
 
 def masks_job(
@@ -132,7 +139,25 @@ def write_masks(
 ) -> list[InputVideo]:
     """Segments the inputs that have no masks yet; returns the videos that `router` has put off until later."""
     outcomes = running.units(lambda: stages_of(for_workers(running.job), router, writers), images)
-    return [*{video.source.name: video for each in outcomes for video in each.waiting}.values()]
+    waiting = {}
+    for outcome in outcomes:
+        waiting |= {video.source.name: video for video in outcome.waiting}
+        if _is_slow_job_of_head(running):
+            say_once(TRY_DISTILL)
+    return [*waiting.values()]
+
+
+def _is_slow_job_of_head(running: JobRun) -> bool:
+    """Returns whether an instance head has worked on a user's job for so long that a compact detector may pay."""
+    job: Job[SegmentConfig] = running.job
+    if not running.is_main or running.totals.seconds[SegmentImages.name()] < SLOW_JOB_S:
+        return False
+    return (
+        job.config.write_objects
+        and job.model is not None
+        and job.model.finds_instances
+        and not job.model.is_compact
+    )
 
 
 def tidy_output(running: JobRun, images: JobInputs, writers: Sequence[FileWriter]) -> None:

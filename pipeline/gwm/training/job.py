@@ -29,9 +29,10 @@ from gwm.training.initial import initial_segmenter
 from gwm.training.instance_labels import load_sam_for_labels
 from gwm.training.label_job import compute_labels
 from gwm.training.log import Listener, TrainingLog
-from gwm.training.loop import TrainJob, published_state, set_up_training, train_worker
+from gwm.training.loop import TrainJob, published_state, train_worker
 from gwm.training.ranks import Ranks
 from gwm.training.split import VideoSplit, split_videos, with_recordings
+from gwm.training.steps import set_up_training
 from gwm_model.config import CONFIG_FILE, BackboneConfig
 from gwm_model.networks.segmenter import Segmenter
 

@@ -2,23 +2,18 @@
 
 import json
 import math
-import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
-from threading import current_thread, main_thread
-from typing import Any, Protocol
 
 import numpy as np
 import torch
 
-from gwm.common.placement import WorkerPlacement
-from gwm.common.torch_setup import flush_denormals, set_up_torch
 from gwm.config import TrainConfig
-from gwm.engine.resources import torch_device, torch_threads
-from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState, from_bytes, step_of
+from gwm.engine.resources import torch_device
+from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import write_comparison
 from gwm.formats.flow_reader import FlowDataset
 from gwm.formats.model import Model, write_segmenter
@@ -31,10 +26,10 @@ from gwm.training.gates import fit_gates
 from gwm.training.held_out import HeldOutVideos
 from gwm.training.initial import initial_segmenter
 from gwm.training.instances import InstanceTraining
-from gwm.training.log import Outbox
-from gwm.training.ranks import Ranks, mean_over_ranks
+from gwm.training.ranks import Ranks
 from gwm.training.sample_cache import SampleCache, nameless_file
 from gwm.training.split import VideoSplit
+from gwm.training.steps import StepLoop, Trained, WorkerJob, mean_of_good
 from gwm.training.validation import Validation, regions_of
 from gwm_model.learning.training import (
     GraphedBackpropagation,
@@ -79,12 +74,8 @@ APPEARANCE_FRAMES = 64
 """Number of frames to which the feature whitening (`Appearance`) is fitted."""
 VALIDATE_EVERY_LOGS, MAX_VALIDATIONS = 5, 20
 """Rank 0 validates while the others wait, so a long training validates less often."""
-LOOK_EVERY_STEPS = 10
-"""Steps between checks for a preemption notice; each check synchronises the ranks."""
 METRICS_FILE = "metrics.json"
 """The file in the output that holds the metrics logged during training."""
-SECONDS_BETWEEN_NEWS = 2.0
-"""Minimum time between progress events; one step of a large network on a CPU takes about as long."""
 SOURCES_NAMED = 3
 BAD_HEAD = (
     "More than max_bad_batches={} batches gave a loss or gradient that is not finite, the last ones of the instance "
@@ -93,12 +84,10 @@ BAD_HEAD = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainJob:
-    """The config, data and event channel that every training worker receives."""
+class TrainJob(WorkerJob):
+    """The training of a segmenter, as every worker receives it."""
 
-    config: TrainConfig
     flow: FlowDataset
-    events: Outbox
     model: Model | None = None
     """The model that training starts from."""
     segmenter: Segmenter | None = None
@@ -112,22 +101,9 @@ class TrainJob:
     calibrates: bool = True
     """Whether frames are held out to calibrate that head; not in a training that an earlier version started."""
 
-
-@contextmanager
-def uninterrupted() -> Iterator[None]:
-    """Defers Ctrl-C and SIGTERM until the block ends, so that no checkpoint holds a half-applied step."""
-    arrived: list[int] = []
-    numbers = (signal.SIGINT, signal.SIGTERM) if current_thread() is main_thread() else ()
-    before = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
-    for number in before:
-        signal.signal(number, lambda number, _: arrived.append(number))
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-    if arrived:
-        signal.raise_signal(arrived[0])
+    def train(self, ranks: Ranks) -> None:
+        """Runs one rank of this training."""
+        train_worker(self, ranks)
 
 
 def train_worker(job: TrainJob, ranks: Ranks) -> None:
@@ -153,26 +129,13 @@ def train_worker(job: TrainJob, ranks: Ranks) -> None:
         rank.tell({"state": state})
 
 
-class Trained(Protocol):
-    """What `Rank.take_steps` trains: the segmenter, or the instance head."""
-
-    state: TrainingState
-    num_steps: int
-
-    def update(self, batch: Any, /) -> dict[str, float]:
-        """Updates the weights once; returns metrics, among them `gradient_norm`."""
-
-    def write_checkpoint(self) -> None:
-        """Saves the weights and the state."""
-
-
-class Rank:
+class Rank(StepLoop):
     """One rank of a training run: its networks, its batches, and how far the run has come."""
 
     def __init__(self, job: TrainJob, ranks: Ranks):
         config, place = job.config, job.config.placement.train_worker
-        set_up_training(place)
-        self.job, self.config, self.ranks, self.share = job, config, ranks, ranks.share
+        super().__init__(config, job.events, ranks)
+        self.job = job
         self.segmenter = job.segmenter or initial_segmenter(config, job.model)
         add_validation_probes(self.segmenter, split := job.split)
         self.segmenter.to(torch_device(place))
@@ -182,8 +145,7 @@ class Rank:
             self.segmenter.head.to(memory_format=torch.channels_last)
         module = SegmenterLoss(self.segmenter, config.objective)
         self.optimizer = make_optimizer(module, config.optimizer)
-        self.checkpoints = Checkpoints(storage.join(config.output, CHECKPOINTS))
-        self.state, self.num_steps = self.restored_state(), config.num_steps
+        self.restore(self.segmenter, self.optimizer)
         self.module = ranks.wrap(module)
         self.module.train()
         is_alone = self.share.world_size == 1 and torch_device(place) == "cuda"
@@ -201,25 +163,6 @@ class Rank:
         self.held_out = (
             HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
         )
-        self.notice: object = None
-        self.told_s, self.must_stop = 0.0, False
-        self.idle_since_s = time.monotonic()
-        """When this rank began to wait for its next batch."""
-
-    def restored_state(self) -> TrainingState:
-        """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one."""
-        checkpoint, damaged = self.ranks.newest_checkpoint(self.checkpoints)
-        state = TrainingState()
-        if checkpoint is not None:
-            state = from_bytes(checkpoint.content, self.segmenter, self.optimizer)
-        for name in damaged:
-            now = (
-                f"fell back to step {state.step}"
-                if checkpoint
-                else "no other checkpoint is intact, so training starts at step 0"
-            )
-            state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
-        return state
 
     def fit_gate(self) -> None:
         """Before the first step, fits the k-means centres by which the default head recognises its training scenes."""
@@ -240,34 +183,6 @@ class Rank:
             values |= {"held_out_trained": comparison.trained, "held_out_builtin": comparison.builtin}
         return values
 
-    def take_steps(self, trained: Trained, batches: Iterator[Any], after_step: Callable[[], None]) -> bool:
-        """Trains to the last step, with checkpoints; False if it was asked to stop, or too many batches were bad."""
-        state, config, is_whole = trained.state, self.config, True
-        most_bad = config.max_bad_batches - (0 if trained is self else self.state.bad_batches)
-        try:
-            for batch in batches:
-                if state.step >= trained.num_steps or state.bad_batches > most_bad:
-                    break
-                with uninterrupted():
-                    is_whole = False  # during a step, the weights and the optimiser must not be saved
-                    self.step(batch, trained)
-                    is_whole = True
-                if self.must_stop:
-                    trained.write_checkpoint()
-                    self.tell({"saved": self.state.step})
-                    return False
-                after_step()
-        except KeyboardInterrupt:
-            if is_whole:
-                trained.write_checkpoint()
-                self.tell({"saved": self.state.step})
-            raise
-        if state.bad_batches > most_bad:
-            self.state.stopped = (
-                self.why_stopped() if trained is self else BAD_HEAD.format(config.max_bad_batches)
-            )
-        return state.bad_batches <= most_bad
-
     def train_instance_head(self) -> bool:
         """Gives the trained segmenter its instance head, if there are usable objects; False as for `take_steps`."""
         job, config = self.job, self.config
@@ -287,7 +202,7 @@ class Rank:
                     {"of_head": {f"instance_{name}": values[name] for name in values}, "step": state.step}
                 )
                 state.recent.clear()
-            self._save_if_due(training)
+            self.save_if_due(training)
 
         if not self.take_steps(training, training.batches(), after_step):
             return False
@@ -325,15 +240,6 @@ class Rank:
         appearance.learn([each[self.segmenter.compared_map] for each in maps])
         return chain(first, batches)
 
-    def step(self, batch: Any, trained: Trained | None = None) -> None:
-        """Trains on one batch, by default the segmenter, and records its metrics, averaged over all ranks."""
-        trained = trained or self
-        values, state = trained.update(batch) | {"stop": float(self.ranks.is_asked_to_stop())}, trained.state
-        state.step += 1
-        state.bad_batches += not math.isfinite(values["gradient_norm"])
-        state.recent.append(mean_over_ranks(values, self.share))
-        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
-
     def update(self, batch: TrainBatch) -> dict[str, float]:
         """Trains the segmenter on one batch; returns its metrics."""
         began, config, state = time.monotonic(), self.config, self.state
@@ -355,38 +261,12 @@ class Rank:
         """Logs metrics, renders a preview and saves a checkpoint when each is due. All ranks must call it each step."""
         config, state = self.config, self.state
         last = state.step == config.num_steps
-        if self.share.rank == 0 and time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
-            self.tell({"reached": state.step})
-        if state.step % config.log_every_steps == 0 or last:
-            values = mean_of_good(state.recent)
-            if self.share.rank == 0 and (state.step % steps_between_validations(config) == 0 or last):
-                values |= self.validate()
-            state.history.append(
-                {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
-            )
-            state.recent.clear()
-            self.tell({"values": state.history[-1]})
+        validates = self.share.rank == 0 and (state.step % steps_between_validations(config) == 0 or last)
+        self.log_if_due(self.validate if validates else dict)
         if self.share.rank == 0 and (state.step % config.picture_every_steps == 0 or last):
             picture = training_picture(self.segmenter, self.loader)
             self.tell({"picture": picture, "step": state.step})
-        self._save_if_due(self)
-
-    def _save_if_due(self, trained: Trained) -> None:
-        step = trained.state.step
-        if (
-            self.is_preempted(step)
-            or step % self.config.checkpoint_every_steps == 0
-            or step == trained.num_steps
-        ):
-            trained.write_checkpoint()
-        self.idle_since_s = time.monotonic()
-
-    def is_preempted(self, step: int | None = None) -> bool:
-        """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
-        if (step or self.state.step) % LOOK_EVERY_STEPS:
-            return False
-        before, self.notice = self.notice, self.ranks.preemption()
-        return self.notice is not None and self.notice != before
+        self.save_if_due(self)
 
     def write_checkpoint(self) -> None:
         """Saves new pseudo-labels, and on rank 0 a checkpoint of the state, which is the same on all ranks."""
@@ -394,14 +274,10 @@ class Rank:
         if self.share.rank == 0 and self.state.step:
             self.checkpoints.write(self.segmenter, self.optimizer, self.state)
 
-    def tell(self, event: dict[str, object]) -> None:
-        """Sends a progress or metrics event to the process that runs the command; only rank 0 sends anything."""
-        self.told_s = time.monotonic()
-        if self.share.rank == 0:
-            self.job.events.put(event)
-
-    def why_stopped(self) -> str:
+    def why_stopped(self, trained: Trained | None = None) -> str:
         """Returns the error message for a run that stopped after too many non-finite batches."""
+        if trained not in (None, self):
+            return BAD_HEAD.format(self.config.max_bad_batches)
         state, flow = self.state, self.loader.flow
         ids = next(self.loader.frame_ids(self.config.batch_size, state.step - 1))
         sources = flow.sources(ids)
@@ -414,22 +290,10 @@ class Rank:
         )
 
 
-def set_up_training(place: WorkerPlacement) -> None:
-    """Configures torch for training. Call it before any computation, as running threads keep their old settings."""
-    set_up_torch(torch_threads(place), torch_device(place))
-    flush_denormals()
-
-
 def steps_between_validations(config: TrainConfig) -> int:
     """Returns the number of steps from one validation to the next, which is a multiple of `log_every_steps`."""
     num_logs = math.ceil(config.num_steps / config.log_every_steps)
     return config.log_every_steps * max(VALIDATE_EVERY_LOGS, math.ceil(num_logs / MAX_VALIDATIONS))
-
-
-def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
-    """Averages each metric over the steps whose metrics are all finite; empty if there is no such step."""
-    good = [values for values in recent if all(map(math.isfinite, values.values()))]
-    return {name: float(np.mean([values[name] for values in good])) for name in recent[0]} if good else {}
 
 
 def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> None:

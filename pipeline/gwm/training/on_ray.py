@@ -27,9 +27,9 @@ from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
 from gwm.training.batches import Share
 from gwm.training.log import Event
-from gwm.training.loop import TrainJob, train_worker
 from gwm.training.ranks import Ranks
 from gwm.training.sample_cache import shared_by_machine
+from gwm.training.steps import WorkerJob
 
 SECONDS_BETWEEN_LOOKS = 0.5
 SECONDS_TO_SAVE = 25.0
@@ -108,11 +108,11 @@ class RayRanks(Ranks):
         return ray.train.get_preemption_info()
 
 
-def train_rank(job: "TrainJob | ray.ObjectRef[TrainJob]") -> None:
+def train_rank(job: "WorkerJob | ray.ObjectRef[WorkerJob]") -> None:
     """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
-    own = job if isinstance(job, TrainJob) else ray.get(job)
+    own = job if isinstance(job, WorkerJob) else ray.get(job)
     own.events.put({"placed": True})
-    train_worker(own, RayRanks(own.events))
+    own.train(RayRanks(own.events))
 
 
 def _placement_groups() -> set[str]:
@@ -120,7 +120,7 @@ def _placement_groups() -> set[str]:
     return {name for name, group in ray.util.placement_group_table().items() if group["state"] == "CREATED"}
 
 
-def train_on_ray(job: TrainJob) -> None:
+def train_on_ray(job: WorkerJob) -> None:
     """Runs the workers' loops on Ray, and passes their events on. An interrupt first lets them write a checkpoint."""
     events, config, place = ClusterMailbox(), job.config, job.config.placement.train_worker
     need = Need("training", config.num_workers, place.num_cpus or 1.0, place.num_gpus or 0.0)
@@ -144,8 +144,8 @@ def train_on_ray(job: TrainJob) -> None:
         raise
 
 
-def trainer(job: TrainJob) -> TorchTrainer:
-    """Returns a Ray trainer for `train_worker`, which restarts the ranks when one dies or its machine is preempted.
+def trainer(job: WorkerJob) -> TorchTrainer:
+    """Returns a Ray trainer for a job, which restarts the ranks when one dies or its machine is preempted.
 
     Workers manage their own checkpoints: Ray rewrites its checkpoint list in place, and a truncated list would block
     every rerun.

@@ -35,6 +35,8 @@ ARCHIVES_SEARCHED = 32
 """Beyond so many archives, an example's path must name its own."""
 VIDEOS_SEARCHED = 32
 """The same for videos."""
+LISTED_AT_ONCE = 20_000
+"""The search for the images of boxes may end after each so many inputs: to list 100 million would take hours."""
 
 
 def some_pictures(inputs: Sequence[Source], count: int, limits: DecodeLimits) -> list[Picture]:
@@ -94,6 +96,13 @@ class InputSearch:
             self._look_at(source)
             yield source
 
+    def watch_until_found(self, sources: Iterable[Source], paths: Sequence[str]) -> Iterator[Source]:
+        """Yields the first sources, and more of them only while one of these labels has no image."""
+        for count, source in enumerate(self.watch(sources), 1):
+            yield source
+            if count % LISTED_AT_ONCE == 0 and (not paths or all(map(self.pairing().fitting, paths))):
+                return
+
     def _look_at(self, source: Source) -> None:
         if source.kind == "archive":
             if len(self._archives) <= ARCHIVES_SEARCHED or posixpath.basename(source.name) in self._folders:
@@ -104,7 +113,7 @@ class InputSearch:
             self._videos.append(source)
 
     def pairing(self) -> Pairing:
-        """The pairing with the inputs, once all have passed."""
+        """The pairing with the inputs that have passed."""
         archives, self._archives = self._archives, []
         if len(archives) > ARCHIVES_SEARCHED:
             archives = [each for each in archives if posixpath.basename(each.name) in self._folders]

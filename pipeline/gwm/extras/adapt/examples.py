@@ -1,8 +1,9 @@
 """Fits a model to example masks, or its instance head to boxes, and records what to expect of it."""
 
 import posixpath
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import asdict
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -12,10 +13,12 @@ from PIL import UnidentifiedImageError
 
 from gwm.common.console import Progress, counted, inform, printable, say, without_secrets
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.common.torch_setup import usable_gpus
+from gwm.common.torch_setup import flush_denormals, set_up_torch, usable_gpus
 from gwm.config import AdaptConfig, DecodeLimits
+from gwm.engine.executor import Executor
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
+from gwm.engine.stage import Stage
 from gwm.extras.adapt.example_images import some_pictures
 from gwm.formats.model import (
     LABELLED,
@@ -34,10 +37,11 @@ from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
-from gwm_model.detector.examples import fit_to_boxes
+from gwm_model.detector.examples import Expectation, fit_to_boxes, outliner_for
 from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.network import InstanceHead
 from gwm_model.extras.adapt.examples import Example, ExampleLearner
-from gwm_model.images import encode_image
+from gwm_model.images import as_pixels, encode_image
 from gwm_model.inference.object_finder import default_finder
 from gwm_model.networks.segmenter import Segmenter
 
@@ -68,6 +72,10 @@ class BoxedExamples(NamedTuple):
     truth: ObjectTruth
     images: list[BoxedImage]
     inputs: list[Picture]
+
+    def longest_side_px(self) -> int:
+        """Returns the longest side of all the images, as they were read."""
+        return max(max(as_pixels(example.image).shape[:2]) for example in self.images)
 
 
 def without_examples(model: Model) -> Segmenter:
@@ -102,7 +110,9 @@ def fit_to_examples(
     """Fits a model's foreground to example masks, and writes the scores of the fit into the output."""
     config, url = job.config, job.output.url
     inform(f"gwm: fitting the model to {counted(len(examples), 'example')}.")
-    device = _begin_fit(job, start)
+    write_segmenter(start, storage.join(url, WITHOUT_EXAMPLES))
+    # The driver of a cluster may have no GPU.
+    device = torch_device(config.placement.see_photographs) if usable_gpus() else "cpu"
     learner = example_learner(start.to(device), inputs, config.decode, config.precision)
     fitted = learner.learn([*examples.values()]).cpu()
     fitted.example_images = _names_by_identity(examples)
@@ -112,7 +122,9 @@ def fit_to_examples(
     return fitted
 
 
-def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfig) -> BoxedExamples:
+def read_boxed_examples(
+    truth: ObjectTruth, pairing: Pairing, config: AdaptConfig, side_px: int = SIDE_PX
+) -> BoxedExamples:
     """Reads the image that each example brings, or else the input that it names. GwmError if there is none."""
     paths = [labels.path for labels in truth.images if not labels.url]
     named_inputs = dict(zip(paths, pairing.pair([(path, "") for path in paths], truth.root), strict=True))
@@ -123,7 +135,7 @@ def read_boxed_examples(truth: ObjectTruth, pairing: Pairing, config: AdaptConfi
         prefers_input = not labels.url or (same_input is not None and ROBOFLOW.search(labels.path))
         picture = same_input if prefers_input else Picture(image_at(labels.url))
         if picture is not None:
-            examples.images.append(_boxed_image(labels, picture, config.decode))
+            examples.images.append(_boxed_image(labels, picture, config.decode, side_px))
         elif labels.objects or labels.others:
             raise GwmError(
                 f"The example {printable(labels.path)} has no image near its labels or in {config.images}."
@@ -145,13 +157,13 @@ def _input_like(labels: ImageObjects, pairing: Pairing, limits: DecodeLimits) ->
     return None
 
 
-def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits) -> BoxedImage:
+def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits, side_px: int) -> BoxedImage:
     """Reads an example's image, and sorts its boxes into objects, crowds and objects of other classes."""
     kinds = ["crowd" if labelled.is_crowd else "object" for labelled in labels.objects]
     kinds += ["other"] * len(labels.others)
     subject = printable(f"The example {labels.path} cannot be used with {picture.title}")
     with as_gwm_error((UnitError, ValueError, UnidentifiedImageError), subject):
-        image, size_px = picture.read(limits, SIDE_PX)
+        image, size_px = picture.read(limits, side_px)
         all_labels = labels._replace(objects=[*labels.objects, *labels.others], url=picture.file)
         box_fractions, masks = sandboxed(limits, cropped_objects, all_labels, size_px)
     boxes = (box_fractions * np.tile(image.shape[1::-1], 2)).astype(np.float32)
@@ -162,20 +174,50 @@ def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits) -
         masks=[mask for mask, kind in zip(masks, kinds, strict=True) if kind == "object"],
         ignored=boxes[kind_of_box == "crowd"],
         others=boxes[kind_of_box == "other"],
+        categories=[labelled.category for labelled in labels.objects if not labelled.is_crowd],
     )
 
 
-def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedExamples) -> Segmenter:
-    """Fits a model's instance head to example boxes, and writes the scores of the fit into the output."""
-    inform(f"gwm: fitting the instance head to {examples.truth.in_words()}")
-    device = _begin_fit(job, start)
-    finder_of = partial(default_finder, precision=job.config.precision)
-    with as_gwm_error(ValueError), Progress("examples", unit="per cent", total=100) as progress:
-        extractor = finder_of(start.to(device)).extractor
-        fitted, expected = fit_to_boxes(
-            extractor, examples.images, finder_of, lambda done: progress.reach(round(100 * done))
-        )
-    start.cpu()
+class FitToBoxes(Stage[Sequence[BoxedImage], tuple[InstanceHead | None, Expectation]]):
+    """The stage that fits an instance head. It brings its networks along, so that no worker downloads weights."""
+
+    has_network = True
+    placed_as = "see_photographs"
+
+    def __init__(
+        self, start: Segmenter, examples: Sequence[BoxedImage], precision: InferencePrecision
+    ) -> None:
+        self._start = start
+        self._sam = outliner_for(examples)
+        self._finder_of = partial(default_finder, precision=precision)
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Sets up torch, and puts copies of the networks onto a GPU."""
+        flush_denormals()
+        set_up_torch(num_threads, device)
+        if device != "cpu":
+            self._start = deepcopy(self._start).to(device)
+            self._sam = self._sam and deepcopy(self._sam).to(device)
+
+    def work(self, unit: Sequence[BoxedImage]) -> Iterator[tuple[InstanceHead | None, Expectation]]:
+        """Yields the head for these examples, and what to expect of it."""
+        with as_gwm_error(ValueError):
+            extractor = self._finder_of(self._start).extractor
+            fitted, expected = fit_to_boxes(extractor, unit, self._finder_of, Progress.within_unit, self._sam)
+        yield fitted.cpu().instance_head, expected
+
+
+def fit_instance_head(
+    executor: Executor, job: Job[AdaptConfig], start: Segmenter, examples: BoxedExamples
+) -> Segmenter:
+    """Fits a model's instance head to example boxes on a worker, and writes the scores of the fit into the output."""
+    write_segmenter(start, storage.join(job.output.url, WITHOUT_EXAMPLES))
+    stage = FitToBoxes(start, examples.images, job.config.precision)
+    with Progress("examples", unit="per cent", total=100, per_unit=100) as progress:
+        head, expected = executor.run_single(stage, tuple(examples.images))
+        progress.ended("")
+    fitted = deepcopy(start).eval()
+    fitted.instance_head = head
     fitted.class_name = _class_name(examples.truth)
     own_images = [Picture(image_at(labels.url)) for labels in examples.truth.images if labels.url]
     fitted.example_images = _names_by_identity([*own_images, *examples.inputs])
@@ -191,7 +233,7 @@ def fit_instance_head(job: Job[AdaptConfig], start: Segmenter, examples: BoxedEx
     _record_fit(job, validation, examples.inputs)
     if warnings:
         say(f"gwm: {validation['warning']}")
-    return fitted.cpu()
+    return fitted
 
 
 def _names_by_identity(pictures: Iterable[Picture]) -> dict[str, str]:
@@ -206,13 +248,6 @@ def _class_name(truth: ObjectTruth) -> str | None:
     """Returns what the examples call their objects, if these are of one class that has a name."""
     name, *others = truth.counts
     return None if others or name == UNNAMED or name.isdecimal() else name
-
-
-def _begin_fit(job: Job[AdaptConfig], start: Segmenter) -> str:
-    """Keeps the model that a fit starts from, and returns the device to fit on."""
-    write_segmenter(start, storage.join(job.output.url, WITHOUT_EXAMPLES))
-    device = torch_device(job.config.placement.see_photographs)
-    return device if usable_gpus() else "cpu"  # the driver of a cluster may have none
 
 
 def _record_fit(job: Job[AdaptConfig], validation: Mapping[str, Any], examples: Sequence[Picture]) -> None:

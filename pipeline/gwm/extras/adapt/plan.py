@@ -9,7 +9,7 @@ from gwm.common.console import counted, say_once
 from gwm.common.errors import GwmError, as_gwm_error
 from gwm.common.fingerprint import flatten
 from gwm.common.torch_setup import flush_denormals
-from gwm.config import AdaptConfig, EstimateFlowConfig
+from gwm.config import AdaptConfig, DistillConfig, EstimateFlowConfig
 from gwm.engine.job import Job
 from gwm.engine.resolve import check_job_precision, resolve
 from gwm.engine.resources import flow_network, num_cpus_at, torch_device
@@ -99,7 +99,11 @@ def plan_learning(
         return LearningPlan(job=job, objective=objective, is_finished=True)
     search, every = ExampleSearch(masks, job.config.decode), chain(first, given)
     of_boxes = InputSearch([each.path for each in objects.images] if objects else [], job.config.decode)
-    watched = of_boxes.watch(every) if objects else search.watch(every) if masks else every
+    watched = search.watch(every) if masks else every
+    if objects:
+        watched = of_boxes.watch_until_found(
+            every, [labels.path for labels in objects.images if not labels.url]
+        )
     photographs, videos = chosen_inputs(job.config, watched)
     found = search.pictures(config.images).items()
     examples = {picture: Example(*read_example(picture, mask, job.config.decode)) for picture, mask in found}
@@ -129,7 +133,7 @@ def check_rerun(config: AdaptConfig, sources: Iterable[Source]) -> None:
         say_if_outdated(job.config, first)
 
 
-def inputs_of(config: AdaptConfig) -> Iterator[Source]:
+def inputs_of(config: AdaptConfig | DistillConfig) -> Iterator[Source]:
     """The inputs that `images` names, read as an earlier run into this output has read them."""
     begun = read_record(config.output) or DatasetRecord()
     limits = begun.list_options(config.decode) if begun.knows_layouts else config.decode
@@ -139,7 +143,7 @@ def inputs_of(config: AdaptConfig) -> Iterator[Source]:
     )
 
 
-def say_if_outdated(config: AdaptConfig, sources: Iterable[Source]) -> None:
+def say_if_outdated(config: AdaptConfig | DistillConfig, sources: Iterable[Source]) -> None:
     """Warns if a finished model's inputs have changed, since a rerun does not train it again."""
     begun = read_record(config.output)
     if begun and (change := change_since_training(begun, config.images, sources)):

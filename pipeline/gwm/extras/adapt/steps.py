@@ -128,9 +128,12 @@ def forget_examples(_run: Run, _plan: LearningPlan, before: Learned) -> Learned:
     )
 
 
-def from_examples(_run: Run, plan: LearningPlan, before: Learned) -> Learned:
+def from_examples(run: Run, plan: LearningPlan, before: Learned) -> Learned:
     """Fits the model to the example masks, or its instance head to the example boxes."""
     if plan.boxes:
-        return Learned(model=Model.of(fit_instance_head(plan.job, before.segmenter, plan.boxes), "", ""))
+        inform(f"gwm: fitting the instance head to {plan.boxes.truth.in_words()}")
+        executor = run.executor(plan.workload, plan.job)
+        segmenter = fit_instance_head(executor, plan.job, before.segmenter, plan.boxes)
+        return Learned(model=Model.of(segmenter, "", ""))
     segmenter = fit_to_examples(plan.job, before.segmenter, plan.examples, [*plan.photographs, *plan.videos])
     return Learned(model=Model.of(segmenter, "", ""), measured=before.measured)

@@ -18,12 +18,13 @@ from gwm.extras.evaluate.plan import FramesToScore, ScoredFrames
 from gwm.extras.evaluate.score_sequence import ScoreSequence, extremes, sample_of
 from gwm.formats.flow_reader import VideoFlow, read_video_flow
 from gwm.formats.mask_files import read_truth
-from gwm.formats.model import open_object_finder
+from gwm.formats.model import open_finder
 from gwm.masks.chunks import LoadedImages
-from gwm.masks.load_chunk import load_frames, load_stills
+from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills
 from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
+from gwm_model.detector.interface import Detector
 from gwm_model.inference.merge import bipartitions, merge_regions
 from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
@@ -51,7 +52,7 @@ class ScoreModel(ScoreSequence):
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._finder = replace(open_object_finder(self._config, self._model, device), with_instances=False)
+        self._finder = open_finder(self._config, self._model, device)
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
         """The scores of the masks that the segmenter makes of the frames."""
@@ -65,12 +66,17 @@ class ScoreModel(ScoreSequence):
 
     def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
         """The frames' scores; what could be drawn of them is added to `samples`."""
-        frames = ModelScorer(self._config, self._finder).frames(unit, with_regions=True)
+        if isinstance(self._finder, ObjectFinder):
+            scorer = ModelScorer(self._config, replace(self._finder, with_instances=False))
+            frames = scorer.frames(unit, with_regions=True)
+        else:
+            frames = _unions_of_objects(self._finder, unit, self._config)
         for number, (label_free, prediction, output, truth, void) in enumerate(frames):
             regions = torch.as_tensor(prediction.regions)
-            (labels,) = merge_regions(
-                output.regions[None], output.features[None].cpu(), method=self._config.merge.method
-            )
+            labels = torch.arange(2)  # a compact detector has only the background and its objects
+            if output.features.numel():
+                features = output.features[None].cpu()
+                (labels,) = merge_regions(output.regions[None], features, method=self._config.merge.method)
             scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
             if self._config.report.num_samples:
                 samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
@@ -151,6 +157,23 @@ class ModelScorer:
         if error := next(filter(None, loaded.errors), None):
             raise UnitError(error)
         return loaded
+
+
+def _unions_of_objects(
+    detector: Detector, unit: FramesToScore, config: EvaluateConfig
+) -> Iterator[ScoredFrame]:
+    """Scores the foreground of a compact detector, which takes frames as still images."""
+    score = mask_scores if unit.is_video else image_scores
+    for position, truth_url in zip(unit.frame_index, unit.truth_urls, strict=True):
+        truth, void = read_truth(truth_url, config.decode)
+        loaded = load_frames_as_stills(
+            unit.images.pick([position]), truth.shape, config.decode, detector.downscaler
+        )
+        if loaded.errors[0]:
+            raise UnitError(loaded.errors[0])
+        (output,) = detector.predict(loaded.pictures)
+        prediction = postprocess(output, truth.shape, None, config.refine, with_regions=True)
+        yield ScoredFrame(score(prediction.probability, truth, void), prediction, output, truth, void)
 
 
 def _slices(start: int, stop: int, size: int) -> Iterator[slice]:

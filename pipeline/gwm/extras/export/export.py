@@ -33,6 +33,7 @@ from gwm.extras.export.shards import CheckedExport, mask_dataset
 from gwm.extras.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.dataset import Dataset
+from gwm.formats.model import Model
 from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.resume.moves import with_inputs_nearby
@@ -41,12 +42,33 @@ from gwm.tracking.registered_model import with_model_at_hand
 
 def write_network(config: ExportConfig) -> Counter[str]:
     """A .pt2 file for torch.export.load, or an .onnx file with its weights in it."""
+    model = Model.open(str(config.model))
+    try:
+        if model.is_compact:
+            _write_compact_detector(config, model)
+        else:
+            _write_segmenter(config, model)
+    except ImportError as error:
+        raise GwmError(
+            f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."
+        ) from error
+    return Counter()
+
+
+def _write_compact_detector(config: ExportConfig, model: Model) -> None:
+    from gwm_model.extras.export_compact import export_compact_onnx
+
+    if config.format != "onnx":
+        raise GwmError(f"{config.model} is a compact detector, which is exported only with format=onnx.")
+    storage.write_bytes(config.output, export_compact_onnx(model.compact_detector()))
+
+
+def _write_segmenter(config: ExportConfig, model: Model) -> None:
     import torch
 
-    from gwm.formats.model import Model
     from gwm_model.extras.export import export_onnx, export_program, graph_metadata
 
-    segmenter = Model.open(str(config.model)).segmenter()
+    segmenter = model.segmenter()
     if (tiles := segmenter.default_tiles) > 1:
         say(
             f"gwm: warning: this model finds its objects with tiles={tiles}, and the exported graph has no tiles. On "
@@ -55,14 +77,8 @@ def write_network(config: ExportConfig) -> Counter[str]:
     if config.format == "torch_export":
         with storage.open_write(config.output) as file:
             torch.export.save(export_program(segmenter), file, extra_files=graph_metadata(segmenter))
-        return Counter()
-    try:
+    else:
         storage.write_bytes(config.output, export_onnx(segmenter))
-    except ImportError as error:
-        raise GwmError(
-            f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."
-        ) from error
-    return Counter()
 
 
 Writer = Callable[[ExportConfig], Counter[str]]

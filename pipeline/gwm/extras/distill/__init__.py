@@ -1,0 +1,1 @@
+"""`gwm distill`: a teacher labels a sample of the inputs, and a compact detector is trained on these labels."""

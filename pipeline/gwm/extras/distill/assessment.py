@@ -1,0 +1,200 @@
+"""Calibrates the trained detector on held-out images, and compares it there with its teacher, on a worker."""
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from gwm.common.console import Progress
+from gwm.common.torch_setup import set_up_torch
+from gwm.config import SegmentConfig
+from gwm.engine.stage import Stage
+from gwm.extras.distill.plan import DistillPlan
+from gwm.extras.distill.teacher import LabelledSample
+from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
+from gwm.formats.masks import MaskRow
+from gwm.formats.model import Model, open_finder
+from gwm.formats.validation import read_validation
+from gwm.media.pictures import draw_boxes, encode_jpeg, picture_size
+from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.calibration import count_at
+from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
+from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.metrics import Annotation, Comparison, ap50, count_error, match_boxes
+from gwm_model.detector.objects import Box
+from gwm_model.images import anchor_positions, resize_image
+from gwm_model.inference.compact_finder import CompactFinder
+
+if TYPE_CHECKING:
+    from gwm.formats.model import AnyFinder
+
+SCENES_PER_HELD_OUT_IMAGE = 3
+"""The detector remembers this many training images for each held-out one."""
+PICTURE_SIDE_PX = 640
+
+
+class Difference(NamedTuple):
+    """An image with the boxes of both models, as two JPEGs."""
+
+    title: str
+    teacher: bytes
+    detector: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Assessment:
+    """The calibrated detector, and how it compares with its teacher."""
+
+    detector: CompactDetector
+    figures: dict[str, Any]
+    """The summary's `seconds_per_image`, and `agreement` and `left_out_examples` if there are such images."""
+    differences: Sequence[Difference]
+    """The held-out images on which the two differ most."""
+
+
+class _Seen(NamedTuple):
+    comparison: Comparison
+    embedding: np.ndarray
+
+
+class Assess(Stage[LabelledSample, Assessment]):
+    """The stage that follows the training."""
+
+    has_network = True
+    placed_as = "segment_images"
+
+    def __init__(self, plan: DistillPlan, teacher: Model) -> None:
+        self._config = plan.config
+        self._teacher = teacher
+        self._trained_url = plan.work_url(TRAINED)
+        self._interim_url = plan.work_url(INTERIM)
+
+    def load(self, device: str, num_threads: int) -> None:
+        """Sets up torch."""
+        set_up_torch(num_threads, device)
+        self._device = device
+
+    def work(self, unit: LabelledSample) -> Iterator[Assessment]:
+        """Yields the assessment of the detector that was trained on this sample."""
+        held_out = sorted(unit.held_out)
+        trained_on = sorted(unit.titles.keys() - held_out)
+        positions = anchor_positions(len(trained_on), SCENES_PER_HELD_OUT_IMAGE * max(1, len(held_out)))
+        scenes = [*unit.examples, *(trained_on[position] for position in positions)]
+        trained = Model.open(self._trained_url)
+        seen = self._see(trained, unit, [*held_out, *scenes])
+        compared = {name: seen[name].comparison for name in held_out}
+        threshold = choose_threshold([*compared.values()], [seen[name].comparison for name in unit.examples])
+        detector = with_scenes(
+            replace(trained.compact_detector(), threshold=threshold),
+            [seen[name].embedding for name in scenes],
+            [seen[name].embedding for name in held_out],
+        )
+        figures: dict[str, Any] = {"seconds_per_image": self._speeds(detector, unit, held_out or scenes)}
+        if any(image.num_true for image in compared.values()):
+            figures["agreement"] = {"images": len(compared), **_scores([*compared.values()], threshold)}
+        if left_out := left_out_examples(unit):
+            figures["left_out_examples"] = self._left_out_scores(unit, left_out)
+        worst = sorted(compared, key=lambda name: -_num_differences(compared[name], threshold))
+        shown = worst[: self._config.report.num_samples]
+        differences = [_difference(unit, name, compared[name], threshold) for name in shown]
+        yield Assessment(detector=detector, figures=figures, differences=differences)
+
+    def _see(self, model: Model, sample: LabelledSample, names: Sequence[str]) -> dict[str, _Seen]:
+        """Runs an uncalibrated detector on some images of the sample, and compares it with their labels."""
+        finder = CompactFinder.of(model.compact_detector(), self._device)
+        wanted = {*names}
+        seen = {}
+        for row in (row for row in sample.rows() if row.source in wanted):
+            (output,) = finder.raw_objects([finder.downscaler(sample.image(row.source))])
+            found = output.decode(DecodingRequest(size_px=row.size_px, min_confidence=0))
+            seen[row.source] = _Seen(
+                Comparison.of_boxes(row.size_px, *_labels(sample, row), found), output.embedding
+            )
+            Progress.within_unit(len(seen) / len(wanted))
+        return seen
+
+    def _left_out_scores(self, sample: LabelledSample, left_out: Sequence[str]) -> dict[str, Any]:
+        """Scores the interim detector on the examples that it has not seen, beside the teacher's head without them."""
+        held_out = sorted(sample.held_out)
+        seen = self._see(Model.open(self._interim_url), sample, [*held_out, *sample.examples])
+        known = [seen[name].comparison for name in sample.examples if name not in left_out]
+        threshold = choose_threshold([seen[name].comparison for name in held_out], known)
+        images = [seen[name].comparison for name in left_out]
+        scores = {
+            "images": len(images),
+            "true_objects": sum(image.num_true for image in images),
+            "detector": _scores(images, threshold),
+        }
+        of_fit = read_validation(self._teacher.url).get("examples", {})
+        if of_fit.get("last_fold_ap50") is not None:  # earlier versions did not record it
+            scores["teacher"] = {
+                name: round(of_fit[f"last_fold_{name}"], 4) for name in ("ap50", "count_error")
+            }
+        return scores
+
+    def _speeds(
+        self, detector: CompactDetector, sample: LabelledSample, names: Sequence[str]
+    ) -> dict[str, float]:
+        """Measures the seconds that each model takes for an image, with its masks."""
+        finders = both_finders(self._teacher, self._config.tiles, Model.of(detector, "", ""), self._device)
+        seconds = {}
+        for role, finder in finders.items():
+            originals = map(sample.image, islice(cycle(names), finder.batch_size))
+            images, sizes_px = zip(
+                *((finder.downscaler(image), image.shape[:2]) for image in originals), strict=True
+            )
+            warm_up = slice(1 if self._device == "cpu" else None)
+            finder.segment(images[warm_up], sizes_px[warm_up])
+            began_s = time.perf_counter()
+            finder.segment(images, sizes_px)
+            seconds[role] = round((time.perf_counter() - began_s) / len(images), 5)
+        return seconds
+
+
+def both_finders(teacher: Model, tiles: int | None, detector: Model, device: str) -> "dict[str, AnyFinder]":
+    """Opens the teacher with its tiles, and the detector, as `gwm segment write_objects=true` would."""
+    config = SegmentConfig(images="", output="", write_objects=True)
+    return {
+        "teacher": open_finder(replace(config, tiles=tiles), teacher, device),
+        "detector": open_finder(config, detector, device),
+    }
+
+
+def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarray]:
+    """Returns an image's boxes and its ignored regions: those of the user, or else those of the teacher."""
+    if example := sample.examples.get(row.source):
+        return example.boxes, example.ignored
+    boxes = np.reshape([record.box for record in row.objects], (-1, 4))
+    is_confident = np.array([record.confidence for record in row.objects], float) >= MIN_CONFIDENCE
+    return boxes[is_confident], boxes[~is_confident]
+
+
+def _scores(images: Sequence[Comparison], threshold: float) -> dict[str, float]:
+    error = count_error(
+        [count_at(image, threshold) for image in images], [image.num_true for image in images]
+    )
+    return {"ap50": round(ap50(images), 4), "count_error": round(error, 4)}
+
+
+def _num_differences(image: Comparison, threshold: float) -> int:
+    """Returns the number of objects that only one of the two models finds."""
+    is_matched = [match.true_index is not None for match in match_boxes(image) if match.score >= threshold]
+    return image.num_true + len(is_matched) - 2 * sum(is_matched)
+
+
+def _difference(sample: LabelledSample, name: str, compared: Comparison, threshold: float) -> Difference:
+    image = resize_image(sample.image(name), *picture_size(*compared.size_px, PICTURE_SIDE_PX))
+
+    def drawn(annotations: Sequence[Annotation]) -> bytes:
+        boxes = np.array([Box.from_xywh(*annotation["bbox"]) for annotation in annotations], float)
+        return encode_jpeg(draw_boxes(image, boxes.reshape(-1, 4), compared.size_px))
+
+    return Difference(
+        title=sample.titles[name],
+        teacher=drawn([true for true in compared.true if not true["iscrowd"]]),
+        detector=drawn([found for found in compared.found if found["score"] >= threshold]),
+    )

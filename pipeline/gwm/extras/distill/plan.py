@@ -1,0 +1,176 @@
+"""Checks the config of `gwm distill` and reads its examples, before anything is computed."""
+
+import json
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+
+import numpy as np
+
+from gwm.common.console import printable
+from gwm.common.errors import GwmError
+from gwm.config import AdaptConfig, DistillConfig, SegmentConfig
+from gwm.engine.job import Job
+from gwm.engine.resolve import resolve
+from gwm.engine.run import SharedOptions
+from gwm.extras.adapt.example_files import ExampleLabels, read_examples
+from gwm.extras.adapt.example_images import InputSearch
+from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, read_boxed_examples
+from gwm.extras.adapt.plan import inputs_of
+from gwm.formats.model import Model
+from gwm.formats.record import read_record, update_record
+from gwm.formats.truth.objects import ObjectTruth, check_num_classes
+from gwm.inputs.files import READ_AT_ONCE
+from gwm.inputs.kinds import Source
+from gwm.io import config_paths, storage
+from gwm.resume.moves import follow_inputs, listing_digest, stamps_digest
+from gwm.tracking.registered_model import is_builtin, model_folder
+from gwm_model.config import CONFIG_FILE
+from gwm_model.detector.compact.scale import SCALE
+from gwm_model.detector.objects import Category
+from gwm_model.postprocessing.boxes import size
+
+WORK = "work"
+"""The folder of the output that is deleted when the detector is finished."""
+TEACHER = "teacher"
+"""The folder of the output with the teacher that was fitted to the examples."""
+FEW_OF_A_CLASS = 5
+"""A class with fewer example objects is named in a warning."""
+WHAT_TEACHES = "give examples= with the boxes of three images, or model= with the output of gwm train"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DistillPlan:
+    """The checked job of one command. Its `model` is the one that the user gave, if any."""
+
+    job: Job[DistillConfig]
+    labels: ExampleLabels
+    options: SharedOptions
+    first_inputs: Sequence[Source]
+
+    @property
+    def config(self) -> DistillConfig:
+        """The job's config."""
+        return self.job.config
+
+    @property
+    def classes(self) -> tuple[Category, ...]:
+        """The classes that the detector tells apart: none, or at least two."""
+        classes = self.labels.objects.classes if self.labels.objects else ()
+        return classes if len(classes) > 1 else ()
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the detector is written."""
+        return storage.exists(storage.join(self.config.output, CONFIG_FILE))
+
+    def work_url(self, *parts: str) -> str:
+        """Returns the URL of something that is needed only until the detector is finished."""
+        return storage.join(self.config.output, WORK, *parts)
+
+    def fit_config(self) -> AdaptConfig:
+        """Returns the config with which `gwm adapt` would fit the teacher to the examples."""
+        config = self.config
+        fit = AdaptConfig(
+            images=config.images,
+            output=storage.join(config.output, TEACHER),
+            model=config.model,
+            examples=config.examples,
+            classes=config.classes,
+        )
+        return self.options.applied_to(fit)
+
+    def begin(self) -> None:
+        """Creates the output, and records its inputs so that a rerun notices changes."""
+        record = self.job.begin().output.record
+        if not record.listing:
+            digests = {
+                "listing": listing_digest(self.first_inputs),
+                "stamps": stamps_digest(self.first_inputs),
+            }
+            update_record(self.config.output, record.values, **digests)
+
+    def rare_class_warning(self) -> str:
+        """Returns a warning that names the classes with too few examples, or an empty string."""
+        counts = self.labels.objects.counts if self.labels.objects else dict[str, int]()
+        rare = [f"{name} ({counts[name]})" for _, name in self.classes if counts[name] < FEW_OF_A_CLASS]
+        if not rare:
+            return ""
+        return printable(
+            f"The examples have fewer than {FEW_OF_A_CLASS} objects of {', '.join(rare)}, so the detector may miss or "
+            "confuse them: label more images that show them."
+        )
+
+
+def checked_examples(config: DistillConfig) -> ExampleLabels:
+    """Reads the labels of the examples. Raises GwmError if they cannot be used, or if nothing can teach."""
+    if config.examples is None:
+        if config.model is None or is_builtin(config.model):
+            raise GwmError(f"gwm distill has nothing to learn from: {WHAT_TEACHES}.")
+        if config.classes and config.validation is None:
+            raise GwmError(
+                "classes= chooses among the categories of examples= or validation=: give one of them."
+            )
+        return ExampleLabels()
+    as_in_segment = SegmentConfig(
+        images=config.images,
+        output=config.output,
+        examples=config.examples,
+        classes=config.classes,
+        decode=config.decode,
+        write_objects=True,
+    )
+    labels = read_examples(as_in_segment)
+    if labels.objects is None:
+        raise GwmError(
+            f"examples={config.examples} has mask files, which do not tell objects apart: give boxes or outlines in "
+            "the format of COCO, YOLO, Pascal VOC or LabelMe."
+        )
+    check_num_classes(labels.objects, config.examples)
+    return labels
+
+
+def plan_distillation(config: DistillConfig) -> DistillPlan:
+    """Returns the plan. Raises GwmError if the command cannot work, or if its output was begun with other options."""
+    labels = checked_examples(config)
+    first_inputs = [*islice(inputs_of(config), READ_AT_ONCE)]
+    model = _given_model(config)
+    config = config_paths.with_absolute_paths(replace(config, model=model.url if model else None))
+    follow_inputs(config.output, config.images, first_inputs)
+    contents = {
+        "model_sha256": model.sha256 if model else None,
+        "examples_sha256": labels.digest,
+        "classes": json.dumps(labels.objects.classes if labels.objects else []),
+    }
+    job = resolve("distill", config, read_record(config.output), contents, model=model, sources=first_inputs)
+    job.check_output()
+    options = replace(SharedOptions.of(config), decode=job.config.decode)
+    return DistillPlan(job=job, labels=labels, options=options, first_inputs=first_inputs)
+
+
+def _given_model(config: DistillConfig) -> Model | None:
+    if config.model is None or is_builtin(config.model):
+        return None
+    model = Model.open(model_folder(config.model, config.tracking, config.output))
+    if model.is_compact:
+        raise GwmError(f"model={config.model} is a compact detector itself: give its teacher instead.")
+    if not model.finds_instances and config.examples is None:
+        raise GwmError(
+            f"model={config.model} has no instance head, so it cannot label objects: {WHAT_TEACHES}."
+        )
+    return model
+
+
+def read_example_images(plan: DistillPlan, truth: ObjectTruth) -> BoxedExamples:
+    """Finds the images of the examples, and reads them at the resolution that their objects need."""
+    config = plan.fit_config()
+    search = InputSearch([labels.path for labels in truth.images], config.decode)
+    without_image = [labels.path for labels in truth.images if not labels.url]
+    deque(search.watch_until_found(inputs_of(plan.config), without_image), maxlen=0)
+    pairing = search.pairing()
+    examples = read_boxed_examples(truth, pairing, config)
+    median_px = float(np.median(size(np.concatenate([example.boxes for example in examples.images]))))
+    if examples.longest_side_px() < SIDE_PX or median_px >= SCALE.usual_px:
+        return examples
+    return read_boxed_examples(truth, pairing, config, round(SIDE_PX * SCALE.usual_px / median_px))

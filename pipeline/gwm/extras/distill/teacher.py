@@ -1,0 +1,154 @@
+"""The teacher's part of a distillation: it is fitted to the examples, and the masks job runs it on the sample."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from gwm.common.console import counted, inform, say
+from gwm.common.errors import GwmError
+from gwm.config import FrameSelection, SegmentConfig
+from gwm.engine.run import Run
+from gwm.engine.workload import Workload
+from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
+from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
+from gwm.extras.distill.plan import TEACHER, DistillPlan
+from gwm.extras.distill.sample import CopySample, choose_sample
+from gwm.formats.dataset import Dataset
+from gwm.formats.masks import MaskRow, mask_rows
+from gwm.formats.model import Model, builtin_segmenter, write_segmenter
+from gwm.formats.record import read_record
+from gwm.io import storage
+from gwm.masks.job import masks_job, write_masks
+from gwm.masks.routing import Router
+from gwm.resume.to_do import JobInputs
+from gwm_model.config import CONFIG_FILE, RefineConfig
+from gwm_model.detector.compact.labels import MIN_IGNORED_CONFIDENCE
+from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image
+
+HELD_OUT_SHARE = 1 / 8
+MAX_HELD_OUT = 128
+CHUNK_IMAGES_ON_CPU = 8
+"""Small chunks spread a small sample over many workers, and little is lost when the job is killed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabelledSample:
+    """Copies of some inputs and of the examples, and the teacher's objects in them."""
+
+    folder: str
+    titles: Mapping[str, str]
+    """The name for people of each copy of an input, by the name of its file."""
+    examples: Mapping[str, BoxedImage]
+    """The examples, by the names of their copies."""
+    labels: Dataset
+    shards: Sequence[str]
+
+    @property
+    def held_out(self) -> set[str]:
+        """The copies of inputs that are kept out of training."""
+        names = sorted(self.titles)
+        count = min(MAX_HELD_OUT, round(HELD_OUT_SHARE * len(names)))
+        return {names[index] for index in anchor_positions(len(names), count)}
+
+    def rows(self, *shards: str) -> Iterator[MaskRow]:
+        """Yields the teacher's results in some shards, by default in all."""
+        for shard in shards or self.shards:
+            yield from (row for row in mask_rows(self.labels.read_shard(shard)) if not row.error)
+
+    def image(self, name: str) -> Image:
+        """Reads one copy."""
+        return decode_image(storage.read_bytes(storage.join(self.folder, name)))
+
+
+def existing_teacher(plan: DistillPlan) -> Model | None:
+    """Returns the teacher, unless it has yet to be fitted to the examples."""
+    given = plan.job.model
+    record = read_record(given.url) if given else None
+    if plan.labels.objects is None or (record and record.text("examples_sha256") == plan.labels.digest):
+        return given
+    url = storage.join(plan.config.output, TEACHER)
+    return Model.open(url) if storage.exists(storage.join(url, CONFIG_FILE)) else None
+
+
+def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) -> Model:
+    """Returns the teacher. If need be, it is first fitted to the examples, and kept in the output."""
+    if teacher := existing_teacher(plan):
+        return teacher
+    if examples is None:
+        raise ValueError("a plan has a model or examples")
+    job, _ = open_job(plan.fit_config(), plan.labels.digest, plan.first_inputs)
+    check_takes_boxes(job)
+    inform("gwm: the teacher is fitted to the examples first.")
+    start = without_examples(job.model) if job.model else builtin_segmenter()
+    fitted = fit_instance_head(run.executor(Workload.of(()), job), job.begin(), start, examples)
+    return Model.of(fitted, job.output.url, write_segmenter(fitted, job.output.url))
+
+
+def label_sample(
+    run: Run, plan: DistillPlan, teacher: Model, examples: BoxedExamples | None
+) -> LabelledSample:
+    """Samples the inputs and lets the teacher label them. It labels the examples too, for their masks."""
+    folder = plan.work_url("sample")
+    tiles = plan.config.tiles or teacher.default_tiles
+    by_name = {
+        f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
+    }
+    if not storage.exists(titles_url := plan.work_url("sample.json")):
+        storage.delete_folder(folder)  # a run that was killed may have listed other inputs
+        side_px = max(
+            SIDE_PX, teacher.inputs.downscaled_side_px(tiles), examples.longest_side_px() if examples else 0
+        )
+        for name, example in by_name.items():
+            storage.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
+        storage.write_json(titles_url, _copy_inputs(run, plan, folder, side_px, examples))
+    config = SegmentConfig(
+        images=folder,
+        output=plan.work_url("labels"),
+        model=teacher.url,
+        refine=RefineConfig(
+            method="photo_decoder", crop_refinement=False
+        ),  # crops change only the foreground
+        tiles=tiles,
+        write_objects=True,
+        min_confidence=MIN_IGNORED_CONFIDENCE,
+        write_files=False,
+    )
+    if not plan.config.placement.segment_images.num_gpus:
+        config = replace(config, chunk_images=CHUNK_IMAGES_ON_CPU)
+    limits = FrameSelection(max_bytes=plan.config.decode.max_bytes)
+    config = replace(plan.options.applied_to(config), frames=False, decode=limits)
+    inputs = JobInputs(config)
+    job = masks_job(config, inputs, teacher, {}).begin(inputs.root)
+    with run.start(job, Workload.left_of(job, inputs), unit="chunks") as running:
+        write_masks(running, inputs, (), Router())
+    shards = [entry.unit for entry in job.output.table() if entry.num_rows]
+    titles = storage.read_json(titles_url)
+    return LabelledSample(folder=folder, titles=titles, examples=by_name, labels=job.output, shards=shards)
+
+
+def _copy_inputs(
+    run: Run, plan: DistillPlan, folder: str, side_px: int, examples: BoxedExamples | None
+) -> dict[str, str]:
+    """Copies a sample of the inputs into a folder; returns their titles. Raises GwmError if none can be read."""
+    config = plan.config
+    labelled = examples.inputs if examples else []
+    inform(f"gwm: choosing up to {config.max_frames:,} images and frames for the teacher to label.")
+    draws = choose_sample(config, inputs_of(config), labelled)
+    stage = CopySample(folder, config.decode, side_px, labelled)
+    workload = Workload.of_images(sum(draw.num_frames for draw in draws))
+    titles: dict[str, str] = {}
+    errors = []
+    with run.start(plan.job, workload, unit="inputs", total=len(draws), is_last=False) as running:
+        for copied in running.executor.run([stage], draws):
+            titles |= copied.titles
+            if copied.error:
+                errors.append(copied.error.rstrip("."))
+            running.progress.advance()
+    if not titles and not labelled:
+        reason = f": {errors[0]}" if errors else ""
+        raise GwmError(f"There is no image or video that can be read in {config.images}{reason}.")
+    if errors:
+        say(
+            f"gwm: the sample lacks {counted(len(errors), 'input')} that cannot be read, such as: {errors[0]}."
+        )
+    return titles

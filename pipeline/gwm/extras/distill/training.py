@@ -1,0 +1,194 @@
+"""Trains the compact detector on the stored pieces, with the loop and the Ray Train workers of `gwm train`."""
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+import torch
+
+from gwm.common.errors import GwmError
+from gwm.config import TrainConfig
+from gwm.engine.resources import torch_device, with_devices
+from gwm.engine.run import Run
+from gwm.engine.workload import Workload
+from gwm.extras.distill.plan import DistillPlan
+from gwm.extras.distill.teacher import LabelledSample
+from gwm.extras.distill.training_set import TrainingSet
+from gwm.formats.checkpoints import TrainingState
+from gwm.formats.model import write_segmenter
+from gwm.io import storage
+from gwm.training.log import Listener, TrainingLog
+from gwm.training.ranks import Ranks
+from gwm.training.steps import StepLoop, Trained, WorkerJob
+from gwm_model.config import BACKBONE_VARIABLE
+from gwm_model.detector.compact.loss import Batch
+from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
+from gwm_model.detector.compact.sampling import CropSampler
+from gwm_model.detector.compact.training import make_optimizer, train_step
+from gwm_model.detector.examples import last_fold
+
+TRAINED = "trained"
+INTERIM = "interim"
+"""The folders in the work folder with the final network, and with the last one that has not seen all examples."""
+LEFT_OUT_STEPS_SHARE = 0.4
+"""One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
+USUAL_STEPS = 1000
+USUAL_IMAGES = 64
+CHECKPOINT_EVERY_STEPS = 200
+BATCHES_AHEAD = 8
+"""So many batches are read and augmented in threads, while the network takes its steps."""
+CACHED_PIXELS = 2**26
+"""A worker keeps decoded pieces with about so many pixels, of five bytes each."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DetectorJob(WorkerJob):
+    """The training of a compact detector, as every worker receives it."""
+
+    detector: CompactDetector
+    pieces: TrainingSet
+    examples: Sequence[str]
+    left_out: Sequence[str]
+
+    def train(self, ranks: Ranks) -> None:
+        """Trains from the newest checkpoint to the last step. Rank 0 then writes the network."""
+        rank = DetectorRank(self, ranks)
+        rank.tell({"state": rank.state, "begins": True})
+        if rank.take_steps(rank, rank.batches(), rank.after_step):
+            rank.write_detector(TRAINED)
+        if not rank.must_stop:
+            rank.tell({"state": rank.state})
+
+
+class DetectorRank(StepLoop):
+    """One rank of that training."""
+
+    def __init__(self, job: DetectorJob, ranks: Ranks) -> None:
+        super().__init__(job.config, job.events, ranks)
+        self._job = job
+        self._network = deepcopy(job.detector.network).to(torch_device(job.config.placement.train_worker))
+        self._optimizer = make_optimizer(self._network)
+        self.restore(self._network, self._optimizer)
+        self._module = ranks.wrap(self._network).train()
+        self._interim_step = int(LEFT_OUT_STEPS_SHARE * self.num_steps)
+        piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * job.pieces.pyramid.side_px))
+        self._read = lru_cache(CACHED_PIXELS // piece_px**2)(job.pieces.read)
+        self._early_sampler = self._sampler({*job.examples} - {*job.left_out})
+        self._late_sampler = self._sampler({*job.examples})
+
+    def _sampler(self, examples: set[str]) -> CropSampler:
+        pieces = self._job.pieces
+        pseudo_labelled = pieces.entries_of(pieces.entries.keys() - self._job.examples)
+        return CropSampler(pseudo_labelled, pieces.entries_of(examples), self._read, pieces.pyramid.crop_px)
+
+    def batches(self) -> Iterator[Batch]:
+        """Yields this rank's part of each remaining batch."""
+        with ThreadPoolExecutor(BATCHES_AHEAD, thread_name_prefix="gwm-crops") as threads:
+            ahead = deque[Future[Batch]]()
+            for step in range(self.state.step, self.num_steps):
+                ahead.append(threads.submit(self._batch, step))
+                if len(ahead) > BATCHES_AHEAD:
+                    yield ahead.popleft().result()
+            yield from (future.result() for future in ahead)
+
+    def _batch(self, step: int) -> Batch:
+        sampler = self._early_sampler if step < self._interim_step else self._late_sampler
+        places = self.share.part(range(self.config.batch_size))
+        return Batch.of([sampler.crop((self.config.seed, step, place)) for place in places])
+
+    def update(self, batch: Batch) -> dict[str, float]:
+        """Trains on one batch; returns its metrics."""
+        if self._job.left_out and self.state.step == self._interim_step:
+            self.write_detector(INTERIM)
+        began_s = time.monotonic()
+        values = train_step(self._module, self._optimizer, batch, self.state.step, self.num_steps)
+        return values | {"step_s": time.monotonic() - began_s, "data_wait_s": began_s - self.idle_since_s}
+
+    def after_step(self) -> None:
+        """Logs metrics and saves a checkpoint when each is due."""
+        self.log_if_due()
+        self.save_if_due(self)
+
+    def write_checkpoint(self) -> None:
+        """Saves a checkpoint, on rank 0."""
+        if self.share.rank == 0 and self.state.step:
+            self.checkpoints.write(self._network, self._optimizer, self.state)
+
+    def write_detector(self, name: str) -> None:
+        """Saves the network as an uncalibrated detector in the work folder, on rank 0."""
+        if self.share.rank == 0:
+            write_segmenter(
+                replace(self._job.detector, network=self._network), storage.join(self.config.output, name)
+            )
+
+    def why_stopped(self, trained: Trained) -> str:
+        """Returns the error message for a run that stopped after too many non-finite batches."""
+        return (
+            f"{trained.state.bad_batches} batches gave a loss or gradient that is not finite, which points to a faulty "
+            "device: run gwm distill into another output on another device, such as device=cpu."
+        )
+
+
+def initial_network(plan: DistillPlan) -> CompactNetwork:
+    """Builds the network on the driver, so that no worker downloads weights. Raises GwmError without them."""
+    try:
+        with torch.random.fork_rng([]):
+            torch.manual_seed(plan.config.seed)
+            return CompactNetwork(max(1, len(plan.classes)), weights="pretrained")
+    except ValueError as error:  # its advice names an option of other commands
+        raise GwmError(str(error).replace("backbone.weights", BACKBONE_VARIABLE)) from error
+
+
+def training_config(plan: DistillPlan) -> TrainConfig:
+    """Returns the options of the training loop. Raises GwmError if its workers cannot be placed."""
+    config = plan.config
+    training = TrainConfig(
+        flow="",
+        output=plan.work_url(),
+        num_steps=config.num_steps,
+        batch_size=config.batch_size,
+        num_workers=config.num_workers,
+        seed=config.seed,
+        checkpoint_every_steps=CHECKPOINT_EVERY_STEPS,
+    )
+    return with_devices(plan.options.applied_to(training))
+
+
+def left_out_examples(sample: LabelledSample) -> list[str]:
+    """Returns the names of the examples that the interim detector has not seen."""
+    names = [*sample.examples]
+    return [names[index] for index in last_fold([*sample.examples.values()])]
+
+
+def train_detector(
+    run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, pieces: TrainingSet
+) -> TrainingState:
+    """Trains a detector from its last checkpoint on, into the folder TRAINED; returns the final state."""
+    usual_steps = round(USUAL_STEPS * math.sqrt(max(1, len(sample.titles) / USUAL_IMAGES)))
+    config = replace(config, num_steps=config.num_steps or usual_steps)
+    workload = Workload(training_workers=config.num_workers)
+    with run.start(run.job, workload, unit="steps", total=config.num_steps, is_last=False) as running:
+        log = TrainingLog(config.output, run.logger, running.progress)
+        work = DetectorJob(
+            config=config,
+            events=Listener(log.take),
+            detector=detector,
+            pieces=pieces,
+            examples=[*sample.examples],
+            left_out=left_out_examples(sample),
+        )
+        if running.executor.on_ray:
+            from gwm.training.on_ray import train_on_ray
+
+            train_on_ray(work)
+        else:
+            work.train(Ranks())
+        log.check_finished()
+    return log.state

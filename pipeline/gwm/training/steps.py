@@ -1,0 +1,199 @@
+"""What the training of every network shares on one rank: steps, logs, checkpoints, and stopping in time."""
+
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from threading import current_thread, main_thread
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+
+from gwm.common.placement import WorkerPlacement
+from gwm.common.torch_setup import flush_denormals, set_up_torch
+from gwm.config import TrainConfig
+from gwm.engine.resources import torch_device, torch_threads
+from gwm.formats.checkpoints import CHECKPOINTS, Checkpoints, TrainingState, from_bytes, step_of
+from gwm.io import storage
+from gwm.training.log import Outbox
+from gwm.training.ranks import Ranks, mean_over_ranks
+
+LOOK_EVERY_STEPS = 10
+"""Steps between checks for a preemption notice; each check synchronises the ranks."""
+SECONDS_BETWEEN_NEWS = 2.0
+"""Minimum time between progress events; one step of a large network on a CPU takes about as long."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerJob:
+    """What every training worker receives. Subclasses add the network and its data."""
+
+    config: TrainConfig
+    events: Outbox
+
+    def train(self, ranks: Ranks) -> None:
+        """Runs one rank of this training."""
+        raise NotImplementedError
+
+
+class Trained(Protocol):
+    """What `StepLoop.take_steps` trains: the loop's own network, or the instance head after it."""
+
+    state: TrainingState
+    num_steps: int
+
+    def update(self, batch: Any, /) -> dict[str, float]:
+        """Updates the weights once; returns metrics, among them `gradient_norm`."""
+
+    def write_checkpoint(self) -> None:
+        """Saves the weights and the state."""
+
+
+class StepLoop:
+    """One rank of a training run. A subclass brings the network, and so is a `Trained`."""
+
+    def __init__(self, config: TrainConfig, events: Outbox, ranks: Ranks) -> None:
+        set_up_training(config.placement.train_worker)
+        self.config = config
+        self.events = events
+        self.ranks = ranks
+        self.share = ranks.share
+        self.checkpoints = Checkpoints(storage.join(config.output, CHECKPOINTS))
+        self.state = TrainingState()
+        self.num_steps = config.num_steps
+        self.notice: object = None
+        self.told_s = 0.0
+        self.must_stop = False
+        self.idle_since_s = time.monotonic()
+        """When this rank began to wait for its next batch."""
+
+    def update(self, batch: Any, /) -> dict[str, float]:
+        """Updates the weights once; returns metrics, among them `gradient_norm`."""
+        raise NotImplementedError
+
+    def write_checkpoint(self) -> None:
+        """Saves the weights and the state."""
+        raise NotImplementedError
+
+    def why_stopped(self, trained: Trained, /) -> str:
+        """Returns the error message for a run that stopped after too many non-finite batches."""
+        raise NotImplementedError
+
+    def restore(self, network: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        """Restores weights, optimiser and state from the newest intact checkpoint, if there is one."""
+        checkpoint, damaged = self.ranks.newest_checkpoint(self.checkpoints)
+        state = TrainingState()
+        if checkpoint is not None:
+            state = from_bytes(checkpoint.content, network, optimizer)
+        for name in damaged:
+            now = (
+                f"fell back to step {state.step}"
+                if checkpoint
+                else "no other checkpoint is intact, so training starts at step 0"
+            )
+            state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
+        self.state = state
+
+    def take_steps(self, trained: Trained, batches: Iterator[Any], after_step: Callable[[], None]) -> bool:
+        """Trains to the last step, with checkpoints; False if it was asked to stop, or too many batches were bad."""
+        state, config, is_whole = trained.state, self.config, True
+        most_bad = config.max_bad_batches - (0 if trained is self else self.state.bad_batches)
+        try:
+            for batch in batches:
+                if state.step >= trained.num_steps or state.bad_batches > most_bad:
+                    break
+                with uninterrupted():
+                    is_whole = False  # during a step, the weights and the optimiser must not be saved
+                    self.step(batch, trained)
+                    is_whole = True
+                if self.must_stop:
+                    trained.write_checkpoint()
+                    self.tell({"saved": self.state.step})
+                    return False
+                after_step()
+        except KeyboardInterrupt:
+            if is_whole:
+                trained.write_checkpoint()
+                self.tell({"saved": self.state.step})
+            raise
+        if state.bad_batches > most_bad:
+            self.state.stopped = self.why_stopped(trained)
+        return state.bad_batches <= most_bad
+
+    def step(self, batch: Any, trained: Trained | None = None) -> None:
+        """Trains on one batch, by default the loop's own network, and records its metrics, averaged over all ranks."""
+        trained = trained or self
+        values, state = trained.update(batch) | {"stop": float(self.ranks.is_asked_to_stop())}, trained.state
+        state.step += 1
+        state.bad_batches += not math.isfinite(values["gradient_norm"])
+        state.recent.append(mean_over_ranks(values, self.share))
+        self.must_stop = state.recent[-1].pop("stop") > 0 and state.step < trained.num_steps
+
+    def log_if_due(self, more_values: Callable[[], dict[str, float]] = dict) -> None:
+        """Reports progress, and every `log_every_steps` the mean of the recent metrics, with `more_values`."""
+        state = self.state
+        if time.monotonic() - self.told_s > SECONDS_BETWEEN_NEWS:
+            self.tell({"reached": state.step})
+        if state.step % self.config.log_every_steps == 0 or state.step == self.num_steps:
+            values = mean_of_good(state.recent) | more_values()
+            state.history.append(
+                {**values, "bad_batches": float(state.bad_batches), "step": float(state.step)}
+            )
+            state.recent.clear()
+            self.tell({"values": state.history[-1]})
+
+    def save_if_due(self, trained: Trained) -> None:
+        """Writes a checkpoint at its interval, at the last step, and after a notice of preemption."""
+        step = trained.state.step
+        if (
+            self.is_preempted(step)
+            or step % self.config.checkpoint_every_steps == 0
+            or step == trained.num_steps
+        ):
+            trained.write_checkpoint()
+        self.idle_since_s = time.monotonic()
+
+    def is_preempted(self, step: int | None = None) -> bool:
+        """Returns whether a new preemption notice for a machine of this run has arrived since the last check."""
+        if (step or self.state.step) % LOOK_EVERY_STEPS:
+            return False
+        before, self.notice = self.notice, self.ranks.preemption()
+        return self.notice is not None and self.notice != before
+
+    def tell(self, event: dict[str, object]) -> None:
+        """Sends a progress or metrics event to the process that runs the command; only rank 0 sends anything."""
+        self.told_s = time.monotonic()
+        if self.share.rank == 0:
+            self.events.put(event)
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Defers Ctrl-C and SIGTERM until the block ends, so that no checkpoint holds a half-applied step."""
+    arrived: list[int] = []
+    numbers = (signal.SIGINT, signal.SIGTERM) if current_thread() is main_thread() else ()
+    before = {number: handler for number in numbers if callable(handler := signal.getsignal(number))}
+    for number in before:
+        signal.signal(number, lambda number, _: arrived.append(number))
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    if arrived:
+        signal.raise_signal(arrived[0])
+
+
+def set_up_training(place: WorkerPlacement) -> None:
+    """Configures torch for training. Call it before any computation, as running threads keep their old settings."""
+    set_up_torch(torch_threads(place), torch_device(place))
+    flush_denormals()
+
+
+def mean_of_good(recent: list[dict[str, float]]) -> dict[str, float]:
+    """Averages each metric over the steps whose metrics are all finite; empty if there is no such step."""
+    good = [values for values in recent if all(map(math.isfinite, values.values()))]
+    return {name: float(np.mean([values[name] for values in good])) for name in recent[0]} if good else {}
