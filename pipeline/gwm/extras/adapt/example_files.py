@@ -42,13 +42,15 @@ class ExampleLabels(NamedTuple):
 
     masks: Sequence[ExampleMask] = ()
     objects: ObjectTruth | None = None
+    masks_as_spelled: Sequence[ExampleMask] = ()
+    """The masks of `ImageObjects.as_spelled`, which stand for `masks` in the digest if any names were merged."""
 
     @property
     def digest(self) -> str | None:
         """Equal for the same labels of the same images, wherever they lie; None without any."""
         if self.objects is None:
-            return examples_digest(self.masks) if self.masks else None
-        named = zip(map(bare_name, self.objects.short_names()), self.objects.images, strict=True)
+            return examples_digest(self.masks_as_spelled or self.masks) if self.masks else None
+        named = zip(map(bare_name, self.objects.short_names()), _as_spelled(self.objects), strict=True)
         labels = sorted(
             repr([name, [*map(tuple, each.objects)], [*map(tuple, each.others)]]) for name, each in named
         )
@@ -79,14 +81,29 @@ def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
             return ExampleLabels(masks)
     truth = _labelled(truth, spec)
     if truth.has_masks and not prefers_objects:
-        with as_gwm_error(UnitError, "examples"):
-            named = zip(truth.images, truth.short_names(), strict=True)
-            return ExampleLabels(sorted(sandboxed(config.decode, _as_mask, *each) for each in named))
+        return _as_foreground(truth, config.decode)
     if not takes_boxes:
         raise GwmError(
             f"examples={spec} has boxes, which teach separate objects: give gwm segment write_objects=true."
         )
     return ExampleLabels(objects=truth)
+
+
+def _as_spelled(truth: ObjectTruth) -> list[ImageObjects]:
+    return [image.as_spelled or image for image in truth.images]
+
+
+def _as_foreground(truth: ObjectTruth, limits: DecodeLimits) -> ExampleLabels:
+    """Returns the union of each image's objects as its example mask."""
+
+    def masks_of(images: Sequence[ImageObjects]) -> list[ExampleMask]:
+        named = zip(images, truth.short_names(), strict=True)
+        with as_gwm_error(UnitError, "examples"):
+            return sorted(sandboxed(limits, _as_mask, image, name) for image, name in named)
+
+    if any(image.as_spelled for image in truth.images):
+        return ExampleLabels(masks_of(truth.images), masks_as_spelled=masks_of(_as_spelled(truth)))
+    return ExampleLabels(masks_of(truth.images))
 
 
 def _has_only_rectangles(spec: str) -> bool:

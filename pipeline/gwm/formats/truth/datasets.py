@@ -16,6 +16,7 @@ import yaml
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.formats.annotations import YOLO_LINE, label_name, text_of
+from gwm.formats.truth.classes import ids_by_name
 from gwm.formats.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject
 from gwm.formats.truth.pairing import ROBOFLOW
@@ -321,7 +322,16 @@ class _Reader:
 
         ignored = {"label files without an image": len(texts - {*labels.values()})}
         images = _without_outlines_of_rotated_boxes([*in_order(read, labels)])
-        return ObjectTruth(YOLO, images, split, [*names.values()], ignored)
+        return ObjectTruth(
+            YOLO, images, split, [*names.values()], ignored, category_ids=_yolo_ids(images, names)
+        )
+
+
+def _yolo_ids(images: Sequence[ImageObjects], names: Mapping[int, str]) -> dict[str, int]:
+    """Returns the index of each category. One that has no name is called by its index."""
+    unnamed = {found.category for image in images for found in image.objects} - {*names.values()}
+    by_index = {name: name for name in unnamed} | {str(index): name for index, name in names.items()}
+    return ids_by_name(by_index.items())
 
 
 def _without_outlines_of_rotated_boxes(images: list[ImageObjects]) -> list[ImageObjects]:

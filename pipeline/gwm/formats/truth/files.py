@@ -24,7 +24,15 @@ from gwm.formats.annotations import (
     text_of,
 )
 from gwm.formats.rle import run_lengths
-from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject, box_around, corners_of
+from gwm.formats.truth.classes import ids_by_name
+from gwm.formats.truth.objects import (
+    IGNORE_LABEL,
+    ImageObjects,
+    ObjectTruth,
+    TrueObject,
+    box_around,
+    corners_of,
+)
 from gwm.io import storage
 from gwm.media.images import Size
 
@@ -85,7 +93,12 @@ def _from_coco(content: Mapping[str, Any]) -> ObjectTruth:
         "objects of unlisted images": sum(map(len, by_image.values())),
         "older annotations of an image in Label Studio": len(older),
     }
-    return ObjectTruth(COCO, [*images.values()], categories=[*names.values()], ignored=ignored)
+    # Roboflow also declares a category without objects, which may have the name of another.
+    used = sorted({label_name(annotation.get("category_id")) for annotation in content["annotations"]})
+    ids = ids_by_name((number, names.get(number, number) or UNNAMED) for number in used)
+    return ObjectTruth(
+        COCO, [*images.values()], categories=[*names.values()], ignored=ignored, category_ids=ids
+    )
 
 
 def _has_false_crowds(content: Mapping[str, Any]) -> bool:
@@ -156,7 +169,7 @@ def _from_labelme(content: Mapping[str, Any]) -> ImageObjects:
             box = box_around(np.concatenate(shape))
         if label != "_background_":
             objects[key] = _object(
-                box, shape, label == "__ignore__" or _is_set(drawn.get("difficult")), label
+                box, shape, label == IGNORE_LABEL or _is_set(drawn.get("difficult")), label
             )
     size = _size(content.get("imageHeight"), content.get("imageWidth"))
     return ImageObjects(str(content.get("imagePath") or ""), [*objects.values()], size)

@@ -3,7 +3,7 @@
 import math
 import posixpath
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -14,11 +14,17 @@ from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.formats.annotations import Fit, label_name, mask_of_png, mask_of_runs
 from gwm.formats.masks import encode_mask
+from gwm.formats.truth.classes import class_key, common_spellings, with_missing_ids
 from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
 from gwm.media.images import Mask, Size
+from gwm_model.detector.objects import Category
 from gwm_model.images import downscaled_size
 from gwm_model.originals import TURNED
 
+MAX_CLASSES = 200
+"""The most classes that a model tells apart."""
+IGNORE_LABEL = "__ignore__"
+"""LabelMe's name for a region in which objects of any class are neither right nor wrong."""
 CLASSES_NAMED = 20
 CROPPED_PIXELS = 2**19
 """The cropped masks of one image have at most this many pixels together."""
@@ -49,6 +55,8 @@ class ImageObjects(NamedTuple):
     """The image's file; empty if it was not found."""
     others: Sequence[TrueObject] = ()
     """The objects of the categories that were not chosen."""
+    as_spelled: "ImageObjects | None" = None
+    """The image with each spelling of a name as a category of its own, if any were merged. Digests are made of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +72,8 @@ class ObjectTruth:
     """The number of things that were left out, by their description."""
     root: str = ""
     """The folder that the user has named, or that of the named file."""
+    category_ids: Mapping[str, int] = field(default_factory=dict)
+    """The number of each category: COCO's ID, YOLO's index, or else its place in the alphabet, from 1."""
 
     @property
     def has_masks(self) -> bool:
@@ -75,21 +85,31 @@ class ObjectTruth:
         """The number of objects of each category."""
         return Counter(each.category for image in self.images for each in image.objects if not each.is_crowd)
 
+    @property
+    def classes(self) -> tuple[Category, ...]:
+        """The chosen categories that have objects, in the order of their numbers."""
+        names = self.counts.keys()
+        ids = with_missing_ids(self.category_ids, names)
+        return tuple(sorted(Category(ids[name], name) for name in names))
+
     def of_classes(self, classes: Sequence[str], data: str) -> "ObjectTruth":
-        """Keeps the objects of these categories, and sets the others aside. GwmError for an unknown name."""
-        known, chosen = {*self.categories, *self.counts}, {*map(label_name, classes)}
-        if unknown := chosen - known:
-            names = ", ".join(sorted(known))
-            raise GwmError(printable(f"{data} has no class {min(unknown)}: its classes are {names}."))
-        others = known - chosen if chosen else set()
-        images = [
-            image._replace(
-                objects=[each for each in image.objects if each.category not in others],
-                others=[each for each in image.objects if each.category in others],
-            )
-            for image in self.images
-        ]
-        return replace(self, images=images)
+        """Gives each class one spelling, and sets aside those that are not chosen. GwmError for an unknown name."""
+        known = {*self.categories, *self.counts}
+        chosen = _chosen_spellings(classes, known, data)
+        chosen_keys = {class_key(name) for name in chosen}
+        other_spellings = known - chosen
+        other_keys = {class_key(name) for name in known} - chosen_keys
+        used = {found.category for image in self.images for found in image.objects}
+        spellings = common_spellings(used, self.category_ids)
+        other_classes = {name for name in spellings.values() if class_key(name) in other_keys}
+        images = []
+        for image in self.images:
+            renamed = [found._replace(category=spellings[found.category]) for found in image.objects]
+            merged = _set_aside(image._replace(objects=renamed), other_classes)
+            as_spelled = _set_aside(image, other_spellings)
+            images.append(merged if merged == as_spelled else merged._replace(as_spelled=as_spelled))
+        ids = with_missing_ids(self.category_ids, {spellings[name] for name in self.counts})
+        return replace(self, images=images, category_ids=ids)
 
     def summary(self) -> dict[str, Any]:
         """Returns the split, the numbers of images and of objects, and what is ignored, for a summary."""
@@ -104,23 +124,65 @@ class ObjectTruth:
             "ignored": dict(+ignored),
         }
 
-    def in_words(self) -> str:
-        """Describes the images and their objects, as the end of a sentence, and then what is ignored."""
-        summary, counts = self.summary(), self.counts
-        split = f" of the split {self.split}" * (self.split != "all")
-        named = _listed(counts.most_common(CLASSES_NAMED)) + ", and more" * (len(counts) > CLASSES_NAMED)
-        return (
-            f"{counted(len(self.images), 'image')}{split} ({summary['empty_images']:,} empty), with "
-            f"{counted(counts.total(), 'object')}{named and ': '}{named}."
-            + f" These {len(counts):,} classes count as one; classes=[NAME] chooses among them."
-            * (len(counts) > 1)
-            + f" Ignored: {_listed(summary['ignored'].items())}." * bool(summary["ignored"])
-        )
+    def in_words(self, *, with_classes: bool = False) -> str:
+        """Describes the images and their objects, as the end of a sentence, and then what is ignored.
+
+        Unless they are used `with_classes`, it says that several classes count as one.
+        """
+        summary = self.summary()
+        counts = self.counts
+        images = counted(len(self.images), "image")
+        if self.split != "all":
+            images += f" of the split {self.split}"
+        objects = counted(counts.total(), "object")
+        if counts:
+            objects += f": {_listed(counts.most_common(CLASSES_NAMED))}"
+        if len(counts) > CLASSES_NAMED:
+            objects += ", and more"
+        sentences = [f"{images} ({summary['empty_images']:,} empty), with {objects}."]
+        if len(counts) > 1 and not with_classes:
+            sentences.append(
+                f"These {len(counts):,} classes count as one; classes=[NAME] chooses among them, and gwm distill "
+                "with examples= trains a model that tells them apart."
+            )
+        if summary["ignored"]:
+            sentences.append(f"Ignored: {_listed(summary['ignored'].items())}.")
+        return printable(" ".join(sentences))
 
     def short_names(self) -> list[str]:
         """Returns the paths of the images below the folder that they have in common."""
         folder = posixpath.commonprefix([each.path for each in self.images]).rpartition("/")[0]
         return [each.path.removeprefix(f"{folder}/") for each in self.images]
+
+
+def check_num_classes(truth: ObjectTruth, spec: str) -> None:
+    """Raises GwmError if the examples at `spec` have more classes than a model can tell apart."""
+    num_classes = len(truth.counts)
+    if num_classes > MAX_CLASSES:
+        raise GwmError(
+            f"examples={spec} has {num_classes:,} classes, and a model tells up to {MAX_CLASSES} apart: choose some "
+            "with classes=[NAME,NAME]."
+        )
+
+
+def _chosen_spellings(classes: Sequence[str], known: set[str], data: str) -> set[str]:
+    """Returns the known names that `classes=` means, with an exact match before others; all if it is empty."""
+    chosen = set[str]()
+    for name in sorted(map(label_name, classes)):
+        spellings = {spelling for spelling in known if class_key(spelling) == class_key(name)}
+        if not spellings:
+            raise GwmError(
+                printable(f"{data} has no class {name}: its classes are {', '.join(sorted(known))}.")
+            )
+        chosen |= {name} if name in spellings else spellings
+    return chosen or known
+
+
+def _set_aside(image: ImageObjects, categories: Collection[str]) -> ImageObjects:
+    return image._replace(
+        objects=[found for found in image.objects if found.category not in categories],
+        others=[found for found in image.objects if found.category in categories],
+    )
 
 
 def _listed(counts: Iterable[tuple[str, int]]) -> str:
