@@ -28,7 +28,7 @@ SLOW_GROUPS = {
     "recordings": ("pipeline/extras/recordings/", "gwm_model/extras/cameras/", "gwm_model/extras/tracks/"),
     "adapt": (
         *("pipeline/extras/adapt/", "pipeline/extras/demo/", "pipeline/extras/review/"),
-        "gwm_model/extras/adapt/",
+        *("gwm_model/extras/adapt/", "pipeline/extras/distill/"),
     ),
     "export": (
         *("pipeline/extras/export/", "pipeline/extras/render/", "pipeline/test_builtin.py"),

@@ -313,7 +313,13 @@ NAMES = {
         **_moved("gwm.released", "around_object"),
     },
     "gwm.inputs.tables": _moved("gwm.released", "read_list"),
-    "gwm.training.loop": {"Ranks.hear_first": "Ranks.broadcast"},
+    "gwm.training.loop": {
+        "Ranks.hear_first": "Ranks.broadcast",
+        **_moved(
+            "gwm.training.steps",
+            "CHECKPOINTS LOOK_EVERY_STEPS SECONDS_BETWEEN_NEWS mean_over_ranks set_up_training",
+        ),
+    },
     "gwm.training.on_ray": {"RayRanks.hear_first": "RayRanks.broadcast"},
     "gwm.training.log": _moved("gwm.training.on_ray", "ClusterMailbox"),
     "gwm.extras.adapt.photographs": {"Known": "CachedLogits"},

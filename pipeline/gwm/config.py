@@ -489,7 +489,7 @@ class DistillConfig:
     tiles: int | None = None
     """The teacher looks at N x N tiles of each image, as in gwm segment; by default as many as it was trained with."""
     num_steps: int = 0
-    """0 takes 1,000 steps for up to 64 labelled images, and grows with the square root of their number."""
+    """0 takes 800 steps for up to 64 labelled images, and grows with the square root of their number."""
     batch_size: int = 8
     """The crops of one step: divided over the workers."""
     num_workers: int = 1

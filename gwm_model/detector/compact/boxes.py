@@ -50,11 +50,17 @@ def levels_of(images: Shaped[Tensor, "B 3 H W"], num_levels: int) -> Iterator[Te
 
 
 def as_maps(cells: Cells) -> Float[Tensor, "B 9 h w"]:
-    """Keeps what decoding needs of the cells. A score that a neighbour exceeds becomes 0."""
-    scores = cells.score_logits.sigmoid().contiguous()
-    is_peak = scores == F.max_pool2d(scores, 3, stride=1, padding=1)
-    class_indices = cells.class_logits.max(1, keepdim=True).indices.float()
-    return torch.cat([scores * is_peak, class_indices, cells.distances, cells.mask_logits, cells.offsets], 1)
+    """Keeps what decoding needs of the cells. A score that a neighbour of the same class exceeds becomes 0."""
+    scores = cells.score_logits.sigmoid()
+    classes = cells.class_logits.max(1, keepdim=True).indices.float()
+    is_peak = scores >= (_neighbours(scores) * (_neighbours(classes) == classes)).amax(1, keepdim=True)
+    return torch.cat([scores * is_peak, classes, cells.distances, cells.mask_logits, cells.offsets], 1)
+
+
+def _neighbours(values: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 9 h w"]:
+    padded = F.pad(values[:, 0], (1, 1, 1, 1))
+    shifts = slice(None, -2), slice(1, -1), slice(2, None)
+    return torch.stack([padded[:, rows, columns] for rows in shifts for columns in shifts], 1)
 
 
 def detect(levels: Sequence[Float[Tensor, "9 _ _"]], pyramid: Pyramid, threshold: float) -> Detections:

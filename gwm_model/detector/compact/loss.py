@@ -34,7 +34,7 @@ class Batch(NamedTuple):
     box_weights: Float[Tensor, "B P"]
     """Positive near the centres of boxes, and lower for large ones, which have many such cells."""
     score_weights: Float[Tensor, "B P"]
-    """0 in ignored regions, and 1 elsewhere."""
+    """0 where an ignored region shows no object, and 1 elsewhere."""
     masks: Float[Tensor, "B P"]
     mask_weights: Float[Tensor, "B P"]
     """1 in and next to boxes. No mask is read elsewhere."""
@@ -78,7 +78,7 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
         distances,
         classes[nearest],
         is_near / np.sqrt(np.bincount(nearest)[nearest]),
-        (is_near | ~_is_in_any(points, crop.ignored)).astype(float),
+        (is_near | (shown > 0) | ~_is_in_any(points, crop.ignored)).astype(float),
         resize_map(crop.owners > 0, grid).ravel(),
         _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
         centre(boxes)[shown] - points,

@@ -33,7 +33,7 @@ class ScaleSettings:
 
     usual_px: float = 32
     """The size at which the network sees the median object."""
-    largest_px: float = 48
+    largest_px: float = 44
     """Objects get up to this size while the input stays below `cheap_side_px`."""
     cheap_side_px: float = 288
     enlarged_px: float = 24
@@ -44,9 +44,6 @@ class ScaleSettings:
     small_quantile: float = 0.1
     large_quantile: float = 0.98
     """Levels are added until the objects at this quantile fit."""
-    crop_objects: float = 3.4
-    """A training crop is about so many median objects wide, within `crop_range_px`."""
-    crop_range_px: tuple[int, int] = (128, 160)
 
 
 SCALE = ScaleSettings()
@@ -122,8 +119,7 @@ def choose_pyramid(boxes: Boxes, image_side_px: float) -> Pyramid:
     wanted_px = max(wanted_px, SCALE.small_px / small)
     allowed_px = np.clip(SCALE.enlarged_px / median, image_side_px, SCALE.max_enlargement * image_side_px)
     side_px = max(MULTIPLE_PX, round(min(wanted_px, allowed_px)))
-    crop_px = np.clip(SCALE.crop_objects * median * side_px, *SCALE.crop_range_px)
-    pyramid = Pyramid(side_px=side_px, crop_px=MULTIPLE_PX * round(crop_px / MULTIPLE_PX))
+    pyramid = Pyramid(side_px=side_px)
     excess = np.quantile(longer_sides(boxes), SCALE.large_quantile) * side_px / pyramid.longest_px
     num_levels = 1 + math.ceil(math.log(max(1.0, excess), LEVEL_FACTOR))
     return replace(pyramid, num_levels=min(MAX_LEVELS, num_levels))

@@ -145,7 +145,7 @@ class Rank(StepLoop):
             self.segmenter.head.to(memory_format=torch.channels_last)
         module = SegmenterLoss(self.segmenter, config.objective)
         self.optimizer = make_optimizer(module, config.optimizer)
-        self.restore(self.segmenter, self.optimizer)
+        self.state = self.restored_state()
         self.module = ranks.wrap(module)
         self.module.train()
         is_alone = self.share.world_size == 1 and torch_device(place) == "cuda"
@@ -163,6 +163,10 @@ class Rank(StepLoop):
         self.held_out = (
             HeldOutVideos(self.loader, job.flow, split) if split and self.share.rank == 0 else None
         )
+
+    def restored_state(self) -> TrainingState:
+        """Restores the segmenter and its optimiser; returns the state of their checkpoint, or a fresh one."""
+        return self.restore(self.segmenter, self.optimizer)
 
     def fit_gate(self) -> None:
         """Before the first step, fits the k-means centres by which the default head recognises its training scenes."""

@@ -82,8 +82,8 @@ class StepLoop:
         """Returns the error message for a run that stopped after too many non-finite batches."""
         raise NotImplementedError
 
-    def restore(self, network: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
-        """Restores weights, optimiser and state from the newest intact checkpoint, if there is one."""
+    def restore(self, network: torch.nn.Module, optimizer: torch.optim.Optimizer) -> TrainingState:
+        """Restores weights and optimiser from the newest intact checkpoint; returns its state, or a fresh one."""
         checkpoint, damaged = self.ranks.newest_checkpoint(self.checkpoints)
         state = TrainingState()
         if checkpoint is not None:
@@ -95,7 +95,7 @@ class StepLoop:
                 else "no other checkpoint is intact, so training starts at step 0"
             )
             state.fallbacks.append(f"the checkpoint of step {step_of(name)} ({name}) is damaged: {now}")
-        self.state = state
+        return state
 
     def take_steps(self, trained: Trained, batches: Iterator[Any], after_step: Callable[[], None]) -> bool:
         """Trains to the last step, with checkpoints; False if it was asked to stop, or too many batches were bad."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import nullcontext
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
@@ -66,8 +67,12 @@ def test_boxes_teach_which_objects_are_meant(
     start, new = general_segmenter().to(device), boxed_discs(9)
     start.config = replace(start.config, height_px=140, width_px=140)
     empty = BoxedImage(np.full((90, 200, 3), 110, np.uint8), NONE, [], NONE, NONE)
+    given = [empty, *map(boxed_discs, range(2))]
     fitted, expected = fit_to_boxes(
-        default_finder(start).extractor, [empty, *map(boxed_discs, range(2))], default_finder
+        default_finder(start).extractor,
+        given,
+        default_finder,
+        sam=deepcopy(examples.outliner_for(given)).to(device),
     )
     assert start.instance_head is expected.ap50_before is None
     assert expected.ap50_after > 0.7

@@ -180,7 +180,7 @@ def test_a_preemption_notice_brings_one_checkpoint(
     train_config: TrainConfig, one_process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is written at the first look after the notice, and not once more at each of the later looks."""
-    monkeypatch.setattr(loop, "LOOK_EVERY_STEPS", 3)
+    monkeypatch.setattr("gwm.training.steps.LOOK_EVERY_STEPS", 3)
     config = replace(train_config, num_steps=11, checkpoint_every_steps=1000)
     one_process.notice = "node 0 will be taken away"
     one_process.interrupt(config, in_step=10)

@@ -39,7 +39,7 @@ INTERIM = "interim"
 """The folders in the work folder with the final network, and with the last one that has not seen all examples."""
 LEFT_OUT_STEPS_SHARE = 0.4
 """One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
-USUAL_STEPS = 1000
+USUAL_STEPS = 800
 USUAL_IMAGES = 64
 CHECKPOINT_EVERY_STEPS = 200
 BATCHES_AHEAD = 8
@@ -75,7 +75,7 @@ class DetectorRank(StepLoop):
         self._job = job
         self._network = deepcopy(job.detector.network).to(torch_device(job.config.placement.train_worker))
         self._optimizer = make_optimizer(self._network)
-        self.restore(self._network, self._optimizer)
+        self.state = self.restore(self._network, self._optimizer)
         self._module = ranks.wrap(self._network).train()
         self._interim_step = int(LEFT_OUT_STEPS_SHARE * self.num_steps)
         piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * job.pieces.pyramid.side_px))

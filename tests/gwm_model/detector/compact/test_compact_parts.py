@@ -1,0 +1,168 @@
+"""The compact detector's parts fit together: targets decode to their labels, at every scale and on every device."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+import cv2
+import numpy as np
+import pytest
+import torch
+
+from gwm_model.detector.compact.boxes import as_maps
+from gwm_model.detector.compact.loss import Batch
+from gwm_model.detector.compact.masks import CompactOutput
+from gwm_model.detector.compact.model import CompactDetector
+from gwm_model.detector.compact.network import Cells, CompactNetwork
+from gwm_model.detector.compact.pieces import PIECE_PX, LabelledImage, pieces_of
+from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
+from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
+from gwm_model.detector.compact.training import make_optimizer, train_step
+from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.objects import Category
+from gwm_model.inference import compact_finder
+from gwm_model.inference.compact_finder import CompactFinder
+from gwm_model.postprocessing.components import iou
+from tests.pretended_gpu import pretended_gpu
+
+CLASSES = (Category(3, "cell"), Category(7, "platelet"))
+
+
+def discs(side_px: int, *circles: tuple[int, int, int, int]) -> LabelledImage:
+    """Draws white discs, each given by its x, y, radius and class."""
+    owners = np.zeros((side_px, side_px), np.uint16)
+    for number, (x, y, radius, _) in enumerate(circles, 1):
+        cv2.circle(owners, (x, y), radius, number, cv2.FILLED)
+    return LabelledImage(
+        image=np.repeat(np.uint8(255) * (owners[..., None] > 0), 3, 2),
+        owners=owners,
+        boxes=np.array(
+            [(x - radius, y - radius, x + radius + 1, y + radius + 1) for x, y, radius, _ in circles], float
+        ),
+        classes=np.array([circle[3] for circle in circles]),
+        ignored=np.zeros((0, 4)),
+    )
+
+
+def perfect_output(labelled: LabelledImage, pyramid: Pyramid) -> CompactOutput:
+    """The output of a network that has learned its targets. It gives the second class the lower score."""
+    levels = []
+    for level, piece in enumerate(pieces_of(labelled, pyramid)):
+        side_px = pyramid.side_px // 3**level
+        batch = Batch.of([piece.labelled.resized(side_px, side_px)])
+        scores = torch.where(batch.box_weights > 0, 2.0 - 2 * batch.classes, -9)
+        class_logits = torch.stack([1 - batch.classes, batch.classes], 2).float()
+        values = batch.distances, scores, batch.masks - 0.5, batch.offsets, class_logits
+        maps = [tensor.reshape(1, side_px // 4, side_px // 4, -1).permute(0, 3, 1, 2) for tensor in values]
+        levels.append(as_maps(Cells(*maps, torch.zeros(1, 1)))[0].numpy())
+    return CompactOutput(
+        levels=levels,
+        input_px=(pyramid.side_px, pyramid.side_px),
+        pyramid=pyramid,
+        threshold=0.3,
+        classes=CLASSES,
+        embedding=np.zeros(1),
+        is_unfamiliar=False,
+    )
+
+
+@pytest.mark.parametrize(
+    "circles",
+    [
+        pytest.param([(200, 200, 60, 0), (290, 230, 50, 0)], id="touching"),
+        pytest.param([(200, 200, 110, 0), (230, 190, 24, 1)], id="nested"),
+        pytest.param([(400, 400, 330, 0), (40, 40, 16, 0), (110, 670, 50, 1)], id="very different sizes"),
+    ],
+)
+def test_targets_decode_to_their_boxes_masks_and_classes(circles: list[tuple[int, int, int, int]]) -> None:
+    labelled = discs(768, *circles)
+    found = perfect_output(labelled, Pyramid(side_px=384, num_levels=2)).decode(
+        DecodingRequest(size_px=(768, 768))
+    )
+    by_box = {instance.box: instance for instance in found}
+    assert len(found) == len(circles)
+    for index, box in enumerate(labelled.boxes):
+        instance = by_box[tuple(box)]
+        assert instance.category == CLASSES[labelled.classes[index]]
+        assert iou(instance.whole_mask((768, 768)), labelled.owners == index + 1) > 0.7
+    assert sum(instance.whole_mask((768, 768)).astype(int) for instance in found).max() == 1
+
+
+def test_min_confidence_changes_no_mask_and_a_region_confines_the_objects() -> None:
+    output = perfect_output(discs(128, (40, 60, 24, 0), (76, 60, 20, 1)), Pyramid(side_px=128))
+    request = DecodingRequest(size_px=(128, 128))
+    first, _ = output.decode(request)
+    (alone,) = output.decode(replace(request, min_confidence=0.7))
+    assert np.array_equal(alone.mask, first.mask)
+    (confined,) = output.decode(replace(request, within=np.indices((128, 128))[1] < 50))
+    assert confined.place[1].stop == 50
+
+
+def test_the_pyramid_shows_small_objects_large_enough_and_large_ones_whole() -> None:
+    def pyramid_for(*sizes_px: int) -> Pyramid:
+        return choose_pyramid(np.array([(0, 0, size, size) for size in sizes_px]) / 2000, 2000)
+
+    assert pyramid_for(64, 64, 64) == Pyramid(side_px=1000)
+    assert pyramid_for(6, 6, 6) == Pyramid(side_px=4000)
+    assert pyramid_for(12, 12, 64, 1200, 1200) == Pyramid(side_px=2000, num_levels=3)
+
+
+def test_crops_of_a_large_image_keep_their_labels_and_show_a_rare_class_as_often() -> None:
+    common = [(100 + 300 * column, 100 + 300 * row, 14, 0) for row in range(5) for column in range(5)]
+    labelled = discs(1700, *common, (1600, 1600, 14, 1))
+    pieces = {str(number): piece for number, piece in enumerate(pieces_of(labelled, Pyramid(side_px=1700)))}
+    assert max(max(piece.labelled.size_px) for piece in pieces.values()) <= PIECE_PX
+    sampler = CropSampler([], [PieceEntry.of(*item) for item in pieces.items()], pieces.__getitem__, 128)
+    crops = [sampler.crop([seed]) for seed in range(100)]
+    assert 0.35 < np.concatenate([crop.classes for crop in crops]).mean() < 0.6
+    for crop in crops:
+        for number, box in enumerate(crop.boxes, 1):
+            points = np.argwhere(crop.owners == number)[:, ::-1]
+            assert ((points >= box[:2] - 1) & (points <= box[2:])).all()
+            assert np.median(crop.image[crop.owners == number]) > 150
+
+
+@pytest.fixture
+def detector() -> CompactDetector:
+    network = CompactNetwork(len(CLASSES))
+    for module in network.modules():
+        if isinstance(module, torch.nn.BatchNorm2d):  # timm starts with residual branches that add nothing
+            module.weight.data.uniform_(0.5, 1.5)
+            module.running_mean.normal_(0, 0.1)
+    return CompactDetector(network=network.eval(), pyramid=Pyramid(side_px=64, num_levels=2), classes=CLASSES)
+
+
+def test_windows_and_fused_layers_change_no_output(
+    detector: CompactDetector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compact_finder, "WINDOW_PX", 192)
+    finder = replace(CompactFinder.of(detector), precision="float32")
+    for shape in ((32, 624, 3), (624, 32, 3)):
+        image = np.random.default_rng(0).integers(256, size=shape, dtype=np.uint8)
+        with torch.no_grad():
+            whole = as_maps(detector.network(torch.from_numpy(image).permute(2, 0, 1)[None]))[0]
+        assert np.allclose(finder.raw_objects([image])[0].levels[0][2:], whole[2:], atol=1e-3, rtol=1e-4)
+
+
+def test_on_a_gpu_images_of_similar_shapes_share_a_batch(detector: CompactDetector) -> None:
+    batch_sizes: list[int] = []
+    with pretended_gpu() as waits:
+        finder = replace(CompactFinder.of(detector, "cuda"), batch_size=64, precision="float32")
+        finder.network.register_forward_pre_hook(lambda _, given: batch_sizes.append(len(given[0])))
+        images = [finder.downscaler(np.zeros((300 + more, 400, 3), np.uint8)) for more in range(-12, 0)]
+        waits.clear()
+        assert len(finder.predict(images)) == 12
+    assert batch_sizes == [12, 12]  # one for each level
+    assert waits.total() <= 5
+
+
+def test_a_step_on_a_gpu_has_the_loss_of_a_cpu_and_waits_once(detector: CompactDetector) -> None:
+    batch = Batch.of([discs(64, (30, 30, 12, 0)), discs(64, (20, 40, 9, 1))])
+    on_cpu = deepcopy(detector.network).train()
+    expected = train_step(on_cpu, make_optimizer(on_cpu), batch, 0, 10)
+    with pretended_gpu() as waits:
+        network = detector.network.to("cuda").train()
+        optimizer = make_optimizer(network)
+        waits.clear()
+        values = train_step(network, optimizer, batch, 0, 10)
+    assert values["loss"] == pytest.approx(expected["loss"], rel=0.03)
+    assert waits.total() == 1

@@ -1,0 +1,80 @@
+"""Which inputs `gwm distill` reads, and what it advises."""
+
+from collections import Counter
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+import pytest
+
+from gwm.config import DistillConfig, FrameSelection
+from gwm.extras.adapt import example_images
+from gwm.extras.distill.report import keep_teacher_warning
+from gwm.extras.distill.sample import CopySample, Draw, choose_sample
+from gwm.formats.rle import decode_in_box, encode_mask
+from gwm.formats.truth.pictures import Picture, image_at
+from gwm.inputs.kinds import Source
+
+
+def test_the_sample_is_shared_fairly_among_folders_and_videos_and_has_no_example() -> None:
+    sizes = {"few": 3, "many": 5000, "some": 50}
+    stills = [image_at(f"{folder}/{number:04d}.jpg") for folder in sizes for number in range(sizes[folder])]
+    videos = [Source(url=name, name=name, kind="video") for name in ("v/a.mp4", "v/b.mp4", "v/c.mp4")]
+    draws = choose_sample(
+        DistillConfig(images="", output="", max_frames=40), [*stills, *videos], [Picture(stills[0])]
+    )
+    assert Counter(draw.source.name.partition("/")[0] for draw in draws) == {
+        "few": 2,
+        "many": 9,
+        "some": 9,
+        "v": 3,
+    }
+    assert sorted(draw.num_frames for draw in draws[-3:]) == [6, 7, 7]
+    assert draws[10].source.name > "many/3000"
+
+
+def test_copies_follow_the_selection_of_frames_and_the_region(make_video: Any, tmp_path: Path) -> None:
+    video = Source(url=str(make_video("a.mp4", num_frames=6)), name="a.mp4", kind="video")
+    selection = FrameSelection(stride=2, roi="0,0,32,0,32,48,0,48")
+    (copied,) = CopySample(str(tmp_path), selection, 2048, [Picture(video, 2)]).work(Draw(0, video, 5))
+    assert [*copied.titles.values()] == ["a.mp4, frame 0", "a.mp4, frame 4"]
+    image = cv2.imread(str(tmp_path / min(copied.titles)))
+    assert image[:, 40:].std() < 1 < image[:, :30].std()
+
+
+@pytest.mark.parametrize(("paths", "num_listed"), [([], 10), (["photo-25.jpg"], 30)])
+def test_endless_inputs_are_listed_only_until_the_examples_are_found(
+    paths: list[str], num_listed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(example_images, "LISTED_AT_ONCE", 10)
+    search = example_images.InputSearch(paths, FrameSelection())
+    endless = (image_at(f"photo-{number}.jpg") for number in count())
+    assert len([*search.watch_until_found(endless, paths)]) == num_listed
+
+
+def test_a_mask_is_decoded_within_its_box() -> None:
+    for mask in np.random.default_rng(0).random((200, 3, 5)) < 0.25:
+        inside, box = decode_in_box(encode_mask(mask), mask.shape)
+        assert np.array_equal(inside, mask[box.top : box.bottom, box.left : box.right])
+        assert inside.sum() == mask.sum()
+
+
+def scores(teacher: float, detector: float, true_objects: int = 100) -> dict[str, Any]:
+    return {"teacher": {"ap50": teacher}, "detector": {"ap50": detector}, "true_objects": true_objects}
+
+
+@pytest.mark.parametrize(
+    ("figures", "keeps_teacher"),
+    [
+        ({"validation": scores(0.34, 0.26)}, True),
+        ({"validation": scores(0.34, 0.32), "left_out_examples": scores(0.9, 0.1)}, False),
+        ({"left_out_examples": scores(0.9, 0.5)}, True),
+        ({"left_out_examples": scores(0.9, 0.5, true_objects=2)}, False),
+        ({"agreement": {"ap50": 0.2}}, True),
+        ({"agreement": {"ap50": 0.8}}, False),
+    ],
+)
+def test_the_teacher_is_kept_on_the_best_evidence(figures: dict[str, Any], keeps_teacher: bool) -> None:
+    assert ("keep the teacher, model=t" in keep_teacher_warning({"teacher": "t", **figures})) == keeps_teacher
