@@ -15,7 +15,7 @@ from functools import cached_property
 import cv2
 import numpy as np
 import torch
-from jaxtyping import Bool, Float
+from jaxtyping import Bool, Float, Int
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
@@ -87,6 +87,20 @@ class Prediction:
     def confidences(self) -> Float[np.ndarray, " N"]:
         """The confidence of each object, 0 to 1. Without an instance head, each has the mask's `quality`."""
         return np.array([instance.confidence for instance in self.instances_or_components], np.float32)
+
+    @property
+    def class_ids(self) -> Int[np.ndarray, " N"] | None:
+        """The number of each object's class, as in the examples' file; None for a model without classes."""
+        if not self.classes:
+            return None
+        return np.array([found.category.id for found in self.instances or () if found.category], np.int64)
+
+    @property
+    def class_names(self) -> list[str] | None:
+        """The name of each object's class; None for a model without classes."""
+        if not self.classes:
+            return None
+        return [found.category.name for found in self.instances or () if found.category]
 
     def __repr__(self) -> str:
         height, width = self.mask.shape

@@ -97,6 +97,7 @@ def mask_schema(
     alpha: bool = False,
     scores: bool = False,
     confidences: bool = False,
+    classes: bool = False,
 ) -> pa.Schema:
     """Returns the Arrow schema of a Parquet file of masks, with the input's name (`source`) in its metadata."""
     fields = [
@@ -112,7 +113,7 @@ def mask_schema(
         fields.append(pa.field("object_score", pa.float64()))
     if segments:
         fields.append(pa.field("segments_rle", pa.list_(pa.binary())))
-    fields += object_schema(objects=objects, confidences=confidences)
+    fields += object_schema(objects=objects, confidences=confidences, classes=classes)
     if alpha:
         fields.append(pa.field("alpha_png", pa.binary()))
     fields.append(pa.field("error", pa.string()))

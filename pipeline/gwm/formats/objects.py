@@ -19,7 +19,7 @@ from pycocotools import mask as coco
 
 from gwm.formats.dataset import OWN_PREFIX, Dataset, own_column
 from gwm.formats.rle import encode_box, encode_mask, tight_box
-from gwm_model.detector.objects import Box
+from gwm_model.detector.objects import Box, Category
 
 if TYPE_CHECKING:  # it imports torch
     from gwm_model.inference.postprocess import Prediction
@@ -29,6 +29,9 @@ _RLE_COLUMN = "objects_rle"
 _CONFIDENCE_COLUMN = "object_confidences"
 _BOX_COLUMN = "object_boxes"
 _RENAMED_BOX_COLUMN = OWN_PREFIX + _BOX_COLUMN
+_CLASS_COLUMN = "object_classes"
+_CLASS_ID_COLUMN = "object_class_ids"
+_TRACK_CLASS_COLUMN = "object_track_classes"
 
 NO_TRACK = 0
 """The ID of each object of a video frame that belongs to no track. Several objects of a frame may have it."""
@@ -40,12 +43,17 @@ OBJECT_SCHEMA = pa.schema(
         _RLE_COLUMN: pa.list_(pa.binary()),
         _CONFIDENCE_COLUMN: pa.list_(pa.float64()),
         _BOX_COLUMN: pa.list_(BOX_TYPE),
+        _CLASS_COLUMN: pa.list_(pa.string()),
+        _CLASS_ID_COLUMN: pa.list_(pa.int32()),
+        _TRACK_CLASS_COLUMN: pa.list_(pa.string()),
     }
 )
 """All columns of objects. In a row, each is a list with one value for each object."""
 OBJECT_COLUMNS = (ID_COLUMN, _RLE_COLUMN)
 """The columns that every output with objects has."""
-LATER_OBJECT_COLUMNS = (_CONFIDENCE_COLUMN, _BOX_COLUMN)
+CLASS_COLUMNS = (_CLASS_COLUMN, _CLASS_ID_COLUMN, _TRACK_CLASS_COLUMN)
+"""The columns that only the output of a model with classes has."""
+LATER_OBJECT_COLUMNS = (_CONFIDENCE_COLUMN, _BOX_COLUMN, *CLASS_COLUMNS)
 """The columns that an output with objects may lack. A user's column may then have such a name."""
 
 
@@ -62,6 +70,10 @@ class ObjectRecord(NamedTuple):
     """From 0 to 1; only the objects of an instance head have one."""
     id: int | None = None
     """Its number in a still image, or its track ID in a video, from 1; or `NO_TRACK`. None until it is numbered."""
+    category: Category | None = None
+    """Its class as this image shows it, if the model tells classes apart."""
+    track_class: str | None = None
+    """The name of the class that its track has in most frames; None without a track or without classes."""
 
     @property
     def box(self) -> Box:
@@ -83,6 +95,8 @@ class ObjectList:
     records: Sequence[ObjectRecord] = ()
     has_confidences: bool = False
     """Whether they come from an instance head. This is known even if it has found nothing."""
+    has_classes: bool = False
+    """Whether they come from a model that tells classes apart."""
 
     def __iter__(self) -> Iterator[ObjectRecord]:
         return iter(self.records)
@@ -103,10 +117,11 @@ class ObjectList:
                 extent=Box._make(map(round, instance.box)),
                 confidence=instance.confidence if has_confidences else None,
                 id=number,
+                category=instance.category,
             )
             for number, instance in enumerate(prediction.instances_or_components, 1)
         ]
-        return ObjectList(records, has_confidences)
+        return ObjectList(records, has_confidences, has_classes=bool(prediction.classes))
 
     @staticmethod
     def of_masks(masks: Iterable[npt.NDArray[np.bool_]]) -> "ObjectList":
@@ -117,15 +132,25 @@ class ObjectList:
         ]
         return ObjectList(records)
 
+    def shown_classes(self) -> list[str]:
+        """Returns the class by which each object is drawn: that of its track, or else its own. Empty without any."""
+        return [record.track_class or record.category.name for record in self.records if record.category]
+
     def columns(self) -> dict[str, Any]:
         """Returns their values by column, which are also keyword arguments of `MaskRow`."""
         confidences = [record.confidence for record in self.records]
-        return {
+        columns: dict[str, Any] = {
             ID_COLUMN: [record.id for record in self.records],
             _RLE_COLUMN: [record.rle for record in self.records],
             _CONFIDENCE_COLUMN: confidences if self.has_confidences else None,
             _BOX_COLUMN: [stored_box(record.box) for record in self.records],
         }
+        if self.has_classes:
+            categories = [record.category for record in self.records if record.category]
+            columns[_CLASS_COLUMN] = [category.name for category in categories]
+            columns[_CLASS_ID_COLUMN] = [category.id for category in categories]
+            columns[_TRACK_CLASS_COLUMN] = [record.track_class for record in self.records]
+        return columns
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +168,12 @@ class ObjectFields:
     """The `confidence` of each object; only from an instance head."""
     object_boxes: Sequence[list[int] | None] | None = None
     """The `box` of each object, as `stored_box` gives it."""
+    object_classes: list[str] | None = None
+    """The name of each object's `category`; only from a model with classes."""
+    object_class_ids: list[int] | None = None
+    """The number of each object's `category`."""
+    object_track_classes: list[str | None] | None = None
+    """The `track_class` of each object."""
 
     @property
     def size_px(self) -> tuple[int, int]:
@@ -171,13 +202,17 @@ class ObjectFields:
     def objects(self) -> ObjectList:
         """The separate objects; empty if none were told apart. Raises ValueError if the columns differ in length."""
         has_confidences = self.has_confidences
+        has_classes = self.object_classes is not None
         if not self.objects_rle:
-            return ObjectList((), has_confidences)
+            return ObjectList((), has_confidences, has_classes)
         size_px = self.size_px
         missing = [None] * self.num_objects
         ids = self.object_ids or missing
         boxes = self.object_boxes or missing
         confidences = self.object_confidences if self.object_confidences and has_confidences else missing
+        categories = [*map(Category, self.object_class_ids or (), self.object_classes or ())] or missing
+        track_classes = self.object_track_classes or missing
+        values = zip(self.objects_rle, boxes, confidences, ids, categories, track_classes, strict=True)
         records = [
             ObjectRecord(
                 rle=rle,
@@ -185,10 +220,12 @@ class ObjectFields:
                 extent=Box.from_inclusive(*box) if box else None,
                 confidence=confidence,
                 id=object_id,
+                category=category,
+                track_class=track_class,
             )
-            for rle, box, confidence, object_id in zip(self.objects_rle, boxes, confidences, ids, strict=True)
+            for rle, box, confidence, object_id, category, track_class in values
         ]
-        return ObjectList(records, has_confidences)
+        return ObjectList(records, has_confidences, has_classes)
 
     @property
     def separates_objects(self) -> bool:
@@ -210,11 +247,21 @@ def stored_box(box: Box) -> list[int] | None:
     return box.as_inclusive() if any(box) else None
 
 
-def object_schema(*, objects: bool, confidences: bool) -> list[pa.Field]:
+def object_schema(*, objects: bool, confidences: bool, classes: bool = False) -> list[pa.Field]:
     """Returns the fields of objects in a new mask table. `with_box_column` adds the boxes later."""
     names = [*OBJECT_COLUMNS] if objects else []
     if confidences:
         names.append(_CONFIDENCE_COLUMN)
+    if classes:
+        names += CLASS_COLUMNS
+    return [OBJECT_SCHEMA.field(name) for name in names]
+
+
+def single_image_fields(*, classes: bool) -> list[pa.Field]:
+    """Returns the fields of objects for images that are segmented outside a job, and so have no tracks."""
+    names = [*OBJECT_COLUMNS, _CONFIDENCE_COLUMN, _BOX_COLUMN]
+    if classes:
+        names += [_CLASS_COLUMN, _CLASS_ID_COLUMN]
     return [OBJECT_SCHEMA.field(name) for name in names]
 
 
@@ -223,6 +270,8 @@ def columns_to_read(output: Dataset | None) -> list[str]:
     names = [*OBJECT_COLUMNS, _CONFIDENCE_COLUMN]
     if output is not None and output.record.has_times:
         names.append(own_column(output, _BOX_COLUMN))
+    if output is not None and output.record.classes:
+        names += CLASS_COLUMNS
     return names
 
 
@@ -238,9 +287,10 @@ def objects_in(values: Mapping[str, Any]) -> ObjectList:
 
 
 def columns_in(table: pa.Table) -> list[str]:
-    """Returns the names of the objects' columns in a shard's table, without a user's column of the boxes' name."""
+    """Returns the names of the objects' columns in a shard's table, without a user's columns of the same names."""
     present = table.schema.names
     names = [name for name in columns_to_read(None) if name in present]
+    names += [name for name in CLASS_COLUMNS if name in present and pa.types.is_list(table[name].type)]
     for name in (_RENAMED_BOX_COLUMN, _BOX_COLUMN):
         if name in present and table[name].type == OBJECT_SCHEMA.field(_BOX_COLUMN).type:
             return [*names, name]

@@ -10,6 +10,7 @@ from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
 from gwm.io import storage
+from gwm_model.detector.objects import Category
 
 FILE = "dataset.json"
 
@@ -71,6 +72,8 @@ class DatasetRecord:
     """Whether video frames are segmented as still images are, so that the instance head finds their objects."""
     class_name: str = ""
     """What the masks' objects are called, if their model was fitted to examples of one class."""
+    classes: tuple[Category, ...] = ()
+    """The classes of the masks' objects, if their model tells several apart."""
     has_probe: bool = True
     """False if training was started by a version whose default head had no probe, and that held out no videos."""
     has_samples: bool = True
@@ -210,6 +213,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         stills_as_frames=not found.get("few_shapes", is_other),
         frames_as_stills=bool(values.get("frames_as_stills")),
         class_name=str(values.get("class_name", "")),
+        classes=tuple(Category(*pair) for pair in json.loads(values.get("model_classes", "[]"))),
         has_probe="probe" in found,
         has_samples="samples" in found,
         knows_layouts="layouts" in found,

@@ -1,5 +1,6 @@
 """The masks job segments images and videos with a model, and writes mask shards and per-image files such as PNGs."""
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -66,11 +67,12 @@ def masks_job(
 def _values_of_head(
     config: SegmentConfig, images: JobInputs, model: Model | None, existing: DatasetRecord | None
 ) -> dict[str, Scalar]:
-    """Returns what an output records of its model's instance head: whether it sees video frames, and its class."""
+    """Returns what an output records of its model's instance head: whether it sees video frames, and its classes."""
     values: dict[str, Scalar] = {}
     if existing is not None:
         values["frames_as_stills"] = existing.frames_as_stills
         values["class_name"] = existing.class_name
+        values["model_classes"] = existing.text("model_classes")
     elif model is not None and model.finds_instances:
         needs_objects = config.write_objects or config.tiles != 1 or model.is_compact
         values["frames_as_stills"] = needs_objects and config.allows_head_on_frames
@@ -78,6 +80,8 @@ def _values_of_head(
         if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
             with model_description(model.url) as description:
                 values["class_name"] = str(description.get("class_name") or "")
+        if config.write_objects and model.classes:
+            values["model_classes"] = json.dumps(model.classes)
     return {key: value for key, value in values.items() if value}
 
 

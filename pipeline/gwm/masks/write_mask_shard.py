@@ -37,6 +37,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         columns = {
             "objects": config.write_objects,
             "confidences": config.write_objects and self._model is not None and self._model.finds_instances,
+            "classes": bool(self.output.record.classes),
             "alpha": config.write_alpha,
             "scores": self.output.record.has_object_scores,
         }

@@ -4,7 +4,10 @@ Objects that get no track stay in the columns, with the ID `NO_TRACK`.
 """
 
 import json
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 import pyarrow as pa
@@ -69,7 +72,45 @@ def with_track_ids(table: pa.Table, numbers: Iterator[list[int]], output: Datase
         pairs = zip(objects, next(numbers), strict=True)
         records = [record._replace(id=number or NO_TRACK) for record, number in pairs]
         records.sort(key=lambda record: (record.id == NO_TRACK, record.id))
-        frames[frame] = ObjectList(records, has_confidences=True)
+        frames[frame] = ObjectList(records, has_confidences=True, has_classes=bool(output.record.classes))
     table = with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
     metadata = {key: value for key, value in table.schema.metadata.items() if key != SET_ASIDE}
     return table.replace_schema_metadata(metadata)
+
+
+class ClassVotes:
+    """Gives each track of a video the class that it has in most frames. In a tie, the more confident frames win."""
+
+    def __init__(self) -> None:
+        self._votes = defaultdict[int, dict[str, tuple[int, float]]](dict)
+        """By track and class, the number of frames and the sum of their confidences."""
+        self._numbers: list[pa.Array] = []
+
+    def count(self, table: pa.Table, numbers: Iterator[list[int]]) -> None:
+        """Counts the votes of the video's next shard. `numbers` is as in `with_track_ids`."""
+        frames = head_objects(table).values()
+        numbers_of_frames = [next(numbers) for _ in frames]
+        self._numbers.append(pa.array(numbers_of_frames, pa.list_(pa.int32())))
+        for record, number in zip(chain(*frames), chain(*numbers_of_frames), strict=True):
+            if record.category and number != NO_TRACK:
+                votes = self._votes[number]
+                num_frames, confidence = votes.get(record.category.name, (0, 0.0))
+                votes[record.category.name] = num_frames + 1, confidence + (record.confidence or 0.0)
+
+    def numbers(self) -> Iterator[list[int]]:
+        """Yields again all the track IDs that `count` has taken."""
+        for of_shard in self._numbers:
+            yield from of_shard.to_pylist()
+
+    def with_track_classes(self, table: pa.Table, output: Dataset) -> pa.Table:
+        """Adds the results of the vote to a shard that has its track IDs."""
+        frames: list[ObjectList | None] = []
+        for row in mask_rows(table):
+            objects = row.objects
+            records = [record._replace(track_class=self._winner(record.id)) for record in objects]
+            frames.append(replace(objects, records=records) if row.separates_objects else None)
+        return with_objects(table, frames, output)
+
+    def _winner(self, track_id: int | None) -> str | None:
+        votes = self._votes.get(track_id or NO_TRACK, {})
+        return max(votes, key=votes.__getitem__, default=None)

@@ -27,7 +27,7 @@ from gwm.extras.recordings.tracks.files import (
     read_detections,
     write_detections,
 )
-from gwm.extras.recordings.tracks.head_objects import described, head_objects, with_track_ids
+from gwm.extras.recordings.tracks.head_objects import ClassVotes, described, head_objects, with_track_ids
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.manifest import ShardEntry, write_part
@@ -248,6 +248,12 @@ class TrackObjects(_TrackingStage[Video]):
         numbers = link(
             frames, Limits(step_s=masks.clock.step_s, are_whole=are_whole, **asdict(self._config.tracks))
         )
+        votes = ClassVotes()
+        if self._output.record.classes:  # a track's last frame has a vote before its first is written
+            for entry in entries:
+                votes.count(self._output.read_shard(entry.unit), numbers)
+                yield Tracked()
+            numbers = votes.numbers()
         self._withdraw(unit, entries)
         for entry, found in zip(entries, behind, strict=True):
             table = self._output.read_shard(entry.unit)
@@ -255,6 +261,8 @@ class TrackObjects(_TrackingStage[Video]):
                 table = with_track_ids(table, numbers, self._output)
             else:
                 table = with_objects(table, _joined_parts(table, found, numbers), self._output)
+            if self._output.record.classes:
+                table = votes.with_track_classes(table, self._output)
             written.append(self._write(entry, table))
             yield Tracked(entry=written[-1], count=entry.num_rows)
         storage.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
