@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, UInt8
+from jaxtyping import Bool, Float, UInt, UInt8
 
+from gwm.media.legend import Colour
 from gwm_model.images import downscaled_size, encode_pixels, resize_image
 from gwm_model.postprocessing.components import around
 
@@ -34,6 +35,8 @@ DARKER_AND_GREYER = np.float32(0.6) * (np.float32(0.5) * np.eye(3, dtype=np.floa
 BOX_COLOUR = (255, 214, 64)
 LABEL_SCALE = 0.32
 """The font scale of a confidence above its box, at which digits are 8 px high."""
+PALETTE_OBJECTS = 255
+"""So many objects fit into a palette of 8 bits, which is the quickest way to colour them."""
 PNG_HEADER_BYTES = 33
 
 
@@ -81,11 +84,27 @@ def covered_shares(mask: Bool[np.ndarray, "H W"], height_px: int, width_px: int)
 
 
 def overlay_objects(
-    image: UInt8[np.ndarray, "H W 3"], numbers: UInt8[np.ndarray, "H W"], *, outline_px: int = 1
+    image: UInt8[np.ndarray, "H W 3"],
+    numbers: UInt[np.ndarray, "H W"],
+    *,
+    outline_px: int = 1,
+    colours: Sequence[Colour] = (),
 ) -> UInt8[np.ndarray, "H W 3"]:
-    """Like `overlay`, but colours each object by its ID in `numbers` (`voc_palette`); 0 is background."""
-    colours = cv2.LUT(cv2.merge([numbers] * 3), voc_palette()[None])
-    picture = overlay(image, numbers > 0, colour=colours, outline_px=outline_px)
+    """Like `overlay`, but colours each object by its ID in `numbers`; 0 is background.
+
+    `colours` are those of the IDs from 1. By default, those of `voc_palette` are used in turn.
+    """
+    highest = max(PALETTE_OBJECTS, int(numbers.max()))
+    palette = np.zeros((highest + 1, 3), np.uint8)
+    palette[1:] = np.resize(colours or voc_palette()[1:], (highest, 3))
+    if highest == PALETTE_OBJECTS:
+        numbers = numbers.astype(np.uint8)
+        tints = cv2.LUT(cv2.merge([numbers] * 3), palette[None])
+    else:
+        tints = palette[numbers]
+        # Outlining takes a pass over the image for each number, so several objects share one.
+        numbers = np.where(numbers > 0, (numbers - 1) % PALETTE_OBJECTS + 1, 0).astype(np.uint8)
+    picture = overlay(image, numbers > 0, colour=tints, outline_px=outline_px)
     for number in np.unique(numbers[numbers > 0]):
         _outlined(picture, numbers == number, outline_px)
     return picture
@@ -96,21 +115,25 @@ def draw_boxes(
     boxes: Float[np.ndarray, "N 4"],
     size_px: Sequence[int],
     confidences: Sequence[float] = (),
+    colours: Sequence[Colour] = (),
 ) -> UInt8[np.ndarray, "H W 3"]:
     """Returns the image with boxes, each labelled with its confidence if there are any; the first box is on top.
 
-    `boxes` are x1, y1, x2, y2 in an image whose height and width are `size_px`.
+    `boxes` are x1, y1, x2, y2 in an image whose height and width are `size_px`. `colours` has one for each, or none.
     """
     picture, font, (height, width) = image.copy(), cv2.FONT_HERSHEY_SIMPLEX, image.shape[:2]
     scaled = boxes.reshape(-1, 4) * np.tile([width / size_px[1], height / size_px[0]], 2)
     corners = np.rint(scaled).clip(0, [width, height] * 2).astype(int).tolist()
-    for left, top, right, bottom in corners:
-        cv2.rectangle(picture, (left, top), (max(left, right - 1), max(top, bottom - 1)), BOX_COLOUR)
-    for (left, top, _, _), confidence in reversed([*zip(corners, confidences, strict=False)]):
+    colours = colours or [BOX_COLOUR] * len(corners)
+    for (left, top, right, bottom), colour in zip(corners, colours, strict=True):
+        cv2.rectangle(picture, (left, top), (max(left, right - 1), max(top, bottom - 1)), colour)
+    for (left, top, _, _), confidence, colour in reversed(
+        [*zip(corners, confidences, colours, strict=False)]
+    ):
         text = f"{confidence:.2f}".removeprefix("0")
         (text_width, text_height), _ = cv2.getTextSize(text, font, LABEL_SCALE, 1)
         x, y = min(left, width - text_width - 1), max(top, text_height + 1)
-        cv2.rectangle(picture, (x, y - text_height - 1), (x + text_width, y), BOX_COLOUR, cv2.FILLED)
+        cv2.rectangle(picture, (x, y - text_height - 1), (x + text_width, y), colour, cv2.FILLED)
         cv2.putText(picture, text, (x, y - 1), font, LABEL_SCALE, (0, 0, 0), 1, cv2.LINE_AA)
     return picture
 

@@ -95,12 +95,15 @@ class DrawSample(Stage[Sample, Sample]):
             truth, _ = read_truth(sample.truth_url, self._limits)
             yield "ground truth", overlay(image, covered_shares(truth, *size))
         elif sample.true_boxes is not None:
-            yield "ground truth", draw_boxes(image, np.array(sample.true_boxes), sample.size)
+            yield (
+                "ground truth",
+                draw_boxes(image, np.array(sample.true_boxes), sample.size, colours=sample.true_colours),
+            )
 
 
 def objects_picture(image: Image, sample: Sample) -> Image:
     """Draws each object's mask, box and confidence. The RLEs are read only at the shown pixels, for speed."""
-    numbers = np.zeros(image.shape[:2], np.uint8)
+    numbers = np.zeros(image.shape[:2], np.uint32)
     boxes = [record.box for record in sample.objects]
     rows, columns = (
         ((np.arange(image.shape[axis]) + 0.5) * sample.size[axis] / image.shape[axis]).astype(int)
@@ -110,9 +113,10 @@ def objects_picture(image: Image, sample: Sample) -> Image:
         ends = run_lengths(record.rle).cumsum()
         near = slice(*np.searchsorted(columns, [boxes[place].left, boxes[place].right]))
         runs = np.searchsorted(ends, columns[near] * sample.size[0] + rows[:, None], side="right")
-        numbers[:, near][(runs % 2 == 1) & (runs < len(ends))] = place % 255 + 1
+        numbers[:, near][(runs % 2 == 1) & (runs < len(ends))] = place + 1
     confidences = [record.confidence for record in sample.objects if record.confidence is not None]
-    return draw_boxes(overlay_objects(image, numbers), np.array(boxes, float), sample.size, confidences)
+    picture = overlay_objects(image, numbers, colours=sample.object_colours)
+    return draw_boxes(picture, np.array(boxes, float), sample.size, confidences, sample.object_colours)
 
 
 def _flow_picture(flow: str, sample: Sample, size: tuple[int, int]) -> Image | None:

@@ -20,6 +20,7 @@ from gwm.formats.validation import what_to_expect
 from gwm.inputs.kinds import Source
 from gwm.inputs.lists import name_today
 from gwm.io import storage
+from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Report, Sample, update_report
 from gwm.report.samples import (
@@ -101,7 +102,8 @@ def _segment_report(
     to_label = _to_label(job, rows, inputs)
     for section in sections:
         rows = [*section.rows_to_show(rows, inputs)]
-    samples = [mask_to_draw(row, inputs) for row in rows]
+    legend = class_colours([category.name for category in dataset.record.classes])
+    samples = [mask_to_draw(row, inputs, legend) for row in rows]
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
     report = Report(
@@ -124,6 +126,7 @@ def _segment_report(
         samples=draw_samples(samples, config.decode, config.flow, executor=executor.local_if(are_frames)),
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
+        legend=legend,
         failures=quarantined_units(dataset)
         + (images_without_mask(dataset, entries) if summary["errors"] else []),
         num_failures=num_quarantined + summary["errors"],

@@ -18,6 +18,7 @@ from markupsafe import Markup
 from gwm.common.console import printable, without_secrets
 from gwm.formats.objects import ObjectList
 from gwm.io import storage
+from gwm.media.legend import Colour
 from gwm.report.curves import HEIGHT, WIDTH, Curve
 
 if TYPE_CHECKING:  # it loads the codecs, which the command line does not need
@@ -50,6 +51,9 @@ class Sample:
     objects: ObjectList = field(default_factory=ObjectList)
     true_boxes: Sequence[Sequence[float]] | None = None
     """The ground truth's boxes, as x1, y1, x2, y2; None if the ground truth has none."""
+    object_colours: Sequence[Colour] = ()
+    true_colours: Sequence[Colour] = ()
+    """This and `object_colours` are the colours of the objects' classes; empty for a model without classes."""
     truth_url: str | None = None
     """The URL of the ground-truth mask file."""
     pictures: Mapping[str, bytes | None] = field(default_factory=dict)
@@ -119,6 +123,8 @@ class Report:
     ranked_by: str = ""
     """The one-word name of the samples' score; empty if they have none."""
     about_samples: str = ""
+    legend: Mapping[str, Colour] = field(default_factory=dict)
+    """The colour that each class has in the samples."""
     recordings: Any = None
     """The section with video timelines, if any. Its `template` attribute names the template that renders it."""
     scores: ScoreTables | None = None

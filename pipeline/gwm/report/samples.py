@@ -1,6 +1,6 @@
 """Chooses the example masks and the failed inputs that a dataset's report shows."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 
@@ -12,6 +12,7 @@ from gwm.formats.masks import Inputs, MaskRow, mask_rows
 from gwm.formats.model import read_typical
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.media.legend import Colour
 from gwm.report.page import Failure, Sample
 from gwm_model.images import anchor_positions
 
@@ -94,7 +95,7 @@ def _quality(row: MaskRow) -> float:
     return 1.0 if row.quality is None or is_empty_frame else row.quality
 
 
-def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
+def mask_to_draw(row: MaskRow, inputs: Inputs, legend: Mapping[str, Colour] | None = None) -> Sample:
     """Converts a mask row to an example for the report, scored by mask confidence, with its image from `inputs`."""
     return Sample(
         name=row.source,
@@ -106,6 +107,7 @@ def mask_to_draw(row: MaskRow, inputs: Inputs) -> Sample:
         masks={"mask": row.mask_rle},
         regions=row.segments_rle or (),
         objects=row.objects,
+        object_colours=[legend[name] for name in row.objects.shown_classes()] if legend else (),
     )
 
 

@@ -19,6 +19,7 @@ from gwm.common.console import version
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar, flatten
 from gwm.config import SegmentConfig
+from gwm.formats.model import read_classes
 from gwm.media.pictures import encode_png
 from gwm.tracking.mlflow_run import MlflowRun, import_mlflow
 from gwm_model.config import CONFIG_FILE
@@ -179,13 +180,13 @@ def _save(folder: Path, segmenter: Path, names: Mapping[str, str]) -> None:
         data_path=str(segmenter),
         code_paths=[str(Path(gwm_model.__path__[0])), str(Path(__file__).parents[1])],
         model_config=served_values(),
-        signature=_signature(),
+        signature=_signature(with_classes=bool(read_classes(str(segmenter)))),
         input_example={IMAGE: [picture]},
         pip_requirements=[_requirement(name) for name in ("mlflow", *REQUIREMENTS)],
     )
 
 
-def _signature() -> Any:
+def _signature(*, with_classes: bool) -> Any:
     """Returns the model signature: encoded images in (base64 in JSON), the columns of `served_model.answer` out."""
     from mlflow.models import ModelSignature
     from mlflow.types import ColSpec, DataType, ParamSchema, ParamSpec, Schema
@@ -196,6 +197,8 @@ def _signature() -> Any:
         Property("confidence", DataType.double, required=False),
         Property("mask_rle", DataType.string),
     ]
+    if with_classes:
+        found += [Property("class", DataType.string), Property("class_id", DataType.long)]
     answers: dict[str, Any] = {
         "height_px": DataType.long,
         "width_px": DataType.long,

@@ -53,9 +53,11 @@ from gwm.io import storage
 from gwm.masks.plan_chunks import chunk_sizes, chunk_units, index_of, input_unit, numbered_unit
 from gwm.media.ffmpeg.index import FPS, Look, VideoIndex
 from gwm.media.frames import FrameList, all_frames, channels_last, closing_video
+from gwm.media.legend import class_colours, draw_legend
 from gwm.media.pictures import covered_shares, overlay, overlay_objects
 from gwm.media.runs import RUN_FRAMES
 from gwm.resume.units import Timed
+from gwm_model.detector.objects import Category
 from gwm_model.images import Image
 from gwm_model.originals import Original
 
@@ -111,7 +113,8 @@ class Part:
         rows = [row for row in rows if row.error is None]
         places = [(row.frame_index or 0) - self.first_frame for row in rows]
         at_once = max(1, PIXELS_AT_ONCE // math.prod(self.size_px))
-        encoded = encode_part(self.frames.pick(places).stream(self.size_px, limits, at_once), rows, self.look)
+        frames = self.frames.pick(places).stream(self.size_px, limits, at_once)
+        encoded = encode_part(frames, rows, self.look, output.record.classes)
         if keeps:
             storage.write_bytes(url, encoded)
         return encoded
@@ -132,7 +135,12 @@ def _drawn_values(row: MaskRow) -> tuple[object, ...]:
     if not row.has_object_ids:
         return row.mask_rle, None, None
     objects = row.objects
-    return row.mask_rle, [record.id for record in objects], [record.rle for record in objects]
+    return (
+        row.mask_rle,
+        [record.id for record in objects],
+        [record.rle for record in objects],
+        *objects.shown_classes(),
+    )
 
 
 def small_mark(output: Dataset, video: Source) -> str:
@@ -140,14 +148,16 @@ def small_mark(output: Dataset, video: Source) -> str:
     return side_url(output, OVERLAYS, video.name, "-small")
 
 
-def encode_part(frames: Iterable[Image], rows: Sequence[MaskRow], look: Look) -> bytes:
+def encode_part(
+    frames: Iterable[Image], rows: Sequence[MaskRow], look: Look, classes: Sequence[Category] = ()
+) -> bytes:
     """Frames [h, w, 3] with their masks drawn over them: for each, a FRAME_HEADER and its packet."""
     others, shown = iter(frames), StandardRange(look)
     if (first := next(others, None)) is None:
         return b""
     with encoding_errors(), PartEncoder(first.shape[0], first.shape[1], look) as encoder:
         for number, (image, row) in enumerate(zip(chain([first], others), rows, strict=True)):
-            encoder.add(number / FPS, draw_mask(shown(image), row))
+            encoder.add(number / FPS, draw_mask(shown(image), row, classes))
     pairs = zip(rows, encoder.packets, strict=True)
     return b"".join(
         FRAME_HEADER.pack(row.frame_index, is_key, len(data)) + data for row, (data, is_key) in pairs
@@ -362,21 +372,36 @@ class VideoRenderer:
             whole.unlink(missing_ok=True)
 
 
-def draw_mask(image: Image, row: MaskRow) -> Image:
-    """An image [H, W, 3] of any size with its mask drawn over it; separate objects in colours, if there are any."""
+def draw_mask(image: Image, row: MaskRow, classes: Sequence[Category] = ()) -> Image:
+    """An image [H, W, 3] of any size with its mask drawn over it; separate objects in colours, if there are any.
+
+    The colours stand for tracks, or for the model's `classes`, which a legend then names.
+    """
     height_px, width_px = image.shape[:2]
     image = np.ascontiguousarray(image)
     outline_px = max(1, round(min(height_px, width_px) * OUTLINE_SHARE))
-    if row.has_object_ids:
-        size = min(row.size_px[0], height_px), min(row.size_px[1], width_px)
-        numbers = np.zeros(size, np.uint8)
-        for record in row.objects:
-            numbers[MaskRuns(record.rle, *record.size_px).shrunk(*size)] = palette_index(record)
-        shown = np.asarray(
-            cv2.resize(numbers, (width_px, height_px), interpolation=cv2.INTER_NEAREST), np.uint8
-        )
-        return overlay_objects(image, shown, outline_px=outline_px)
-    return overlay(image, _mask_at(row, height_px, width_px), outline_px=outline_px)
+    if not row.has_object_ids:
+        return overlay(image, _mask_at(row, height_px, width_px), outline_px=outline_px)
+    if not classes:
+        numbers = _numbered_at(row, map(palette_index, row.objects), height_px, width_px)
+        return overlay_objects(image, numbers, outline_px=outline_px)
+    names = row.objects.shown_classes()
+    legend = class_colours([category.name for category in classes])
+    numbers = _numbered_at(row, range(1, row.num_objects + 1), height_px, width_px)
+    picture = overlay_objects(image, numbers, outline_px=outline_px, colours=[legend[name] for name in names])
+    draw_legend(picture, classes, names)
+    return picture
+
+
+def _numbered_at(
+    row: MaskRow, numbers: Iterable[int], height_px: int, width_px: int
+) -> npt.NDArray[np.uint16]:
+    """Returns a map of this size in which the pixels of each of a row's objects have its number."""
+    size = min(row.size_px[0], height_px), min(row.size_px[1], width_px)
+    numbered = np.zeros(size, np.uint16)
+    for record, number in zip(row.objects, numbers, strict=True):
+        numbered[MaskRuns(record.rle, *record.size_px).shrunk(*size)] = number
+    return np.asarray(cv2.resize(numbered, (width_px, height_px), interpolation=cv2.INTER_NEAREST), np.uint16)
 
 
 def palette_index(record: ObjectRecord) -> int:

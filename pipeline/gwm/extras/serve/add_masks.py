@@ -12,7 +12,7 @@ from gwm.common.errors import GwmError
 from gwm.extras.serve.finder import UnreadableImageError, downscaled_of, load
 from gwm.extras.serve.single_images import Opened, columns_of
 from gwm.formats.masks import mask_schema
-from gwm.formats.objects import OBJECT_SCHEMA
+from gwm.formats.objects import single_image_fields
 
 Batch = TypeVar("Batch")
 """A table of pyarrow, a dict of NumPy arrays, or a DataFrame of pandas."""
@@ -29,7 +29,8 @@ class AddMasks:
 
     The new columns are those of a mask shard: `height_px`, `width_px`, `mask_rle`, `area_fraction`, `quality`,
     `object_score` and `error`. An image that cannot be read has only `error`, and costs no other image its mask.
-    Objects are in `object_ids`, `objects_rle`, `object_confidences` and `object_boxes`.
+    Objects are in `object_ids`, `objects_rle`, `object_confidences` and `object_boxes`. A model with classes adds
+    `object_classes` and `object_class_ids`.
     """
 
     def __init__(
@@ -54,7 +55,8 @@ class AddMasks:
         """
         self._find, self._column = load(model, device, **options), column
         self._with_objects = self._find.finds_instances if write_objects is None else write_objects
-        fields = [*COLUMNS, *OBJECT_SCHEMA] if self._with_objects else COLUMNS
+        of_objects = single_image_fields(classes=bool(self._find.classes))
+        fields = [*COLUMNS, *of_objects] if self._with_objects else COLUMNS
         self._fields = {field.name: field.with_name(prefix + field.name) for field in fields}
 
     def __call__(self, batch: Batch) -> Batch:

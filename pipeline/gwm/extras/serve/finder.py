@@ -34,6 +34,7 @@ from gwm.inputs.kinds import is_web
 from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm.media.images import Mask, Size, downscale_single, open_single
+from gwm.media.legend import class_colours, draw_legend
 from gwm.media.pictures import (
     covered_shares,
     draw_boxes,
@@ -46,6 +47,7 @@ from gwm.media.pictures import (
 from gwm.tracking.registered_model import is_builtin, model_folder
 from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
+from gwm_model.detector.objects import Category
 from gwm_model.images import Downscaled, Image, resize_image
 from gwm_model.inference.postprocess import Prediction
 from gwm_model.networks.segmenter import fetch_segmenter
@@ -118,12 +120,17 @@ class Found(Prediction):
         shown = np.ascontiguousarray(resize_image(self.image, *size))
         if self.instances is None:
             return encode_jpeg(overlay(shown, covered_shares(self.mask, *size)))
-        numbers = np.zeros(self.mask.shape, np.uint8)
-        for place, each in enumerate(self.instances):
-            numbers[each.place][each.mask] = place % 255 + 1
-        small = np.asarray(cv2.resize(numbers, size[::-1], interpolation=cv2.INTER_NEAREST_EXACT), np.uint8)
-        picture = overlay_objects(shown, small)
-        return encode_jpeg(draw_boxes(picture, self.boxes, self.mask.shape, self.confidences.tolist()))
+        numbers = np.zeros(self.mask.shape, np.uint16)
+        for number, instance in enumerate(self.instances, 1):
+            numbers[instance.place][instance.mask] = number
+        small = np.asarray(cv2.resize(numbers, size[::-1], interpolation=cv2.INTER_NEAREST_EXACT), np.uint16)
+        names = self.class_names or []
+        legend = class_colours([category.name for category in self.classes])
+        colours = [legend[name] for name in names]
+        picture = overlay_objects(shown, small, colours=colours)
+        picture = draw_boxes(picture, self.boxes, self.mask.shape, self.confidences.tolist(), colours)
+        draw_legend(picture, self.classes, names)
+        return encode_jpeg(picture)
 
 
 class Finder:
@@ -137,6 +144,12 @@ class Finder:
         """Whether the model tells objects apart. If not, its objects are the components of its mask."""
         finder = self.object_finder
         return not isinstance(finder, ObjectFinder) or finder.segmenter.finds_instances
+
+    @property
+    def classes(self) -> tuple[Category, ...]:
+        """The `id` and `name` of each class that the model tells apart: none, or at least two."""
+        finder = self.object_finder
+        return () if isinstance(finder, ObjectFinder) else finder.detector.classes
 
     @overload
     def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]

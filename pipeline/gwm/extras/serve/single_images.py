@@ -52,8 +52,18 @@ def columns_of(finder: "AnyFinder", images: Iterator[Opened], *, objects: bool) 
 
 
 def described_objects(objects: ObjectList) -> list[dict[str, Any]]:
-    """Returns each object's `box` (left, top, width, height), `confidence` (None if it has none) and `mask_rle`."""
-    return [
-        {"box": record.box.as_xywh(), "confidence": record.confidence, "mask_rle": record.rle.decode()}
-        for record in objects
-    ]
+    """Returns each object's `box` (left, top, width, height), `confidence` (None if it has none) and `mask_rle`.
+
+    The objects of a model with classes also have `class` and `class_id`.
+    """
+    described = []
+    for record in objects:
+        values = {
+            "box": record.box.as_xywh(),
+            "confidence": record.confidence,
+            "mask_rle": record.rle.decode(),
+        }
+        if record.category:
+            values |= {"class": record.category.name, "class_id": record.category.id}
+        described.append(values)
+    return described

@@ -22,7 +22,7 @@ from gwm.extras.render.write_overlay import VideoRenderer, draw_mask, palette_in
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import MaskRow, mask_rows
-from gwm.formats.objects import NO_TRACK, columns_to_read, objects_in
+from gwm.formats.objects import CLASS_COLUMNS, NO_TRACK, columns_to_read, objects_in
 from gwm.formats.side_files import CLIPS, side_url
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -103,7 +103,10 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
             first_row=video.first_row() if is_member else MaskRow(source=video.name, frame_index=0),
             activity=activity_of(video, self._config.events, self._config.decode),
         )
-        storage.write_json(unit.summary, asdict(summary))
+        content = asdict(summary)
+        for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them
+            del content["first_row"][column]
+        storage.write_json(unit.summary, content)
         yield summary
 
 
@@ -153,7 +156,8 @@ class DrawEvents(Stage[Drawings, str]):
                     picture = self._clip(unit, index, around, number)
                     yield unit.files.clip(number)
                 else:
-                    picture = draw_mask(self._frame(video, frames, number, PICTURE_PX), rows[place])
+                    frame = self._frame(video, frames, number, PICTURE_PX)
+                    picture = draw_mask(frame, rows[place], self._output.record.classes)
                 storage.write_bytes(unit.files.picture(number), encode_jpeg(picture, JPEG_QUALITY))
                 yield unit.files.picture(number)
 
@@ -166,7 +170,7 @@ class DrawEvents(Stage[Drawings, str]):
         small, drawn = replace(index, height_px=height_px, width_px=width_px, has_sound=False), {}
 
         def draw(image: Image, row: MaskRow) -> Image:
-            drawn[row.frame_index] = picture = draw_mask(image, row)
+            drawn[row.frame_index] = picture = draw_mask(image, row, self._output.record.classes)
             return picture
 
         with storage.open_write(unit.files.clip(number)) as file:
