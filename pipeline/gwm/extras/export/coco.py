@@ -1,8 +1,8 @@
-"""Writes masks as COCO's JSON of annotations, and videos as that of YouTube-VIS. There is one category."""
+"""Writes masks as COCO's JSON of annotations, and videos as that of YouTube-VIS."""
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, groupby
@@ -13,14 +13,14 @@ from typing import IO, Any
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
-from gwm.extras.export.shards import class_name
+from gwm.extras.export.shards import export_classes
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import NO_TRACK, ObjectRecord
 from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
 Sightings = dict[int, dict[str, Any]]
-"""By track ID, the items that one frame adds to the lists of YouTube-VIS's annotations."""
+"""By track ID, its `class` and the items that one frame adds to the lists of YouTube-VIS's annotations."""
 
 
 def write_coco(config: ExportConfig) -> Counter[str]:
@@ -46,13 +46,14 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
     """
     counts: Counter[str] = Counter()
     convert = partial(_sightings, polygons=config.polygons)
+    class_ids = {category.name: category.id for category in export_classes(config)}
     frames = converted_images(config, file_names(config), counts, convert, by_name=True)
     with _lists(config, "videos") as (videos, annotations):
         for _, own in groupby(frames, lambda frame: frame[0].source):
             rows, names, objects = zip(*sorted(own, key=lambda frame: _place(frame[0])), strict=True)
             size = {"height": rows[0].height_px, "width": rows[0].width_px, "length": len(rows)}
             video_id = videos.add({**size, "file_names": names})
-            for track in _tracks(objects):
+            for track in _tracks(objects, class_ids):
                 annotations.add({"video_id": video_id, **size, **track})
     return counts
 
@@ -82,14 +83,14 @@ def _members(values: dict[str, Any]) -> bytes:
 @contextmanager
 def _lists(config: ExportConfig, media: str) -> Iterator[tuple[_List, _List]]:
     """The two lists of a new JSON file: images or videos, and annotations."""
-    category = CATEGORY | {"name": class_name(config)}
+    categories = [CATEGORY | category._asdict() for category in export_classes(config)]
     with (
         storage.open_write(config.output) as file,
         TemporaryFile() as annotations,  # in the file they follow all images; neither fits into memory
     ):
         # Some readers insist on these two keys.
         file.write(b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n')
-        file.write(b'"categories": [' + json.dumps(category).encode() + b'],\n"' + media.encode() + b'": [')
+        file.write(b'"categories": ' + json.dumps(categories).encode() + b',\n"' + media.encode() + b'": [')
         yield _List(file), _List(annotations)
         file.write(b'],\n"annotations": [')
         annotations.seek(0)
@@ -108,7 +109,7 @@ def _annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
 
 def _annotation(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> dict[str, Any]:
     annotation = {
-        "category_id": CATEGORY["id"],
+        "category_id": found.category.id if found.category else CATEGORY["id"],
         "segmentation": _segmentation(found, polygons=polygons),
         "area": found.area_px,
         "bbox": _bbox(found),
@@ -140,6 +141,7 @@ def _sightings(row: MaskRow, *, polygons: bool) -> Sightings:
     """What a frame shows of each track. A mask whose objects were not told apart is track 1."""
     return {
         found.id or 1: {
+            "class": found.track_class,
             "segmentations": _segmentation(found, polygons=polygons),
             "bboxes": _bbox(found),
             "areas": found.area_px,
@@ -149,7 +151,7 @@ def _sightings(row: MaskRow, *, polygons: bool) -> Sightings:
     }
 
 
-def _tracks(frames: Sequence[Sightings]) -> Iterator[dict[str, Any]]:
+def _tracks(frames: Sequence[Sightings], class_ids: Mapping[str, int]) -> Iterator[dict[str, Any]]:
     """The annotations of a video's objects, whose lists have an item for each frame: None where one is not visible."""
     for track_id in sorted(set(chain.from_iterable(frames))):
         sightings = [frame.get(track_id) for frame in frames]
@@ -157,4 +159,5 @@ def _tracks(frames: Sequence[Sightings]) -> Iterator[dict[str, Any]]:
             name: [sighting[name] if sighting else None for sighting in sightings]
             for name in ("segmentations", "bboxes", "areas")
         }
-        yield {"category_id": CATEGORY["id"], "iscrowd": 0, **lists}
+        track_class = next(filter(None, sightings))["class"]
+        yield {"category_id": class_ids.get(track_class, CATEGORY["id"]), "iscrowd": 0, **lists}

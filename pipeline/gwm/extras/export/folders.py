@@ -12,9 +12,10 @@
 import json
 import tarfile
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from io import BytesIO
+from typing import Any
 
 import numpy as np
 from jaxtyping import UInt8
@@ -22,13 +23,14 @@ from PIL import Image
 
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
+from gwm.extras.export.objects import cropped_mask
 from gwm.extras.export.shards import (
     FileNames,
     by_source,
-    class_name,
     each_image,
     each_shard,
     each_shard_with_images,
+    export_classes,
     folder_of,
     inputs_of,
     mask_dataset,
@@ -38,10 +40,12 @@ from gwm.extras.export.shards import (
 )
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.manifest import unit_of
-from gwm.formats.masks import Inputs, MaskRow
+from gwm.formats.masks import Inputs, MaskRow, readable_mask
 from gwm.formats.names import safe_key, sequence_name
-from gwm.media.images import Mask
+from gwm.formats.objects import OBJECT_COLUMNS
+from gwm.inputs.sandbox import sandboxed
 from gwm.media.pictures import encode_mask_png, voc_palette
+from gwm_model.detector.objects import Category
 
 DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction", "quality")
 
@@ -77,20 +81,21 @@ def write_images(config: ExportConfig) -> Counter[str]:
 def write_davis(config: ExportConfig) -> Counter[str]:
     """Frames and masks of videos in the layout of DAVIS 2016."""
     folder = ExportFolder(config.output)
-    counts, _ = _write_sequences(config, folder, "480p/", encode_mask_png)
+    counts, _ = _write_sequences(config, folder, "480p/", lambda numbers: encode_mask_png(numbers > 0))
     return folder.finish(counts)
 
 
 def write_youtube_vos(config: ExportConfig) -> Counter[str]:
-    """Frames and masks of videos in the layout of YouTube-VOS, with meta.json."""
+    """Frames and masks of videos in the layout of YouTube-VOS, with meta.json. Each class is one object."""
     folder = ExportFolder(config.output)
     counts, seen = _write_sequences(
-        config, folder, "", lambda mask: encode_indexed_png(mask.astype(np.uint8))
+        config, folder, "", encode_indexed_png, mask_dataset(config).record.classes
     )
-    videos = {
-        sequence: {"objects": {"1": {"category": class_name(config), "frames": sorted(frames)}}}
-        for sequence, frames in sorted(seen.items())
-    }
+    classes = export_classes(config)
+    videos: dict[str, Any] = {}
+    for (sequence, number), frames in sorted(seen.items()):
+        objects = videos.setdefault(sequence, {"objects": {}})["objects"]
+        objects[str(number)] = {"category": classes[number - 1].name, "frames": sorted(frames)}
     folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())
     return folder.finish(counts)
 
@@ -102,22 +107,45 @@ def write_webdataset(config: ExportConfig) -> Counter[str]:
 
 
 def _write_sequences(
-    config: ExportConfig, folder: ExportFolder, resolution: str, encode: Callable[[Mask], bytes]
-) -> tuple[Counter[str], dict[str, list[str]]]:
-    """Writes frames and masks by sequence; returns the counts, and each sequence's frames that show the object."""
-    sources, seen = dict[str, str](), defaultdict[str, list[str]](list)
+    config: ExportConfig,
+    folder: ExportFolder,
+    resolution: str,
+    encode: Callable[[np.ndarray], bytes],
+    classes: Sequence[Category] = (),
+) -> tuple[Counter[str], dict[tuple[str, int], list[str]]]:
+    """Writes frames and masks by sequence; returns the counts, and by sequence and number the frames that show it.
+
+    The foreground has the number 1, unless there are `classes`, which are numbered from 1.
+    """
+    sources: dict[str, str] = {}
+    seen = defaultdict[tuple[str, int], list[str]](list)
 
     def write(row: MaskRow, name: str, jpeg: bytes) -> None:
         if row.frame_index is None:
             raise GwmError(f"format={config.format} has videos only, and {row.source} is a single image.")
         sequence, stem = folder_of(row.source, sequence_name(row.source), sources), stem_of(name)
-        mask = mask_of(row, config.decode)
+        if classes:
+            with readable_mask(row.source):
+                numbers = sandboxed(config.decode, _class_map, row, classes)
+        else:
+            numbers = mask_of(row, config.decode).astype(np.uint8)
         folder.write(f"JPEGImages/{resolution}{sequence}/{stem}.jpg", jpeg)
-        folder.write(f"Annotations/{resolution}{sequence}/{stem}.png", encode(mask))
-        if mask.any():
-            seen[sequence].append(stem)
+        folder.write(f"Annotations/{resolution}{sequence}/{stem}.png", encode(numbers))
+        for number in np.unique(numbers[numbers > 0]).tolist():
+            seen[sequence, number].append(stem)
 
-    return each_image(config, write), seen
+    return each_image(config, write, OBJECT_COLUMNS if classes else ()), seen
+
+
+def _class_map(row: MaskRow, classes: Sequence[Category]) -> UInt8[np.ndarray, "H W"]:
+    """Returns for each pixel of a frame the position of its object's class, from 1; 0 is background."""
+    positions = {category.name: position for position, category in enumerate(classes, 1)}
+    numbers = np.zeros(row.size_px, np.uint8)
+    objects = row.objects
+    for record, name in zip(objects, objects.shown_classes(), strict=True):
+        mask, (left, top) = cropped_mask(record)
+        numbers[top : top + len(mask), left : left + mask.shape[1]][mask] = positions[name]
+    return numbers
 
 
 def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard: str) -> Counter[str]:

@@ -7,7 +7,7 @@
 | label_studio | JSON with a task for each image           | a polygon                         |
 | cvat         | XML of "CVAT for images 1.1"              | a mask, or a polygon              |
 
-There is one class. Label Studio and CVAT also get each object's confidence, if it has one.
+Label Studio and CVAT also get each object's confidence, if it has one.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ import json
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
@@ -37,7 +37,15 @@ from gwm.extras.export.objects import (
     object_columns,
     object_outlines,
 )
-from gwm.extras.export.shards import class_name, each_image, inputs_of, mask_dataset, stem_of, why_left_out
+from gwm.extras.export.shards import (
+    class_name,
+    each_image,
+    export_classes,
+    inputs_of,
+    mask_dataset,
+    stem_of,
+    why_left_out,
+)
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Ledger
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
@@ -47,6 +55,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.inputs.search import input_root
 from gwm.inputs.web import public_url
 from gwm.io import storage
+from gwm_model.detector.objects import Category
 
 DATA_YAML = b"""\
 # Images to validate with: name a folder of others in `val`.
@@ -55,12 +64,15 @@ val: images
 names:
   0: object
 """
+MAX_YOLO_INDEX = 999
+"""YOLO needs a class for every index up to the highest, so classes with higher numbers are numbered anew."""
 CVAT_BEGIN = """\
 <?xml version="1.0" encoding="utf-8"?>
 <annotations>
 <version>1.1</version>
-<meta><task><labels><label><name>object</name><attributes>{}</attributes></label></labels></task></meta>
+<meta><task><labels>{}</labels></task></meta>
 """
+CVAT_LABEL = "<label><name>{}</name><attributes>{}</attributes></label>"
 CVAT_CONFIDENCE = (
     "<attribute><name>confidence</name><mutable>False</mutable><input_type>number</input_type>"
     "<default_value>1</default_value><values>0\n1\n0.0001</values></attribute>"
@@ -76,18 +88,28 @@ def write_yolo(config: ExportConfig) -> Counter[str]:
     is_beside_inputs = input_root(str(config.images)) == storage.absolute(
         storage.join(config.output, "images")
     )
+    indices = _yolo_indices(export_classes(config, only_id=0))
 
     def write(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):
-            lines = sandboxed(config.decode, _yolo_lines, row, polygons=config.format == "yolo")
+            lines = sandboxed(config.decode, _yolo_lines, row, indices, polygons=config.format == "yolo")
         key = _nested(_yolo_key(row, name)) if is_beside_inputs else _flat(_yolo_key(row, name), known)
         folder.write(f"images/{key}.jpg", jpeg)
         folder.write(f"labels/{key}.txt", lines.encode())
 
     counts = each_image(config, write, object_columns(dataset))
-    classes = yaml.safe_dump({"names": {0: class_name(config)}})
+    names = {index: f"unused-{index}" for index in range(max(indices.values()))}
+    names |= {index: name for name, index in indices.items()}
+    classes = yaml.safe_dump({"names": names})
     folder.write("data.yaml", DATA_YAML.partition(b"names:")[0] + classes.encode())
     return folder.finish(counts)
+
+
+def _yolo_indices(classes: Sequence[Category]) -> dict[str, int]:
+    """Returns the index of each class by its name: its number, or its position if any number is too high."""
+    if any(category.id > MAX_YOLO_INDEX for category in classes):
+        return {category.name: position for position, category in enumerate(classes)}
+    return {category.name: category.id for category in classes}
 
 
 def _yolo_key(row: MaskRow, name: str) -> str:
@@ -115,9 +137,13 @@ def _flat(key: str, inputs: Ledger) -> str:
     return prefix + flat.encode()[len(prefix) - MAX_NAME_BYTES :].decode(errors="ignore")
 
 
-def _yolo_lines(row: MaskRow, *, polygons: bool) -> str:
+def _yolo_lines(row: MaskRow, indices: Mapping[str, int], *, polygons: bool) -> str:
     """The label file of an image."""
-    return "".join(f"0 {_shares(row, found, polygons=polygons)}\n" for found in find_objects(row))
+    lines = []
+    for found in find_objects(row):
+        index = indices[found.category.name] if found.category else 0
+        lines.append(f"{index} {_shares(row, found, polygons=polygons)}\n")
+    return "".join(lines)
 
 
 def _shares(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> str:
@@ -191,9 +217,13 @@ def _polygon(row: MaskRow, found: ObjectRecord, name: str, label: str) -> dict[s
         "original_width": width,
         "original_height": height,
         "image_rotation": 0,
-        "value": {"points": points, "closed": True, "polygonlabels": [label]},
+        "value": {"points": points, "closed": True, "polygonlabels": [_label_of(found, label)]},
         **({} if found.confidence is None else {"score": found.confidence}),
     }
+
+
+def _label_of(found: ObjectRecord, only_class: str) -> str:
+    return found.category.name if found.category else only_class
 
 
 class _CvatImage(NamedTuple):
@@ -226,8 +256,7 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
             num_bytes = waiting.write(shapes.encode())
             images.append(_CvatImage(name, frame_index, row.width_px, row.height_px, offset, num_bytes))
             has_confidences |= row.has_confidences
-        header = CVAT_BEGIN.format(CVAT_CONFIDENCE if has_confidences else "")
-        file.write(header.replace(">object<", f">{escape(NOT_IN_XML.sub('?', label))}<").encode())
+        file.write(_cvat_header(export_classes(config), has_confidences=has_confidences).encode())
         for position, image in enumerate(sorted(images, key=lambda image: image.name)):
             image_id = position if image.frame_index is None else image.frame_index
             attributes = _attributes(
@@ -239,6 +268,12 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
     return counts
 
 
+def _cvat_header(classes: Sequence[Category], *, has_confidences: bool) -> str:
+    attributes = CVAT_CONFIDENCE if has_confidences else ""
+    names = (escape(NOT_IN_XML.sub("?", category.name)) for category in classes)
+    return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names))
+
+
 def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
     """The XML elements of an image's objects."""
     tag, shapes = "polygon" if polygons else "mask", []
@@ -248,7 +283,7 @@ def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
             place = {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in joined(object_outlines(found)))}
         else:
             place = _cvat_mask(found)
-        shape = _attributes(label=label, source="auto", occluded=0, **place, z_order=0)
+        shape = _attributes(label=_label_of(found, label), source="auto", occluded=0, **place, z_order=0)
         inner = (
             ""
             if found.confidence is None

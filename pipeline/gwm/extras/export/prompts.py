@@ -7,7 +7,7 @@ A line of JSON for each object of each image or frame, with the arguments of `SA
 
 Points are x and y, a box is left, top, right and bottom. The right column and the bottom row belong to the box, as in
 the boxes with which SAM 2 was trained. The objects of an instance head also have their `confidence`. In a video, those
-that belong to no track have the `object_id` 0.
+that belong to no track have the `object_id` 0. A model with classes adds `class` and `class_id`.
 """
 
 import json
@@ -59,4 +59,5 @@ def _prompt(found: ObjectRecord) -> dict[str, Any]:
         "points": np.add(inner_points(mask), origin).tolist(),
         "labels": [1] * NUM_POINTS,
         **({} if found.confidence is None else {"confidence": found.confidence}),
+        **({"class": found.category.name, "class_id": found.category.id} if found.category else {}),
     }

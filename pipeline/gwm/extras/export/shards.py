@@ -29,6 +29,7 @@ from gwm.media.images import Mask
 from gwm.media.video import probe
 from gwm.resume.misread_tiffs import unchecked_stacks
 from gwm.resume.moves import with_inputs_nearby
+from gwm_model.detector.objects import Category
 
 T = TypeVar("T")
 
@@ -86,6 +87,11 @@ def mask_dataset(config: ExportConfig) -> Dataset:
 def class_name(config: ExportConfig) -> str:
     """The name of the only class: that of the model's examples, or else "object"."""
     return mask_dataset(config).record.class_name or "object"
+
+
+def export_classes(config: ExportConfig, only_id: int = 1) -> Sequence[Category]:
+    """The classes that the model tells apart, or else the only class, with the number that a format gives it."""
+    return mask_dataset(config).record.classes or [Category(only_id, class_name(config))]
 
 
 def inputs_of(config: ExportConfig) -> Inputs:
@@ -282,9 +288,15 @@ def shows_object(object_score: object, config: ExportConfig) -> bool:
     return object_score >= config.min_object_score
 
 
+class NoTracksError(GwmError):
+    """A video has its masks, but is not tracked yet."""
+
+
 def without_tracks(video: str, config: ExportConfig) -> GwmError:
     """The error for a video whose masks are there, and whose objects have no numbers yet."""
-    return GwmError(f"{video} has no tracks yet: rerun the gwm segment command that made {config.masks}.")
+    return NoTracksError(
+        f"{video} has no tracks yet: rerun the gwm segment command that made {config.masks}."
+    )
 
 
 def by_source(rows: Sequence[MaskRow]) -> list[list[MaskRow]]:

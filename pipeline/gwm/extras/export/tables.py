@@ -53,6 +53,11 @@ class Table(NamedTuple):
                 text.detach()
 
 
+def count_column(class_name: str, zone: str | None = None) -> str:
+    """Returns the name of the column that counts the objects of a class, everywhere or in a zone."""
+    return f"objects_{class_name}" if zone is None else f"in_{zone}_{class_name}"
+
+
 def _cell(column: str, value: object, config: ExportConfig) -> object:
     if isinstance(value, float) and config.decimal_comma:
         return str(value).replace(".", ",")

@@ -10,9 +10,9 @@ import pyarrow as pa
 from gwm.common.console import Progress, printable, say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import CheckedExport, is_sharp_enough, mask_dataset, why_left_out
-from gwm.extras.export.tables import REAL, TEXT, WHOLE, Row, Table
-from gwm.extras.export.track_rows import BOX, track_rows, track_sums, zones_at
+from gwm.extras.export.shards import CheckedExport, NoTracksError, is_sharp_enough, mask_dataset, why_left_out
+from gwm.extras.export.tables import REAL, TEXT, WHOLE, Row, Table, count_column
+from gwm.extras.export.track_rows import BOX, count_tracks, track_rows, track_sums, zones_at
 from gwm.extras.recordings.events import Activity, activity_of, find_events, timecode
 from gwm.extras.recordings.status import Statuses, untrusted_in_words
 from gwm.extras.recordings.time_of_day import StartTime, start_times
@@ -31,6 +31,7 @@ class Recordings:
 
     def __init__(self, config: ExportConfig, counts: Counter[str]) -> None:
         self.config, self.counts, output = config, counts, mask_dataset(config)
+        self.class_names = [category.name for category in output.record.classes]
         self._roi = RegionsOfInterest.of(output) if config.zones else RegionsOfInterest({})
         entries = [each for each in output.entries() if not why_left_out(config, each.unit, each.source)]
         shards = shards_by_video(entries)
@@ -72,6 +73,10 @@ class Recordings:
         """A video's zones by their names."""
         return self._zones.masks(video.name, video.size_px) if self._zones else {}
 
+    def zone_names(self) -> list[str]:
+        """The sorted names of the zones of all videos."""
+        return sorted({zone for video in self.videos.values() for zone in self.zones_of(video)})
+
     def _say_unwatched(self, video: VideoMasks, zones: Mapping[str, Mask]) -> None:
         if zones and (watched := self._roi.watched(video.name, video.size_px)) is not None:
             for name in (name for name, zone in zones.items() if not (zone & watched).any()):
@@ -97,12 +102,32 @@ def videos_table(recordings: Recordings) -> Table:
                     "events_s": round(sum((each.end_s - each.start_s for each in events), 0.0), 3),
                     "frames": recordings.videos[name].num_frames,
                     "marked_frames": activity.num_marked,
+                    **_tracks_by_class(recordings, recordings.videos[name]),
                 }
             yield row
 
     columns = {"video": TEXT, "status": TEXT, "length": TEXT, "length_s": REAL, "events": WHOLE}
     columns |= {"events_s": REAL, "frames": WHOLE, "marked_frames": WHOLE, **CLOCK, "reason": TEXT}
+    for zone in (None, *recordings.zone_names()):
+        columns |= {count_column(name, zone): WHOLE for name in recordings.class_names}
     return Table(pa.schema(columns), rows())
+
+
+def _tracks_by_class(recordings: Recordings, video: VideoMasks) -> Row:
+    """The columns that count a video's tracks of each class; none without classes, or until it is tracked."""
+    if not recordings.class_names:
+        return {}
+    zones = recordings.zones_of(video)
+    try:
+        found = count_tracks(video, recordings.config, zones)
+    except NoTracksError as error:
+        say(f"gwm: {printable(str(error))}")
+        return {}
+    return {
+        count_column(name, zone): found[name, zone]
+        for zone in (None, *zones)
+        for name in recordings.class_names
+    }
 
 
 def events_table(recordings: Recordings) -> Table:
@@ -138,6 +163,8 @@ def tracks_table(recordings: Recordings) -> Table:
                 yield {**row, "zone": "|".join(zones_at(row, zones)) or None}
 
     columns = {"video": TEXT, "frame_index": WHOLE, "time_s": REAL, "object_id": WHOLE}
+    if recordings.class_names:
+        columns["class"] = TEXT
     columns |= dict.fromkeys(BOX, WHOLE) | {"x": REAL, "y": REAL, "area_px": WHOLE}
     columns |= ({"hidden": pa.bool_()} if config.hidden else {}) | ({"zone": TEXT} if config.zones else {})
     return Table(pa.schema(columns), rows())
@@ -162,6 +189,7 @@ def objects_table(recordings: Recordings) -> Table:
                 yield {
                     "video": video.name,
                     "object_id": number,
+                    "class": sums.first["class"],
                     **_times(first_s, last_s + sums.last["duration_s"], recordings.starts[video.name]),
                     "first_frame": sums.first["frame_index"],
                     "last_frame": sums.last["frame_index"],
@@ -173,9 +201,12 @@ def objects_table(recordings: Recordings) -> Table:
                     **{f"seconds_{zone}": round(sums.seconds[zone], 3) for zone in zones},
                 }
 
-    columns = {"video": TEXT, "object_id": WHOLE, **SPAN, **FRAMES}
+    columns = {"video": TEXT, "object_id": WHOLE}
+    if recordings.class_names:
+        columns["class"] = TEXT
+    columns |= SPAN | FRAMES
     columns |= dict.fromkeys(("seen_s", path, speed, area), REAL) | CLOCK
-    for zone in sorted({zone for video in recordings.videos.values() for zone in recordings.zones_of(video)}):
+    for zone in recordings.zone_names():
         columns |= {f"entries_{zone}": WHOLE, f"seconds_{zone}": REAL}
     return Table(pa.schema(columns), rows())
 

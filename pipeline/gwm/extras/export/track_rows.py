@@ -78,6 +78,21 @@ def track_rows(
             )
 
 
+def count_tracks(
+    video: VideoMasks, config: ExportConfig, zones: Mapping[str, Mask]
+) -> Counter[tuple[str, str | None]]:
+    """Counts a video's tracks by their class and each zone that they were in. The zone None is the whole frame."""
+    visits = set[tuple[int, str, str | None]]()
+    for rows in _frames(video, object_columns(mask_dataset(config)), config, Counter()):
+        for row in rows:
+            visits.update((number, record.track_class, None) for number, record in row["objects"].items())
+        if zones:  # only these need the masks decoded
+            for seen in _measure(video, rows, config):
+                for number, place in seen.items():
+                    visits.update((number, place["class"], zone) for zone in zones_at(place, zones))
+    return Counter((name, zone) for _, name, zone in visits)
+
+
 def _may_be_hidden(before: Row, after: Row, place: Row, seen: Collection[Row]) -> bool:
     """Whether an object may be at a place between two sightings: one is missing, and something there can hide it.
 
@@ -168,10 +183,11 @@ def _returns(video: VideoMasks, columns: Sequence[str], config: ExportConfig) ->
 
 def _between(before: Row, after: Row, time_s: float) -> Row:
     share = (time_s - before["time_s"]) / ((after["time_s"] - before["time_s"]) or 1.0)
-    return {
+    place = {
         name: round(before[name] + share * (after[name] - before[name]), None if name in BOX else 2)
         for name in (*BOX, "x", "y", "confidence")
     }
+    return place | {"class": before["class"]}
 
 
 def _measure(video: VideoMasks, rows: Sequence[Row], config: ExportConfig) -> list[dict[int, Row]]:
@@ -191,13 +207,14 @@ def _measured(rows: Sequence[Row]) -> list[dict[int, Row]]:
     return found
 
 
-def _measures(record: ObjectRecord) -> dict[str, float]:
+def _measures(record: ObjectRecord) -> dict[str, Any]:
     tight = tight_box(record.rle, record.size_px)
     mask = decode_mask(record.rle, *record.size_px)
     moments = cv2.moments(mask[tight.top : tight.bottom, tight.left : tight.right].view("u1"))
     box = record.extent or tight
     return {
         **dict(zip(BOX, box.as_inclusive(), strict=True)),
+        "class": record.track_class,
         "confidence": 1 if record.confidence is None else record.confidence,
         "x": round(tight.left + moments["m10"] / moments["m00"], 2),
         "y": round(tight.top + moments["m01"] / moments["m00"], 2),

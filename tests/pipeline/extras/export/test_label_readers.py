@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from gwm.extras.demo.scenes import write_video
+from gwm_model.detector.objects import Category
 from tests.other_tools import dataset_tools, run_program
+from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
 from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, Masks, drawn, row_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_group("label_readers")]
@@ -85,6 +87,25 @@ for task in json.load(open("converted.json")):
     regions = task["annotations"][0]["result"]
     assert sum(region["type"] == "polygonlabels" for region in regions) in (0, 2)
 """
+CLASS_READERS = """
+import datumaro, json, supervision
+
+def say(lefts_and_names):
+    print("classes", json.dumps([name for _, name in sorted(lefts_and_names)]))
+
+datasets = supervision.DetectionDataset
+for read in (
+    datasets.from_coco("coco/images", "coco/annotations/instances_train.json"),
+    *(datasets.from_yolo(f"{name}/images", f"{name}/labels", f"{name}/data.yaml") for name in ("yolo", "yolo_boxes")),
+):
+    ((_, _, found),) = read
+    say((box[0], read.classes[index]) for box, index in zip(found.xyxy, found.class_id))
+for name, options in {"cvat": {}, "coco": json.load(open("options.json"))}.items():
+    read = datumaro.Dataset.import_from(name, name, **options)
+    labels = read.categories()[datumaro.AnnotationType.label]
+    masks = [found for item in read for found in item.annotations if isinstance(found, datumaro.Mask)]
+    say((mask.get_bbox()[0], labels[mask.label].name) for mask in masks)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -131,6 +152,23 @@ def test_a_tool_reads_all_objects(folder: Path, program: str, counts: list[tuple
     lines = run_program(dataset_tools(), BEGIN + program, folder, **environment).splitlines()
     read = [sorted(json.loads(line.removeprefix("areas"))) for line in lines if line[:5] == "areas"]
     assert read == [num_empty * [[]] + num_others * [AREAS] for num_empty, num_others in counts]
+
+
+@pytest.mark.parametrize("ids", [(1, 2, 12), (0, 1, 2)])
+def test_every_object_keeps_its_class_in_the_tools(tmp_path: Path, ids: tuple[int, ...]) -> None:
+    classes = [Category(number, category.name) for number, category in zip(ids, CLASSES, strict=True)]
+    objects = [(NEAR, classes[2], 0.9), ((30, 5, 5, 5), classes[0], 0.8), (FAR, classes[1], 0.7)]
+    masks = masks_with_classes(tmp_path / "made", [row_with_classes("a.jpg", objects)], classes)
+    for name in ("yolo", "yolo_boxes"):
+        shutil.copytree(masks.exported(name, images=str(masks.images)), tmp_path / name)
+    for name, file in {"cvat": "labels.xml", "coco": "annotations/instances_train.json"}.items():
+        shutil.copytree(masks.images, tmp_path / name / "images")
+        (tmp_path / name / file).parent.mkdir(exist_ok=True)
+        shutil.copy(masks.exported(name), tmp_path / name / file)
+    (tmp_path / "options.json").write_text(json.dumps({"keep_original_category_ids": 0 in ids}))
+    lines = run_program(dataset_tools(), CLASS_READERS, tmp_path).splitlines()
+    read = [json.loads(line.removeprefix("classes")) for line in lines if line.startswith("classes")]
+    assert read == 5 * [[category.name for _, category, _ in objects]]
 
 
 def test_supervision_draws_the_detections_of_the_python_guide(tmp_path: Path) -> None:

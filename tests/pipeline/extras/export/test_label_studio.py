@@ -8,6 +8,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from xml.sax.saxutils import quoteattr
 
 import cv2
 import pytest
@@ -19,6 +20,7 @@ from gwm.formats.truth.datasets import read_object_truth
 from tests.conftest import _answers, _free_port, _server
 from tests.other_tools import environment, variables
 from tests.pipeline import tour
+from tests.pipeline.classes import CLASSES, masks_with_classes, row_with_classes
 from tests.pipeline.conftest import moving_texture
 from tests.pipeline.extras.export.test_label_readers import GUIDE
 from tests.pipeline.extras.export.test_labels import FAR, NEAR, SIZE, drawn
@@ -117,3 +119,27 @@ def test_corrected_objects_come_back_as_ground_truth(tasks: list[Any], api: Api,
         answer = tour.answer("evaluate", "masks", f"{kind}/result.json", "report.num_samples=0")
         assert answer.code == 0, answer.err
         assert [answer.summary[f"{each}_objects"] for each in ("true", "found", "matched")] == [3, 3, 2]
+
+
+def test_objects_come_back_with_their_classes(api: Api, tmp_path: Path) -> None:
+    objects = [(NEAR, CLASSES[2], 0.9), ((30, 5, 5, 5), CLASSES[0], 0.8), (FAR, CLASSES[1], 0.7)]
+    masks = masks_with_classes(tmp_path, [row_with_classes("a.jpg", objects)])
+    tasks = json.loads(masks.exported("label_studio", images=str(masks.images)).read_text())
+    (config,) = re.findall(r"^```xml\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
+    labels = "".join(f"<Label value={quoteattr(category.name)}/>" for category in CLASSES)
+    config = config.replace('<Label value="object"/>', labels)
+    project = api("/api/projects/", {"title": "gwm", "label_config": config}).json()["id"]
+    api("/api/storages/localfiles/", {"project": project, "path": str(masks.images)})
+    assert api(f"/api/projects/{project}/import", tasks).json()["prediction_count"] == 1
+    task = api(f"/api/projects/{project}/next/").json()
+    api(f"/api/tasks/{task['id']}/annotations/", {"result": task["predictions"][0]["result"]})
+    exported = api(f"/api/projects/{project}/export?exportType=COCO")
+    file = zipfile.ZipFile(io.BytesIO(exported.content)).extract("result.json", tmp_path / "corrected")
+
+    (image,) = read_object_truth(file).images
+    assert [found.category for found in image.objects] == [category.name for _, category, _ in objects]
+    answer = tour.answer(
+        "evaluate", f"{tmp_path}/masks", file, f"output={tmp_path}/scores", "report.num_samples=0"
+    )
+    assert answer.code == 0, answer.err
+    assert [scores["ap50"] for scores in answer.summary["classes"].values()] == pytest.approx([1, 1, 1])

@@ -77,6 +77,7 @@ class Masks:
                 segments=False,
                 objects=has_objects,
                 confidences=rows[0].object_confidences is not None,
+                classes=bool(dataset.record.classes),
             )
             dataset.write_shard(f"u{number}", with_times_and_boxes(table, (), dataset, rows))
         for row in shards[0]:
