@@ -61,23 +61,28 @@ class Match(NamedTuple):
 
 def match_boxes(image: Comparison) -> list[Match]:
     """Matches boxes at an IoU of 0.5 as COCO does, the most confident first, and leaves out those in crowds."""
-    found = sorted(image.found, key=lambda annotation: -annotation["score"])
+    return [
+        Match(image.found[index]["score"], true_index) for index, true_index in matched_indices(image).items()
+    ]
+
+
+def matched_indices(image: Comparison) -> dict[int, int | None]:
+    """Returns the matches of `match_boxes` as the `true_index` for each index in `Comparison.found` that counts."""
+    order = sorted(range(len(image.found)), key=lambda index: -image.found[index]["score"])
     if not image.true:
-        return [Match(annotation["score"], None) for annotation in found]
+        return dict.fromkeys(order)
     is_crowd = np.array([annotation["iscrowd"] for annotation in image.true], np.bool_)
-    found_boxes = [annotation["bbox"] for annotation in found]
+    found_boxes = [image.found[index]["bbox"] for index in order]
     true_boxes = [annotation["bbox"] for annotation in image.true]
     is_free = ~is_crowd
-    matches = []
-    for annotation, ious in zip(
-        found, coco_masks.iou(found_boxes, true_boxes, is_crowd.tolist()), strict=True
-    ):
+    matches: dict[int, int | None] = {}
+    for index, ious in zip(order, coco_masks.iou(found_boxes, true_boxes, is_crowd.tolist()), strict=True):
         best = len(ious) - 1 - int((ious * is_free)[::-1].argmax())  # the last of equal ones
         if is_free[best] and ious[best] >= MIN_MATCH_IOU:
             is_free[best] = False
-            matches.append(Match(annotation["score"], best))
+            matches[index] = best
         elif not (ious[is_crowd] >= MIN_MATCH_IOU).any():
-            matches.append(Match(annotation["score"], None))
+            matches[index] = None
     return matches
 
 

@@ -108,10 +108,7 @@ def _what_was_done(summary: Summary, source: str) -> str:
             f"The tracks have HOTA {100 * summary['hota']:.1f} and IDF1 {100 * summary['idf1']:.1f}: {videos}"
         )
     if "ap50" in summary:
-        figures = _object_figures(summary)
-        if "mask_ap" in summary:
-            figures += f" (mask AP50 {100 * summary['mask_ap50']:.1f}, AP {100 * summary['mask_ap']:.1f})"
-        return f"The objects have box {figures}: {counted(summary['images'], 'image')}"
+        return _object_result(summary)
     if "j_mean" not in summary:
         return f"Masks of {source}"
     is_photographs = IMAGES in summary["sequences"]
@@ -120,8 +117,36 @@ def _what_was_done(summary: Summary, source: str) -> str:
     return f"J, the overlap with the ground truth, is {100 * summary['j_mean']:.1f} per cent: {things}"
 
 
+def _object_result(summary: Summary) -> str:
+    figures = _object_figures(summary)
+    if "mask_ap" in summary:
+        figures += f" (mask AP50 {100 * summary['mask_ap50']:.1f}, AP {100 * summary['mask_ap']:.1f})"
+    if _class_ap50s(summary):
+        figures += (
+            f" by class, and AP50 {100 * summary['ap50_without_classes']:.1f} without regard to classes"
+        )
+    return f"The objects have box {figures}: {counted(summary['images'], 'image')}"
+
+
 def _object_figures(scores: Summary) -> str:
     return f"AP50 {100 * scores['ap50']:.1f}, AP {100 * scores['ap']:.1f} and F1 {100 * scores['f1']:.1f}"
+
+
+def _class_ap50s(summary: Summary) -> dict[str, float]:
+    """Returns the AP50 of each class that has one; empty if objects were scored without regard to classes."""
+    classes = summary.get("classes", {})
+    return {name: scores["ap50"] for name, scores in classes.items() if scores.get("ap50") is not None}
+
+
+def _weakest_classes(summary: Summary) -> str:
+    """Names the classes with the lowest AP50, or else with the lowest recall."""
+    ap50s = _class_ap50s(summary)
+    values = ap50s or {name: scores["recall"] for name, scores in summary["classes"].items()}
+    measure = "AP50" if ap50s else "recall"
+    if len(values) > LOWEST_SHOWN:
+        measure = f"lowest {measure}"
+    lowest = sorted(values, key=lambda name: (values[name], name))[:LOWEST_SHOWN]
+    return f"{measure}: {', '.join(f'{name} {100 * values[name]:.1f}' for name in lowest)}"
 
 
 def _things(num_rows: int, num_photographs: int, num_videos: int, without: int = 0, **_: int) -> str:
@@ -195,12 +220,7 @@ def _how_it_went(summary: Summary, output: str) -> str:
             f"{100 * objects['builtin']['ap50']:.1f} with the built-in model; see {storage.join(output, NAME)}."
         )
     if "count_error" in summary:
-        recalls = sorted((own["recall"], name) for name, own in summary["classes"].items())
-        named = ", ".join(f"{name} {100 * recall:.1f}" for recall, name in recalls[:LOWEST_SHOWN])
-        lowest_of = "lowest " * (len(recalls) > LOWEST_SHOWN)
-        return (
-            f"An image's count is off by {summary['count_error']:.0%} on average; {lowest_of}recall: {named}."
-        )
+        return f"An image's count is off by {summary['count_error']:.0%} on average; {_weakest_classes(summary)}."
     if left_out := summary.get("low_confidence"):
         return f"Left out: {counted(left_out, 'object')} below min_confidence; the others are in {output}."
     if compared := summary.get("validation") or summary.get("held_out"):

@@ -14,6 +14,7 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import for_workers
 from gwm.engine.run import SharedOptions, open_run
 from gwm.engine.workload import Workload
+from gwm.extras.evaluate.objects.classes import PairedClasses, class_scores, confusion
 from gwm.extras.evaluate.objects.scores import COUNTS, ComparedImage, object_scores
 from gwm.extras.evaluate.objects.stages import CompareGivenObjects, CompareModelObjects, ImagesToCompare
 from gwm.extras.evaluate.objects.truth import with_images
@@ -27,11 +28,13 @@ from gwm.formats.record import read_record
 from gwm.formats.truth.objects import ObjectTruth
 from gwm.formats.truth.pictures import Picture, image_at
 from gwm.io import storage
+from gwm.media.legend import class_colours
 from gwm.report.draw import draw_samples
 from gwm.report.page import NAME, Block, Report, write_report
 from gwm.report.training import OBJECT_FIGURES
 from gwm.tracking.mlflow_logger import link_scored
 from gwm_model.config import MIN_CONFIDENCE
+from gwm_model.detector.objects import Category
 
 HARMLESS_CONFIDENCE = 0.05
 """Leaving out the objects below this confidence hardly lowers AP."""
@@ -53,7 +56,10 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         [each.url for each in truth.images],
     )
     job = evaluation_job(config, map(image_at, urls), of_objects=True)
-    say(f"gwm: scoring {truth.in_words()}")
+    classes = PairedClasses.of(_classes_of_model(job, predictions), truth, config.classes)
+    say(f"gwm: scoring {truth.in_words(with_classes=classes.model_has_classes)}")
+    if classes.warning:
+        say(f"gwm: {classes.warning}")
     stage = CompareGivenObjects(job, predictions) if predictions else CompareModelObjects(for_workers(job))
     workload, done = Workload.of_images(len(urls)), dict[int, Sequence[ComparedImage]]()
     with open_run(job, SharedOptions.of(config), workload) as run:
@@ -64,25 +70,37 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
                 done[first] = images
                 running.progress.advance(len(images))
             compared = [image for first in sorted(done) for image in done[first]]
-            scores = object_scores(compared, with_masks=truth.has_masks)
+            if classes.names:
+                compared = [*map(classes.applied_to, compared)]
+                scores = class_scores(compared, classes.names, with_masks=truth.has_masks)
+            else:
+                scores = object_scores(compared, with_masks=truth.has_masks)
             rows = [
                 {"image": name, **row} for name, row in zip(truth.short_names(), scores.images, strict=True)
             ]
             write_scores(running, pa.Table.from_pylist(rows), scores.means)
             values = {"dataset": truth.dataset, **scores.means, **truth.summary(), "classes": scores.classes}
             values |= {name: sum(row[name] for row in rows) for name in COUNTS}
+            values |= classes.summary(scores)
             values["f1_confidence"], warning = _about_confidences(config, compared)
             if warning:
                 say(f"gwm: {warning}")
             values |= seen_examples(job.config, paired.pictures)
-            if warnings := [*filter(None, [paired.doubt, warning, values.get("warning")])]:
+            if warnings := [*filter(None, [paired.doubt, classes.warning, warning, values.get("warning")])]:
                 values["warning"] = " ".join(warnings)
             summary = running.write_summary({"done": len(done)}, **values)
         if config.report.num_samples:
-            _write_report(job, compared, rows, summary, running.executor)
+            _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
             storage.delete(storage.join(job.output.url, NAME))  # of earlier scores
     return summary
+
+
+def _classes_of_model(job: Job[EvaluateConfig], predictions: Predictions | None) -> Sequence[Category]:
+    """Returns the classes of the model that is scored, or of the one that made the scored output."""
+    if predictions is not None:
+        return predictions.changes.output.record.classes if predictions.changes else ()
+    return job.model.classes if job.model else ()
 
 
 def _paired(truth: ObjectTruth, predictions: Predictions) -> tuple[ObjectTruth, Paired]:
@@ -131,24 +149,29 @@ def _write_report(
     compared: Sequence[ComparedImage],
     rows: Sequence[Mapping[str, Any]],
     summary: Mapping[str, Any],
+    class_names: Sequence[str],
     executor: Executor,
 ) -> None:
     config, lowest = job.config, summary["f1_confidence"]
     chosen = extreme_frames(
         {("", place): row["f1"] for place, row in enumerate(rows)}, config.report.num_samples
     )
-    samples = [compared[place].sample(rows[place]["image"], rows[place]["f1"]) for _, place in chosen]
+    legend = class_colours(class_names)
+    samples = [compared[place].sample(rows[place]["image"], rows[place]["f1"], legend) for _, place in chosen]
     figures = [
         (label, f"{100 * summary[name]:.1f}") for name, label in OBJECT_FIGURES.items() if name in summary
     ]
-    classes = [
-        (name, f"{own['true_objects']:,}", f"{100 * own['recall']:.1f}")
-        for name, own in summary["classes"].items()
-    ]
+    if class_names:
+        figures.append(("box AP50 without regard to classes", _per_cent(summary["ap50_without_classes"])))
+        about_classes = "Both are means over the classes of the ground truth."
+        class_blocks = [_class_block(summary["classes"]), _confusion_block(compared, class_names)]
+    else:
+        about_classes = "All categories count as one."
+        class_blocks = [_recall_block(summary["classes"])]
     report = Report(
         title="Scores of objects",
-        lead="AP is COCO's average precision, the mean over IoUs from 0.5 to 0.95, and AP50 is that at 0.5. All "
-        "categories count as one. The samples are the images with the lowest and the highest F1.",
+        lead="AP is COCO's average precision, the mean over IoUs from 0.5 to 0.95, and AP50 is that at 0.5. "
+        f"{about_classes} The samples are the images with the lowest and the highest F1.",
         warning=summary.get("warning", ""),
         headline=(f"{100 * summary['ap50']:.1f}", "box AP50, per cent"),
         blocks=[
@@ -160,7 +183,7 @@ def _write_report(
                 header=("score", "per cent"),
                 rows=[*figures, ("mean error of an image's count", f"{100 * summary['count_error']:.1f}")],
             ),
-            Block(title="Classes", header=("class", "true objects", "recall, per cent"), rows=classes),
+            *class_blocks,
         ],
         facts={
             "scored": f"objects of {config.model}" if config.masks is None else config.masks,
@@ -172,6 +195,45 @@ def _write_report(
         },
         samples=draw_samples(samples, config.decode, None, executor=executor),
         ranked_by="F1",
+        legend=legend,
         commands=[summary],
     )
     write_report(storage.join(job.output.url, NAME), report)
+
+
+def _recall_block(classes: Mapping[str, Mapping[str, Any]]) -> Block:
+    rows = [
+        (name, f"{scores['true_objects']:,}", _per_cent(scores["recall"])) for name, scores in classes.items()
+    ]
+    return Block(title="Classes", header=("class", "true objects", "recall, per cent"), rows=rows)
+
+
+def _class_block(classes: Mapping[str, Mapping[str, Any]]) -> Block:
+    rows = []
+    for name, scores in classes.items():
+        counts = [f"{scores[key]:,}" for key in ("true_objects", "found_objects")]
+        shares = [_per_cent(scores[key]) for key in ("ap50", "ap", "recall")]
+        rows.append((name, *counts, *shares))
+    return Block(
+        title="Classes",
+        text="The scores are in per cent. A class without true objects has none.",
+        header=("class", "true objects", "found objects", "box AP50", "box AP", "recall"),
+        rows=rows,
+    )
+
+
+def _confusion_block(compared: Sequence[ComparedImage], names: Sequence[str]) -> Block:
+    counts = confusion(compared)
+    rows = [(true, *(f"{counts[true, found]:,}" for found in (*names, None))) for true in names]
+    rows.append(("(no object)", *(f"{counts[None, found]:,}" for found in names), ""))
+    return Block(
+        title="Confusion matrix",
+        text="Each row is a true class, and the columns count the classes that were found for its objects, at an IoU "
+        "of 0.5. The last row counts the found objects that match no true one.",
+        header=("true class", *names, "(missed)"),
+        rows=rows,
+    )
+
+
+def _per_cent(share: float | None) -> str:
+    return "" if share is None else f"{100 * share:.1f}"

@@ -1,7 +1,7 @@
 """Scores found objects against true ones: average precision by pycocotools, and F1. All categories count as one."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,6 +16,7 @@ from gwm.formats.truth.objects import ImageObjects, in_pixels, object_runs
 from gwm.inputs.sandbox import sandboxed
 from gwm.media.frames import FrameList
 from gwm.media.images import Size
+from gwm.media.legend import Colour
 from gwm.report.page import Sample
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.metrics import Annotation, Comparison, average_precisions, count_error, match_boxes
@@ -23,6 +24,7 @@ from gwm_model.detector.objects import Box
 from gwm_model.postprocessing.components import separate_objects
 
 COUNTS = ("true_objects", "found_objects", "matched_objects")
+CROWD_COLOUR = (160, 160, 160)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,8 +39,9 @@ class ComparedImage(Comparison):
         """Whether a found object with this score counts for F1, as `gwm segment` writes it by default."""
         return not self.has_confidences or score >= MIN_CONFIDENCE
 
-    def sample(self, name: str, f1: float) -> Sample:
-        """The image as a report's sample, with the objects that count for F1."""
+    def sample(self, name: str, f1: float, legend: Mapping[str, Colour] | None = None) -> Sample:
+        """The image as a report's sample, with the objects that count for F1, in the colours of any `legend`."""
+        counted = [found for found in self.found if self.counts(found["score"])]
         shown = [
             ObjectRecord(
                 rle=found["segmentation"]["counts"],
@@ -46,8 +49,7 @@ class ComparedImage(Comparison):
                 extent=Box.from_xywh(*found["bbox"]),
                 confidence=found["score"] if self.has_confidences else None,
             )
-            for found in self.found
-            if self.counts(found["score"])
+            for found in counted
         ]
         return Sample(
             name=name,
@@ -56,7 +58,13 @@ class ComparedImage(Comparison):
             size=self.size_px,
             objects=ObjectList(shown, self.has_confidences),
             true_boxes=[(x, y, x + w, y + h) for x, y, w, h in (each["bbox"] for each in self.true)],
+            object_colours=_colours(counted, legend) if legend else (),
+            true_colours=_colours(self.true, legend) if legend else (),
         )
+
+
+def _colours(annotations: Sequence[Annotation], legend: Mapping[str, Colour]) -> list[Colour]:
+    return [CROWD_COLOUR if found.get("iscrowd") else legend[found["class"]] for found in annotations]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +75,7 @@ class ObjectScores:
     """`ap`, `ap50`, `f1`, `precision`, `recall` and `count_error`; `mask_ap` and `mask_ap50` if the truth has masks."""
     images: list[dict[str, Any]]
     """For each image, `true_objects`, `found_objects`, `matched_objects` and `f1`."""
-    classes: dict[str, dict[str, float]]
+    classes: dict[str, dict[str, Any]]
     """For each category, `true_objects` and `recall`."""
 
 
@@ -96,7 +104,8 @@ def _annotations(
     for record in objects:
         runs = checked_runs(record.rle, size)
         score = mask_score if record.confidence is None else record.confidence
-        found.append({"bbox": record.box.as_xywh(), "score": score, "segmentation": runs})
+        named = {"class": record.category.name} if record.category else {}
+        found.append({"bbox": record.box.as_xywh(), "score": score, "segmentation": runs, **named})
     return true, found
 
 
@@ -111,30 +120,46 @@ def object_scores(images: Sequence[ComparedImage], *, with_masks: bool) -> Objec
         rows.append((image.num_true, len(matches), len(matched)))
         true_by_class.update(annotation["class"] for annotation in image.true if not annotation["iscrowd"])
         matched_by_class.update(annotation["class"] for annotation in matched)
-    true_counts, found_counts, matched_counts = zip(*rows, strict=True)
-    num_true = sum(true_counts)
-    num_found = sum(found_counts)
-    num_matched = sum(matched_counts)
-    box_aps = average_precisions(images)
-    means = {
-        "ap": float(box_aps.mean()),
-        "ap50": float(box_aps[0]),
-        "f1": _f1(num_true, num_found, num_matched),
-        "precision": num_matched / max(num_found, 1),
-        "recall": num_matched / max(num_true, 1),
-        "count_error": count_error(found_counts, true_counts),
-    }
-    if with_masks:
-        mask_aps = average_precisions(images, "segm")
-        means |= {"mask_ap": float(mask_aps.mean()), "mask_ap50": float(mask_aps[0])}
     return ObjectScores(
-        means=means,
-        images=[{**dict(zip(COUNTS, row, strict=True)), "f1": _f1(*row)} for row in rows],
+        means=means_of(rows, precision_scores(images, with_masks=with_masks)),
+        images=[*map(image_scores, rows)],
         classes={
             name: {"true_objects": count, "recall": matched_by_class[name] / count}
             for name, count in true_by_class.most_common()
         },
     )
+
+
+def precision_scores(images: Sequence[Comparison], *, with_masks: bool) -> dict[str, float]:
+    """Returns the `ap` and `ap50` of boxes, and `with_masks` also `mask_ap` and `mask_ap50`."""
+    box_aps = average_precisions(images)
+    scores = {"ap": float(box_aps.mean()), "ap50": float(box_aps[0])}
+    if with_masks:
+        mask_aps = average_precisions(images, "segm")
+        scores |= {"mask_ap": float(mask_aps.mean()), "mask_ap50": float(mask_aps[0])}
+    return scores
+
+
+def means_of(counts: Sequence[Sequence[int]], precisions: dict[str, float]) -> dict[str, float]:
+    """Returns `ObjectScores.means`, given the COUNTS of each image and the `precision_scores`."""
+    true_counts, found_counts, matched_counts = zip(*counts, strict=True)
+    num_true = sum(true_counts)
+    num_found = sum(found_counts)
+    num_matched = sum(matched_counts)
+    of_boxes = {
+        "ap": precisions["ap"],
+        "ap50": precisions["ap50"],
+        "f1": _f1(num_true, num_found, num_matched),
+        "precision": num_matched / max(num_found, 1),
+        "recall": num_matched / max(num_true, 1),
+        "count_error": count_error(found_counts, true_counts),
+    }
+    return of_boxes | precisions
+
+
+def image_scores(counts: Sequence[int]) -> dict[str, Any]:
+    """Returns an image's COUNTS by their names, and its `f1`."""
+    return {**dict(zip(COUNTS, counts, strict=True)), "f1": _f1(*counts)}
 
 
 def _f1(true: int, found: int, matched: int) -> float:
