@@ -67,6 +67,8 @@ class ExampleMask(NamedTuple):
     """False for an image that is listed, but that nobody has labelled."""
     image_url: str = ""
     """Where an annotation says that its image is. There need not be such a file."""
+    as_spelled: "ExampleMask | None" = None
+    """The mask of `ImageObjects.as_spelled`, which stands for this one in digests."""
 
 
 def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:

@@ -42,15 +42,14 @@ class ExampleLabels(NamedTuple):
 
     masks: Sequence[ExampleMask] = ()
     objects: ObjectTruth | None = None
-    masks_as_spelled: Sequence[ExampleMask] = ()
-    """The masks of `ImageObjects.as_spelled`, which stand for `masks` in the digest if any names were merged."""
 
     @property
     def digest(self) -> str | None:
         """Equal for the same labels of the same images, wherever they lie; None without any."""
         if self.objects is None:
-            return examples_digest(self.masks_as_spelled or self.masks) if self.masks else None
-        named = zip(map(bare_name, self.objects.short_names()), _as_spelled(self.objects), strict=True)
+            return examples_digest(self.masks) if self.masks else None
+        images = [image.as_spelled or image for image in self.objects.images]
+        named = zip(map(bare_name, self.objects.short_names()), images, strict=True)
         labels = sorted(
             repr([name, [*map(tuple, each.objects)], [*map(tuple, each.others)]]) for name, each in named
         )
@@ -81,29 +80,14 @@ def read_examples(config: AdaptConfig | SegmentConfig) -> ExampleLabels:
             return ExampleLabels(masks)
     truth = _labelled(truth, spec)
     if truth.has_masks and not prefers_objects:
-        return _as_foreground(truth, config.decode)
+        with as_gwm_error(UnitError, "examples"):
+            named = zip(truth.images, truth.short_names(), strict=True)
+            return ExampleLabels(sorted(sandboxed(config.decode, _as_mask, *each) for each in named))
     if not takes_boxes:
         raise GwmError(
             f"examples={spec} has boxes, which teach separate objects: give gwm segment write_objects=true."
         )
     return ExampleLabels(objects=truth)
-
-
-def _as_spelled(truth: ObjectTruth) -> list[ImageObjects]:
-    return [image.as_spelled or image for image in truth.images]
-
-
-def _as_foreground(truth: ObjectTruth, limits: DecodeLimits) -> ExampleLabels:
-    """Returns the union of each image's objects as its example mask."""
-
-    def masks_of(images: Sequence[ImageObjects]) -> list[ExampleMask]:
-        named = zip(images, truth.short_names(), strict=True)
-        with as_gwm_error(UnitError, "examples"):
-            return sorted(sandboxed(limits, _as_mask, image, name) for image, name in named)
-
-    if any(image.as_spelled for image in truth.images):
-        return ExampleLabels(masks_of(truth.images), masks_as_spelled=masks_of(_as_spelled(truth)))
-    return ExampleLabels(masks_of(truth.images))
 
 
 def _has_only_rectangles(spec: str) -> bool:
@@ -137,7 +121,9 @@ def _as_mask(image: ImageObjects, name: str) -> ExampleMask:
             size, fit = (side_px, side_px), "corner"
         runs = [object_runs(each, size) for each in in_pixels(image, size)]
         rle = coco.merge(runs)["counts"] if runs else encode_mask(np.zeros(size, np.bool_))
-    return ExampleMask(name, size, rle, is_annotation=True, fit=fit, drawn_on=image.url * (".rf." in name))
+    drawn_on = image.url if ".rf." in name else ""
+    as_spelled = _as_mask(image.as_spelled, name) if image.as_spelled else None
+    return ExampleMask(name, size, rle, is_annotation=True, fit=fit, drawn_on=drawn_on, as_spelled=as_spelled)
 
 
 def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
@@ -203,7 +189,8 @@ def is_empty(mask: ExampleMask) -> bool:
 
 def examples_digest(masks: Sequence[ExampleMask]) -> str:
     """Equal for the same masks of the same images, wherever they lie."""
-    return hashlib.sha256(repr([tuple(mask[:3]) for mask in masks]).encode()).hexdigest()
+    as_spelled = (mask.as_spelled or mask for mask in masks)
+    return hashlib.sha256(repr([tuple(mask[:3]) for mask in as_spelled]).encode()).hexdigest()
 
 
 def _paths(folder: str) -> list[str]:
