@@ -240,6 +240,7 @@ def test_pictures_take_many_classes_and_objects() -> None:
     colours = 299 * [(255, 0, 0)] + [(0, 0, 255)]
     tinted = overlay_objects(np.zeros((75, 100, 3), np.uint8), numbers, colours=colours)
     assert tinted[2::5, 2::5].argmax(2).ravel().tolist() == 299 * [0] + [2]
+    assert tuple(tinted[-1, -1]) == colours[-1]
 
 
 @pytest.mark.parametrize("classes", [(), CLASSES])

@@ -60,7 +60,7 @@ def draw_legend(
     if len(classes) * line_px > len(picture) / 2:
         classes = [category for category in classes if category.name in in_view]
     for place, category in enumerate(classes[: len(picture) // line_px]):
-        text = f"{category.id} {_shortened(printable(category.name))}"
+        text = f"#{category.id} {_shortened(printable(category.name))}"
         (text_px, _), _ = cv2.getTextSize(text, FONT, scale, 1)
         line = picture[place * line_px : (place + 1) * line_px]
         line[:, : line_px + text_px + margin_px] //= 4

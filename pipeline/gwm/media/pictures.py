@@ -92,7 +92,7 @@ def overlay_objects(
 ) -> UInt8[np.ndarray, "H W 3"]:
     """Like `overlay`, but colours each object by its ID in `numbers`; 0 is background.
 
-    `colours` are those of the IDs from 1. By default, those of `voc_palette` are used in turn.
+    `colours` are those of the IDs from 1, outlines included. By default, those of `voc_palette` are used in turn.
     """
     highest = max(PALETTE_OBJECTS, int(numbers.max()))
     palette = np.zeros((highest + 1, 3), np.uint8)
@@ -106,7 +106,7 @@ def overlay_objects(
         numbers = np.where(numbers > 0, (numbers - 1) % PALETTE_OBJECTS + 1, 0).astype(np.uint8)
     picture = overlay(image, numbers > 0, colour=tints, outline_px=outline_px)
     for number in np.unique(numbers[numbers > 0]):
-        _outlined(picture, numbers == number, outline_px)
+        _outlined(picture, numbers == number, outline_px, tints if colours else None)
     return picture
 
 
@@ -139,10 +139,19 @@ def draw_boxes(
 
 
 def _outlined(
-    picture: UInt8[np.ndarray, "H W 3"], mask: Bool[np.ndarray, "H W"], outline_px: int
+    picture: UInt8[np.ndarray, "H W 3"],
+    mask: Bool[np.ndarray, "H W"],
+    outline_px: int,
+    tints: UInt8[np.ndarray, "H W 3"] | None = None,
 ) -> UInt8[np.ndarray, "H W 3"]:
+    """Draws a mask's outlines into a picture: in white, or each in the colour that `tints` has there."""
     contours, _ = cv2.findContours(mask.astype(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_NONE)
-    cv2.drawContours(picture, contours, -1, (255, 255, 255), outline_px)
+    if tints is None:
+        cv2.drawContours(picture, contours, -1, (255, 255, 255), outline_px)
+        return picture
+    for contour in contours:
+        x, y = contour[0, 0]
+        cv2.drawContours(picture, [contour], -1, tints[y, x].tolist(), outline_px)
     return picture
 
 

@@ -114,7 +114,7 @@ def _segment_report(
             "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
             "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
         )
-        + (what_to_expect(summary["examples"]) if "examples" in summary else "No ground truth was used."),
+        + _about_labels(summary, dataset),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -139,6 +139,14 @@ def _segment_report(
     for section in sections:
         report = section.added_to(report)
     return report
+
+
+def _about_labels(summary: Mapping[str, Any], dataset: Dataset) -> str:
+    if "examples" in summary:
+        return what_to_expect(summary["examples"])
+    if dataset.record.classes:
+        return "The model has learned its classes from labelled examples."
+    return "No ground truth was used."
 
 
 def _to_label(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) -> list[MaskRow]:
