@@ -10,6 +10,7 @@ from shutil import copyfileobj
 from tempfile import TemporaryFile
 from typing import IO, Any
 
+from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
@@ -29,6 +30,12 @@ def write_coco(config: ExportConfig) -> Counter[str]:
     Ids start at 1, in the order of the shards' names. An empty mask is an image without annotation. Frames of folders
     are named by their files if `images` is given, and otherwise by their numbers.
     """
+    for category in export_classes(config):
+        if category.id == 0:
+            say(
+                f"gwm: the class {printable(category.name)} has the number 0, as in the examples, which Datumaro "
+                "takes for no class: for Datumaro and CVAT, export format=cvat."
+            )
     counts: Counter[str] = Counter()
     convert = partial(_annotations, polygons=config.polygons)
     with _lists(config, "images") as (images, annotations):

@@ -88,7 +88,7 @@ for task in json.load(open("converted.json")):
     assert sum(region["type"] == "polygonlabels" for region in regions) in (0, 2)
 """
 CLASS_READERS = """
-import datumaro, json, supervision
+import datumaro, json, os, supervision
 
 def say(lefts_and_names):
     print("classes", json.dumps([name for _, name in sorted(lefts_and_names)]))
@@ -100,8 +100,8 @@ for read in (
 ):
     ((_, _, found),) = read
     say((box[0], read.classes[index]) for box, index in zip(found.xyxy, found.class_id))
-for name, options in {"cvat": {}, "coco": json.load(open("options.json"))}.items():
-    read = datumaro.Dataset.import_from(name, name, **options)
+for name in os.environ["DATUMARO_FORMATS"].split():
+    read = datumaro.Dataset.import_from(name, name)
     labels = read.categories()[datumaro.AnnotationType.label]
     masks = [found for item in read for found in item.annotations if isinstance(found, datumaro.Mask)]
     say((mask.get_bbox()[0], labels[mask.label].name) for mask in masks)
@@ -155,7 +155,9 @@ def test_a_tool_reads_all_objects(folder: Path, program: str, counts: list[tuple
 
 
 @pytest.mark.parametrize("ids", [(1, 2, 12), (0, 1, 2)])
-def test_every_object_keeps_its_class_in_the_tools(tmp_path: Path, ids: tuple[int, ...]) -> None:
+def test_every_object_keeps_its_class_in_the_tools(
+    tmp_path: Path, ids: tuple[int, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
     classes = [Category(number, category.name) for number, category in zip(ids, CLASSES, strict=True)]
     objects = [(NEAR, classes[2], 0.9), ((30, 5, 5, 5), classes[0], 0.8), (FAR, classes[1], 0.7)]
     masks = masks_with_classes(tmp_path / "made", [row_with_classes("a.jpg", objects)], classes)
@@ -165,10 +167,13 @@ def test_every_object_keeps_its_class_in_the_tools(tmp_path: Path, ids: tuple[in
         shutil.copytree(masks.images, tmp_path / name / "images")
         (tmp_path / name / file).parent.mkdir(exist_ok=True)
         shutil.copy(masks.exported(name), tmp_path / name / file)
-    (tmp_path / "options.json").write_text(json.dumps({"keep_original_category_ids": 0 in ids}))
-    lines = run_program(dataset_tools(), CLASS_READERS, tmp_path).splitlines()
+    assert ("takes for no class" in capsys.readouterr().err) == (0 in ids)
+    formats = ["cvat"] if 0 in ids else ["cvat", "coco"]
+    lines = run_program(
+        dataset_tools(), CLASS_READERS, tmp_path, DATUMARO_FORMATS=" ".join(formats)
+    ).splitlines()
     read = [json.loads(line.removeprefix("classes")) for line in lines if line.startswith("classes")]
-    assert read == 5 * [[category.name for _, category, _ in objects]]
+    assert read == (3 + len(formats)) * [[category.name for _, category, _ in objects]]
 
 
 def test_supervision_draws_the_detections_of_the_python_guide(tmp_path: Path) -> None:
