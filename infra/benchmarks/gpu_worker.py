@@ -147,6 +147,7 @@ def objects(folder: Path) -> None:
 def passes(_: Path) -> None:
     """Counts the passes of the network and of the mask refiner for a chunk of 256 photographs, in batches of 64."""
     finder = gwm.load("builtin", precision="float32", batch_size=64).object_finder
+    assert isinstance(finder, gwm.ObjectFinder)
     images = [read_image(str(path)) for path in sorted((DATA / "ECSSD/corpus").iterdir())[:256]]
     with (
         mock.patch.object(

@@ -9,11 +9,11 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-import gwm
 from gwm_model.config import RefineConfig
 from gwm_model.images import as_pixels, encode_downscaled
-from gwm_model.inference.object_finder import read_image
+from gwm_model.inference.object_finder import default_finder, read_image
 from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.networks.segmenter import general_segmenter
 
 SIZE = 256, 384
 TEACHER = RefineConfig(method="guided_filter")
@@ -44,7 +44,7 @@ def taught(image: np.ndarray, first: torch.Tensor, refined: torch.Tensor, larger
 
 def photographs(files: Sequence[Path]) -> Iterator[Photograph]:
     """The files, as the built-in model sees them."""
-    finder = replace(gwm.load().object_finder, refine=TEACHER)
+    finder = replace(default_finder(general_segmenter()), refine=TEACHER)
     larger = replace(finder, input_scales=(LARGER,), refine=RefineConfig(crop_refinement=False))
     for first in range(0, len(files), 16):
         pixels = (read_image(file).permute(1, 2, 0).numpy() for file in files[first : first + 16])

@@ -49,7 +49,7 @@ class _WeightedNames:
         self._bounds = np.cumsum([*weights.values()])
 
     def draw(self, random: np.random.Generator) -> str:
-        return self._names[np.searchsorted(self._bounds, random.uniform(0, self._bounds[-1]))]
+        return self._names[int(np.searchsorted(self._bounds, random.uniform(0, self._bounds[-1])))]
 
 
 class CropPool:

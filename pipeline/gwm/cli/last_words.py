@@ -73,6 +73,11 @@ def next_step(summary: Summary, source: str, output: str) -> str:
             if command == "train":  # the videos from which the flow was made
                 source = Dataset.read(summary.get("flows", [source])[0], kind="flow").record.inputs
             return _command("segment", source, beside(source, "-masks"), f"model={output}")
+        case "distill":
+            model = summary["teacher"] if summary["keep_teacher"] else output
+            return _command(
+                "segment", source, beside(source, "-objects"), f"model={model}", "write_objects=true"
+            )
     video = summary.get("overlays", {}).get("look_at", "")
     look_at = summary.get("cutouts", {}).get("look_at") or (video if video.endswith(".mp4") else "")
     if look_at:  # cut-outs, or a single video
@@ -95,7 +100,7 @@ def _what_was_done(summary: Summary, source: str) -> str:
             share = summary.get("fast_path", {}).get("student")
             fast = f", {100 * share:.0f} % of the frames by the fast path" if share else ""
             return f"Masks of {_things(**summary['dataset'], without=summary['errors'])}{fast}"
-        case "train" | "adapt":
+        case "train" | "adapt" | "distill":
             return f"Trained a model on {source}"
         case "export":
             return f"{source} as {summary['format']}"
@@ -164,6 +169,8 @@ def _problems(summary: Summary, output: str) -> list[str]:
     sentences = _failed(summary, output)
     if untrusted := sum(summary.get(status, 0) for status in ("doubtful", "failed", "unfinished")):
         sentences.append(f"{counted(untrusted, 'video')} cannot be trusted: export videos.csv to see why.")
+    if unfamiliar := summary.get("unfamiliar_images"):
+        sentences.append(f"The detector was trained on nothing like {counted(unfamiliar, 'image')}.")
     if warning := summary.get("warning"):
         sentences.append(f"Warning: {warning}")
     return sentences
@@ -212,6 +219,8 @@ def _failures(summary: Summary, output: str) -> str:
 
 def _how_it_went(summary: Summary, output: str) -> str:
     """Returns the summary's second line when nothing failed: scores if there are any, or where the results are."""
+    if "comparison" in summary:
+        return str(summary["comparison"])
     if "examples" in summary:
         return what_to_expect(summary["examples"])
     if objects := summary.get("validation", {}).get("objects"):

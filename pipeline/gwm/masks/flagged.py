@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from gwm.common.console import counted, say
 from gwm.formats.dataset import Dataset
@@ -38,7 +38,7 @@ UNFAMILIAR = Flag(
 )
 
 
-def flagged_summary(output: Dataset, entries: Sequence[ShardEntry]) -> dict[str, int]:
+def flagged_summary(output: Dataset, entries: Sequence[ShardEntry]) -> dict[str, Any]:
     """Warns of the flagged images in these shards; returns their numbers for the summary."""
     summary = {}
     for flag in (AT_OBJECT_LIMIT, UNFAMILIAR):

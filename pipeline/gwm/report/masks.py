@@ -106,6 +106,7 @@ def _segment_report(
     samples = [mask_to_draw(row, inputs, legend) for row in rows]
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
+    is_distilled = job.model is not None and job.model.is_compact
     report = Report(
         title="Masks",
         lead=(
@@ -114,7 +115,7 @@ def _segment_report(
             "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
             "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
         )
-        + _about_labels(summary, dataset),
+        + _about_labels(summary, is_distilled=is_distilled),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -127,6 +128,7 @@ def _segment_report(
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         legend=legend,
+        is_distilled=is_distilled,
         failures=quarantined_units(dataset)
         + (images_without_mask(dataset, entries) if summary["errors"] else []),
         num_failures=num_quarantined + summary["errors"],
@@ -141,11 +143,13 @@ def _segment_report(
     return report
 
 
-def _about_labels(summary: Mapping[str, Any], dataset: Dataset) -> str:
+def _about_labels(summary: Mapping[str, Any], *, is_distilled: bool) -> str:
     if "examples" in summary:
         return what_to_expect(summary["examples"])
-    if dataset.record.classes:
-        return "The model has learned its classes from labelled examples."
+    if is_distilled:
+        return (
+            "This model is a compact detector, so the sharpness is the confidence of an image's best object."
+        )
     return "No ground truth was used."
 
 

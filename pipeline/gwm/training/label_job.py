@@ -27,9 +27,10 @@ from gwm.training.gates import gate_frames
 from gwm.training.held_out import compared_frames
 from gwm.training.instances import num_rounds, round_frames
 from gwm.training.label_store import encode_label
-from gwm.training.loop import TrainJob, pictured_frames, set_up_training
+from gwm.training.loop import TrainJob, pictured_frames
 from gwm.training.pseudo_labels import Cues, PseudoLabels, background_shards
 from gwm.training.sample_cache import SampleCache, nameless_file
+from gwm.training.steps import set_up_training
 from gwm.training.validation import Validation
 from gwm_model.cores import in_lists
 from gwm_model.images import Image

@@ -32,7 +32,7 @@ from gwm.extras.distill.teacher import existing_teacher, label_sample, obtain_te
 from gwm.extras.distill.training import initial_network, train_detector, training_config
 from gwm.extras.distill.training_set import store_training_set
 from gwm.extras.distill.validation import ValidationBoxes
-from gwm.formats.model import Model, write_segmenter
+from gwm.formats.model import LABELLED, Model, read_labelled, write_segmenter
 from gwm.formats.validation import read_validation
 from gwm.io import storage
 from gwm.training.loop import METRICS_FILE
@@ -107,6 +107,7 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
         **assessment.figures,
     }
     write_pictures(output, assessment.differences)
+    storage.write_json(storage.join(output, LABELLED), read_labelled(teacher.url))
     storage.write_json(storage.join(output, METRICS_FILE), state.history)
     storage.write_json(storage.join(output, RECORD), record)
     write_segmenter(assessment.detector, output)

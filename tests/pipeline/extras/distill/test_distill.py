@@ -115,7 +115,11 @@ def test_three_labelled_images_lead_to_the_true_boxes_and_counts_of_each_class(
     assert scores["ap"] > 0.5
     assert run("export", folder / "objects", tmp_path / "counts.csv") == 0
     rows = [*csv.DictReader((tmp_path / "counts.csv").read_text().splitlines())]
-    assert COUNTS
+    assert [(int(row["objects_disc"]), int(row["objects_square"])) for row in rows] == [
+        (3, 6),
+        (4, 5),
+        (5, 4),
+    ]
 
 
 def test_a_rerun_trains_nothing_and_sets_the_detector_beside_its_teacher(folder: Path, capsys: Any) -> None:
