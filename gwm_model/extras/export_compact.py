@@ -72,9 +72,8 @@ class _Boxes(nn.Module):
 
     def forward(self, pixels: Float[Tensor, "1 3 H W"], input_xy: Tensor, image_xy: Tensor) -> list[Tensor]:
         levels = [as_maps(self.network(level))[0] for level in levels_of(pixels, self._pyramid.num_levels)]
-        found = detect(levels, self._pyramid, self._threshold)
-        found = found.pick((found.scores >= MIN_CONFIDENCE).nonzero()[:, 0])
-        outputs = [in_image(found.boxes, input_xy, image_xy), found.scores]
+        found = detect(levels, self._pyramid, self._threshold, MIN_CONFIDENCE)
+        outputs = [in_image(found.boxes, input_xy, image_xy), found.confidences]
         if len(self.ids):
             outputs.append(self.ids[found.class_indices])
         return outputs

@@ -1,9 +1,11 @@
 """From the network's cells to final boxes: a threshold, and non-maximum suppression.
 
+Every cell above the threshold takes part: local maxima alone would miss objects that overlap.
 All of it is written in torch, so that the ONNX graph is this same code.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import NamedTuple
 
 import torch
@@ -16,9 +18,12 @@ from gwm_model.detector.compact.network import STRIDE_PX, Cells
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, Pyramid
 from gwm_model.detector.settings import calibrated_confidence
 
-MIN_SCORE = 0.05
-NMS_IOU = 0.5
+LOWEST_CONFIDENCE = 0.04
+NMS_IOU = 0.45
 """Boxes suppress each other whatever their classes. A small object on a large one has a low IoU with it, and stays."""
+AVERAGED_RADIUS = 3
+AVERAGED_IOU = 0.7
+"""A box that is kept is averaged with those of the cells within that radius which have this IoU with it."""
 
 SCORE = 0
 CLASS_INDEX = 1
@@ -32,13 +37,9 @@ class Detections(NamedTuple):
 
     boxes: Float[Tensor, "N 4"]
     """In pixels of the finest level."""
-    scores: Float[Tensor, " N"]
+    confidences: Float[Tensor, " N"]
     class_indices: Int64[Tensor, " N"]
     levels: Int64[Tensor, " N"]
-
-    def pick(self, which: Tensor) -> "Detections":
-        """Returns the boxes with these indices, or those that a mask selects."""
-        return Detections(*(values[which] for values in self))
 
 
 def levels_of(images: Shaped[Tensor, "B 3 H W"], num_levels: int) -> Iterator[Tensor]:
@@ -50,40 +51,62 @@ def levels_of(images: Shaped[Tensor, "B 3 H W"], num_levels: int) -> Iterator[Te
 
 
 def as_maps(cells: Cells) -> Float[Tensor, "B 9 h w"]:
-    """Keeps what decoding needs of the cells. A score that a neighbour of the same class exceeds becomes 0."""
-    scores = cells.score_logits.sigmoid()
+    """Keeps what decoding needs of the cells, in a size that does not depend on the number of classes."""
     classes = cells.class_logits.max(1, keepdim=True).indices.float()
-    is_peak = scores >= (_neighbours(scores) * (_neighbours(classes) == classes)).amax(1, keepdim=True)
-    return torch.cat([scores * is_peak, classes, cells.distances, cells.mask_logits, cells.offsets], 1)
-
-
-def _neighbours(values: Float[Tensor, "B 1 h w"]) -> Float[Tensor, "B 9 h w"]:
-    padded = F.pad(values[:, 0], (1, 1, 1, 1))
-    shifts = slice(None, -2), slice(1, -1), slice(2, None)
-    return torch.stack([padded[:, rows, columns] for rows in shifts for columns in shifts], 1)
-
-
-def detect(levels: Sequence[Float[Tensor, "9 _ _"]], pyramid: Pyramid, threshold: float) -> Detections:
-    """Returns the boxes in the maps of one image, the best first. Their scores are calibrated confidences."""
-    by_level = [_candidates(maps, level, pyramid) for level, maps in enumerate(levels)]
-    candidates = Detections(*map(torch.cat, zip(*by_level, strict=True)))
-    kept = candidates.pick(nms(candidates.boxes, candidates.scores, NMS_IOU))
-    return kept._replace(scores=calibrated_confidence(kept.scores, threshold))
-
-
-def _candidates(maps: Float[Tensor, "9 h w"], level: int, pyramid: Pyramid) -> Detections:
-    left, top, right, bottom = maps[DISTANCES]
-    suits_level = torch.maximum(left + right, top + bottom) >= pyramid.shortest_px(level)
-    rows, columns = ((maps[SCORE] >= MIN_SCORE) & suits_level).nonzero().unbind(1)
-    cells = maps.permute(1, 2, 0)[rows, columns]
-    centres = (torch.stack([columns, rows], 1) + 0.5) * STRIDE_PX
-    before, after = cells[:, DISTANCES].chunk(2, 1)
-    return Detections(
-        boxes=torch.cat([centres - before, centres + after], 1) * LEVEL_FACTOR**level,
-        scores=cells[:, SCORE],
-        class_indices=cells[:, CLASS_INDEX].long(),
-        levels=torch.full_like(rows, level),
+    return torch.cat(
+        [cells.score_logits.sigmoid(), classes, cells.distances, cells.mask_logits, cells.offsets], 1
     )
+
+
+def detect(
+    levels: Sequence[Float[Tensor, "9 _ _"]], pyramid: Pyramid, threshold: float, min_confidence: float
+) -> Detections:
+    """Returns the boxes in the maps of one image, the most confident first. `threshold` is the detector's."""
+    by_level = []
+    for level, maps in enumerate(levels):
+        confidences = calibrated_confidence(maps[SCORE], threshold)
+        left, top, right, bottom = maps[DISTANCES]
+        suits_level = torch.maximum(left + right, top + bottom) >= pyramid.shortest_px(level)
+        is_candidate = (confidences >= max(min_confidence, LOWEST_CONFIDENCE)) & suits_level
+        rows, columns = is_candidate.nonzero().unbind(1)
+        winners = nms(_boxes_at(maps, rows, columns), confidences[rows, columns], NMS_IOU)
+        rows = rows[winners]
+        columns = columns[winners]
+        by_level.append(
+            Detections(
+                boxes=_averaged_boxes(maps, rows, columns) * LEVEL_FACTOR**level,
+                confidences=confidences[rows, columns],
+                class_indices=maps[CLASS_INDEX][rows, columns].long(),
+                levels=torch.full_like(rows, level),
+            )
+        )
+    found = Detections(*map(torch.cat, zip(*by_level, strict=True)))
+    kept = nms(found.boxes, found.confidences, NMS_IOU)
+    return Detections(*(values[kept] for values in found))
+
+
+def _boxes_at(maps: Float[Tensor, "9 h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "... 4"]:
+    centres = (torch.stack([columns, rows], -1) + 0.5) * STRIDE_PX
+    distances = maps[DISTANCES].permute(1, 2, 0)[rows, columns]
+    return torch.cat([centres - distances[..., :2], centres + distances[..., 2:]], -1)
+
+
+def _averaged_boxes(maps: Float[Tensor, "9 h w"], rows: Tensor, columns: Tensor) -> Float[Tensor, "N 4"]:
+    """Averages the box of each of these cells with the nearby boxes that agree with it, as weighted NMS does."""
+    shifts = torch.tensor([*product(range(-AVERAGED_RADIUS, AVERAGED_RADIUS + 1), repeat=2)])
+    near_rows = (rows[:, None] + shifts[:, 0]).clamp(0, maps.shape[1] - 1)
+    near_columns = (columns[:, None] + shifts[:, 1]).clamp(0, maps.shape[2] - 1)
+    near = _boxes_at(maps, near_rows, near_columns)
+    winners = _boxes_at(maps, rows, columns)[:, None]
+    overlap = _area(torch.maximum(near, winners)[..., :2], torch.minimum(near, winners)[..., 2:])
+    union = _area(near[..., :2], near[..., 2:]) + _area(winners[..., :2], winners[..., 2:]) - overlap
+    weights = (maps[SCORE][near_rows, near_columns].square() * (overlap > AVERAGED_IOU * union))[..., None]
+    return (weights * near).sum(1) / weights.sum(1)
+
+
+def _area(first: Float[Tensor, "... 2"], last: Float[Tensor, "... 2"]) -> Tensor:
+    sides = (last - first).relu()
+    return sides[..., 0] * sides[..., 1]
 
 
 def in_image(boxes: Float[Tensor, "N 4"], input_xy: Tensor, image_xy: Tensor) -> Float[Tensor, "N 4"]:

@@ -65,10 +65,10 @@ class CompactOutput:
 
     def _candidates(self, request: DecodingRequest) -> list[_Candidate]:
         """Returns the boxes that are asked for or have the default confidence, if their centres are watched."""
-        found = detect([*map(torch.tensor, self.levels)], self.pyramid, self.threshold)
-        found = found.pick(found.scores >= min(request.min_confidence, MIN_CONFIDENCE))
+        lowest = min(request.min_confidence, MIN_CONFIDENCE)
+        found = detect([*map(torch.tensor, self.levels)], self.pyramid, self.threshold, lowest)
         boxes = in_image(found.boxes, torch.tensor(self.input_px[::-1]), torch.tensor(request.size_px[::-1]))
-        columns = found.scores.tolist(), found.class_indices.tolist(), found.levels.tolist()
+        columns = found.confidences.tolist(), found.class_indices.tolist(), found.levels.tolist()
         candidates = [*map(_Candidate, map(Box._make, boxes.int().tolist()), *columns)]
         if request.within is not None:
             candidates = [candidate for candidate in candidates if request.within[candidate.centre]]
