@@ -50,17 +50,18 @@ def random_crop(piece: Piece, side_px: int, target: int | None, random: np.rando
             -1, 1, 2
         )
     origin = np.clip(middle - side_px / 2, 0, np.maximum(extent - side_px, 0))
+    origin += random.integers(2, size=2) * np.minimum(extent - side_px, 0)  # a small image lies in any corner
     matrix = np.column_stack([np.diag(zoom), (zoom - 1) / 2 - origin])
     boxes = source.boxes * np.tile(zoom, 2) - np.tile(origin, 2)
-    visible = boxes.clip(0, np.tile(np.minimum(extent, side_px), 2))
+    visible = boxes.clip(np.tile(-origin, 2), np.tile(extent - origin, 2)).clip(0, side_px)
     is_kept = area(visible) > AUGMENTATION.min_visible_share * area(boxes)
     ignored = (source.ignored * np.tile(zoom, 2) - np.tile(origin, 2)).clip(0, side_px)
     ignored = np.concatenate([ignored, visible[~is_kept]])
-    crop = LabelledImage(
+    crop = replace(
+        source,
         image=cv2.warpAffine(source.image, matrix, (side_px, side_px), borderValue=PADDING),
         owners=cv2.warpAffine(source.owners, matrix, (side_px, side_px), flags=cv2.INTER_NEAREST),
         boxes=visible,
-        classes=source.classes,
         ignored=ignored[area(ignored) > 0],
     ).only(is_kept)
     return _flipped(crop) if random.random() < 0.5 else crop
@@ -71,11 +72,11 @@ def _flipped(crop: LabelledImage) -> LabelledImage:
         left, top, right, bottom = boxes.T
         return np.column_stack([crop.size_px[1] - right, top, crop.size_px[1] - left, bottom])
 
-    return LabelledImage(
+    return replace(
+        crop,
         image=cv2.flip(crop.image, 1),
         owners=cv2.flip(crop.owners, 1),
         boxes=mirrored(crop.boxes),
-        classes=crop.classes,
         ignored=mirrored(crop.ignored),
     )
 
@@ -95,6 +96,7 @@ def pasted(crop: LabelledImage, donor: LabelledImage, random: np.random.Generato
         owners=np.where(is_pasted, donor.owners + len(crop.boxes), crop.owners),
         boxes=np.concatenate([crop.boxes, donor.boxes]),
         classes=np.concatenate([crop.classes, donor.classes]),
+        certainties=np.concatenate([crop.certainties, donor.certainties]),
         ignored=crop.ignored,
     )
 

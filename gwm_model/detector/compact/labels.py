@@ -13,6 +13,8 @@ from gwm_model.postprocessing.boxes import Boxes, area, ious, pixels_of
 
 MIN_IGNORED_CONFIDENCE = 0.1
 """From this confidence up to the default one, a teacher's object is an ignored region."""
+FULL_CONFIDENCE = 0.6
+"""A less confident object teaches a lower score, or the detector would become sure of the teacher's mistakes."""
 MIN_BORROWED_IOU = 0.6
 """An example's box without a mask takes that of a teacher's object with which it has this IoU."""
 
@@ -33,6 +35,7 @@ def pseudo_labelled(image: Image, found: Sequence[Instance]) -> LabelledImage:
         owners=owners,
         boxes=_boxes_of(confident),
         classes=np.zeros(len(confident), int),
+        certainties=np.minimum([instance.confidence / FULL_CONFIDENCE for instance in confident], 1.0),
         ignored=_boxes_of(doubtful),
     )
 
@@ -64,5 +67,6 @@ def labelled_example(example: BoxedImage, found: Sequence[Instance], names: Sequ
         owners=owners,
         boxes=boxes,
         classes=np.array(classes, int),
+        certainties=np.ones(len(boxes)),
         ignored=example.ignored.astype(float),
     )

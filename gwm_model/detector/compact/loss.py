@@ -31,6 +31,7 @@ class Batch(NamedTuple):
     images: UInt8[Tensor, "B H W 3"]
     distances: Float[Tensor, "B P 4"]
     classes: Int64[Tensor, "B P"]
+    certainties: Float[Tensor, "B P"]
     box_weights: Float[Tensor, "B P"]
     """Positive near the centres of boxes, and lower for large ones, which have many such cells."""
     score_weights: Float[Tensor, "B P"]
@@ -77,6 +78,7 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
         crop.image,
         distances,
         classes[nearest],
+        np.concatenate([[0.0], crop.certainties])[nearest],
         is_near / np.sqrt(np.bincount(nearest)[nearest]),
         (is_near | (shown > 0) | ~_is_in_any(points, crop.ignored)).astype(float),
         resize_map(crop.owners > 0, grid).ravel(),
@@ -106,7 +108,7 @@ def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
 
     # The quality focal loss (Li et al., 2020).
     score_logits = cells.score_logits.flatten(1)
-    qualities = giou.detach().clamp(min=MIN_SCORE_TARGET) * is_near
+    qualities = giou.detach().clamp(min=MIN_SCORE_TARGET) * batch.certainties
     focal = F.binary_cross_entropy_with_logits(score_logits, qualities, batch.score_weights, reduction="none")
     focal = focal * (score_logits.sigmoid() - qualities).square()
 

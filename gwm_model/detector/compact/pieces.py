@@ -33,6 +33,8 @@ class LabelledImage:
     boxes: Float[np.ndarray, "N 4"]
     classes: Int[np.ndarray, " N"]
     """The index of each object's class, or UNKNOWN_CLASS."""
+    certainties: Float[np.ndarray, " N"]
+    """The factor of each object's target score: 1 for a user's box, and less where the teacher is unsure."""
     ignored: Float[np.ndarray, "M 4"]
     """Regions that are neither objects nor background."""
 
@@ -42,7 +44,12 @@ class LabelledImage:
         owners = np.zeros(image.shape[:2], np.uint16)
         no_boxes = np.zeros((0, 4))
         return LabelledImage(
-            image=image, owners=owners, boxes=no_boxes, classes=np.zeros(0, int), ignored=no_boxes
+            image=image,
+            owners=owners,
+            boxes=no_boxes,
+            classes=np.zeros(0, int),
+            certainties=np.zeros(0),
+            ignored=no_boxes,
         )
 
     @property
@@ -54,17 +61,21 @@ class LabelledImage:
         """Returns the image with some of its objects. The others become background."""
         numbers = np.concatenate([[0], is_kept.cumsum() * is_kept]).astype(np.uint16)
         return replace(
-            self, owners=numbers[self.owners], boxes=self.boxes[is_kept], classes=self.classes[is_kept]
+            self,
+            owners=numbers[self.owners],
+            boxes=self.boxes[is_kept],
+            classes=self.classes[is_kept],
+            certainties=self.certainties[is_kept],
         )
 
     def resized(self, height_px: int, width_px: int) -> "LabelledImage":
         """Returns the image and its labels at another size."""
         factors = np.tile(np.divide((width_px, height_px), self.size_px[::-1]), 2)
-        return LabelledImage(
+        return replace(
+            self,
             image=resize_smoothly(self.image, height_px, width_px),
             owners=cv2.resize(self.owners, (width_px, height_px), interpolation=cv2.INTER_NEAREST_EXACT),
             boxes=self.boxes * factors,
-            classes=self.classes,
             ignored=self.ignored * factors,
         )
 
@@ -72,11 +83,11 @@ class LabelledImage:
         """Returns a part of the image, with the labels that reach into it."""
         window = np.array([[columns.start, rows.start, columns.stop, rows.stop]], float)
         origin = np.tile(window[0, :2], 2)
-        part = LabelledImage(
+        part = replace(
+            self,
             image=self.image[rows, columns],
             owners=self.owners[rows, columns],
             boxes=self.boxes - origin,
-            classes=self.classes,
             ignored=self.ignored[intersections(window, self.ignored)[0] > 0] - origin,
         )
         return part.only(intersections(window, self.boxes)[0] > 0)

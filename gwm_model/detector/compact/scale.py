@@ -23,6 +23,7 @@ MAX_ENLARGEMENT = 3.0
 LEVEL_FACTOR = 3
 """Each level of the pyramid is this many times smaller than the one before."""
 MAX_LEVELS = 6
+CROP_PX = 128
 DECODED_FACTOR = 4
 """A large JPEG may be decoded at a reduced size, but at no less than this many times the network's input."""
 
@@ -36,8 +37,8 @@ class ScaleSettings:
     largest_px: float = 44
     """Objects get up to this size while the input stays below `cheap_side_px`."""
     cheap_side_px: float = 288
-    enlarged_px: float = 24
-    """Enlarging adds no detail and costs much, so it stops at this size, and at `max_enlargement`."""
+    least_px: float = 24
+    """The median object is enlarged only to this size, and is shrunk as far if one level then fits all objects."""
     max_enlargement: float = 2.0
     small_px: float = 12
     """The least size of the objects at `small_quantile`, as far as the images' resolution allows."""
@@ -56,7 +57,7 @@ class Pyramid:
     side_px: int
     """The finest level has the image's shape, and the area of a square with this side."""
     num_levels: int = 1
-    crop_px: int = 128
+    crop_px: int = CROP_PX
     """The side of the training crops."""
 
     def __post_init__(self) -> None:
@@ -66,7 +67,7 @@ class Pyramid:
     @property
     def longest_px(self) -> float:
         """An object with a longer side than this is left to the next coarser level, if there is one."""
-        return 1.25 * self.crop_px
+        return 1.1 * self.crop_px
 
     def shortest_px(self, level: int) -> float:
         """Returns the length below which an object's longer side leaves it to the next finer level."""
@@ -115,11 +116,13 @@ def choose_pyramid(boxes: Boxes, image_side_px: float) -> Pyramid:
         image_side_px: that square root for a typical image.
     """
     small, median = np.quantile(size(boxes), [SCALE.small_quantile, 0.5])
+    longest = np.quantile(longer_sides(boxes), SCALE.large_quantile)
+    fitting_px = CROP_PX / longest
     wanted_px = np.clip(SCALE.cheap_side_px, SCALE.usual_px / median, SCALE.largest_px / median)
+    if fitting_px * median >= SCALE.least_px:
+        wanted_px = min(wanted_px, fitting_px)
     wanted_px = max(wanted_px, SCALE.small_px / small)
-    allowed_px = np.clip(SCALE.enlarged_px / median, image_side_px, SCALE.max_enlargement * image_side_px)
+    allowed_px = np.clip(SCALE.least_px / median, image_side_px, SCALE.max_enlargement * image_side_px)
     side_px = max(MULTIPLE_PX, round(min(wanted_px, allowed_px)))
-    pyramid = Pyramid(side_px=side_px)
-    excess = np.quantile(longer_sides(boxes), SCALE.large_quantile) * side_px / pyramid.longest_px
-    num_levels = 1 + math.ceil(math.log(max(1.0, excess), LEVEL_FACTOR))
-    return replace(pyramid, num_levels=min(MAX_LEVELS, num_levels))
+    excess = max(1.0, longest * side_px / Pyramid(side_px=side_px).longest_px)
+    return Pyramid(side_px=side_px, num_levels=min(MAX_LEVELS, 1 + math.ceil(math.log(excess, LEVEL_FACTOR))))

@@ -25,14 +25,14 @@ from gwm.io import storage
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.ranks import Ranks
 from gwm.training.steps import StepLoop, Trained, WorkerJob
-from gwm_model.config import BACKBONE_VARIABLE
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
-from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.detector.compact.network import BACKBONE, CompactNetwork
 from gwm_model.detector.compact.pieces import PIECE_PX, SPARE_RESOLUTION
 from gwm_model.detector.compact.sampling import CropSampler
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.examples import last_fold
+from gwm_model.errors import first_line
 
 TRAINED = "trained"
 INTERIM = "interim"
@@ -142,8 +142,13 @@ def initial_network(plan: DistillPlan) -> CompactNetwork:
         with torch.random.fork_rng([]):
             torch.manual_seed(plan.config.seed)
             return CompactNetwork(max(1, len(plan.classes)), weights="pretrained")
-    except ValueError as error:  # its advice names an option of other commands
-        raise GwmError(str(error).replace("backbone.weights", BACKBONE_VARIABLE)) from error
+    except ValueError as error:
+        if not isinstance(error.__cause__, OSError):
+            raise GwmError(str(error)) from error
+        raise GwmError(
+            f"The weights of {BACKBONE} cannot be downloaded ({first_line(error.__cause__)}): run python -m "
+            "gwm_model.download where there is a network, and copy its cache, as infra/guides/weights.md says."
+        ) from error
 
 
 def training_config(plan: DistillPlan) -> TrainConfig:

@@ -51,6 +51,7 @@ class TrainingSet:
             owners=np.asarray(cv2.imdecode(arrays["owners_png"], cv2.IMREAD_UNCHANGED)),
             boxes=arrays["boxes"],
             classes=arrays["classes"],
+            certainties=arrays["certainties"],
             ignored=arrays["ignored"],
         )
         return Piece(labelled=labelled, zoom=arrays["zoom"].item(), is_target=arrays["is_target"])
@@ -63,6 +64,7 @@ def _encode(piece: Piece) -> bytes:
         "owners_png": np.frombuffer(encode_pixels(".png", labelled.owners), np.uint8),
         "boxes": labelled.boxes,
         "classes": labelled.classes,
+        "certainties": labelled.certainties,
         "ignored": labelled.ignored,
         "zoom": np.array([piece.zoom]),
         "is_target": piece.is_target,

@@ -39,6 +39,7 @@ def discs(side_px: int, *circles: tuple[int, int, int, int]) -> LabelledImage:
             [(x - radius, y - radius, x + radius + 1, y + radius + 1) for x, y, radius, _ in circles], float
         ),
         classes=np.array([circle[3] for circle in circles]),
+        certainties=np.ones(len(circles)),
         ignored=np.zeros((0, 4)),
     )
 
