@@ -1,6 +1,7 @@
 """A compact detector as one ONNX graph, from an image of any size to its final boxes."""
 
 import json
+import warnings
 
 import torch
 from jaxtyping import Float
@@ -21,7 +22,8 @@ RESIZING = """
 <ir_version: {ir_version}, opset_import: ["" : {opset}]>
 resizing (uint8[height, width, 3] image) => (float[1, 3, ?, ?] pixels, float[2] input_xy, float[2] image_xy)
 <
-    double side = {{{side_px}}}, max_zoom = {{{max_zoom}}}, step = {{{step_px}}}, float half = {{0.5}},
+    double side = {{{side_px}}}, double max_zoom = {{{max_zoom}}}, double step = {{{step_px}}},
+    float half = {{0.5}},
     int64[1] first = {{0}}, int64[2] swapped = {{1, 0}}, int64[2] leading = {{1, 3}}, bool[2] is_width = {{0, 1}}
 >
 {{
@@ -89,14 +91,15 @@ def export_compact_onnx(detector: CompactDetector) -> bytes:
         "input_xy": torch.ones(2),
         "image_xy": torch.ones(2),
     }
-    program = torch.onnx.export(
-        _Boxes(detector).eval(),
-        tuple(inputs.values()),
-        dynamic_shapes=[{2: Dim.DYNAMIC, 3: Dim.DYNAMIC}, None, None],
-        output_names=OUTPUTS if detector.classes else OUTPUTS[:-1],
-        opset_version=OPSET,
-        verbose=False,
-    )
+    with warnings.catch_warnings(action="ignore", category=FutureWarning):  # torchvision's own use of torch
+        program = torch.onnx.export(
+            _Boxes(detector).eval(),
+            tuple(inputs.values()),
+            dynamic_shapes=[{2: Dim.DYNAMIC, 3: Dim.DYNAMIC}, None, None],
+            output_names=OUTPUTS if detector.classes else OUTPUTS[:-1],
+            opset_version=OPSET,
+            verbose=False,
+        )
     if program is None:
         raise RuntimeError("torch.onnx returned no model")
     for node in program.model.graph.all_nodes():

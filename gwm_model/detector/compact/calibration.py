@@ -2,20 +2,32 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import mean
 
 import numpy as np
 import torch
 
+from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import calibrated_threshold
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.metrics import Comparison
 
-MIN_RESEMBLANCE = 0.9
+FAMILIAR_DISTANCE = 0.05
+"""An image within this cosine distance of a training image is always familiar."""
+HELD_OUT_QUANTILE = 0.95
+HELD_OUT_MARGIN = 1.5
+"""So is one within this many times the distance that the held-out images have at that quantile."""
 
 
-def choose_threshold(held_out: Sequence[Comparison], examples: Sequence[Comparison]) -> float:
-    """Returns the score from which a detector's objects count."""
-    return calibrated_threshold([*held_out, *examples])
+def choose_threshold(pseudo_labelled: Sequence[Comparison], examples: Sequence[Comparison]) -> float:
+    """Returns the mean of the thresholds that give the teacher's count and the count of the examples.
+
+    The first repeats the teacher's bias. The second is too high for new images, as the detector knows the examples.
+    """
+    with_objects = [
+        images for images in (pseudo_labelled, examples) if any(image.num_true for image in images)
+    ]
+    return round(mean(map(calibrated_threshold, with_objects)), 4) if with_objects else MIN_CONFIDENCE
 
 
 def with_scenes(
@@ -23,9 +35,10 @@ def with_scenes(
 ) -> CompactDetector:
     """Gives a detector the embeddings of its images. Where held-out ones are less alike, it expects less of others."""
     scenes = np.stack(trained_on)
-    resemblances = [float((scenes @ embedding).max()) for embedding in held_out]
+    distances = [1 - float((scenes @ embedding).max()) for embedding in held_out]
+    usual_distance = float(np.quantile(distances, HELD_OUT_QUANTILE)) if distances else 0.0
     return replace(
         detector,
         scenes=torch.from_numpy(np.stack([*trained_on, *held_out])),
-        min_resemblance=round(min([MIN_RESEMBLANCE, *resemblances]), 4),
+        min_resemblance=round(1 - max(FAMILIAR_DISTANCE, HELD_OUT_MARGIN * usual_distance), 4),
     )

@@ -1,7 +1,7 @@
 """Calibrates the trained detector on held-out images, and compares it there with its teacher, on a worker."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,13 +15,14 @@ from gwm.engine.stage import Stage
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
+from gwm.extras.distill.training_set import instances_of
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_finder
 from gwm.formats.validation import read_validation
 from gwm.media.pictures import draw_boxes, encode_jpeg, picture_size
-from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.calibration import count_at
+from gwm_model.detector.calibration import MIN_THRESHOLD, count_at
 from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
+from gwm_model.detector.compact.labels import boxes_of, split_by_trust
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.metrics import Annotation, Comparison, ap50, count_error, match_boxes
@@ -32,8 +33,10 @@ from gwm_model.inference.compact_finder import CompactFinder
 if TYPE_CHECKING:
     from gwm.formats.model import AnyFinder
 
-SCENES_PER_HELD_OUT_IMAGE = 3
-"""The detector remembers this many training images for each held-out one."""
+MAX_SCENES = 512
+"""The detector remembers the embeddings of up to so many training images."""
+MIN_CALIBRATION_OBJECTS = 10
+"""If the held-out images have fewer objects, the threshold is chosen on training images too."""
 PICTURE_SIDE_PX = 640
 
 
@@ -82,12 +85,12 @@ class Assess(Stage[LabelledSample, Assessment]):
         """Yields the assessment of the detector that was trained on this sample."""
         held_out = sorted(unit.held_out)
         trained_on = sorted(unit.titles.keys() - held_out)
-        positions = anchor_positions(len(trained_on), SCENES_PER_HELD_OUT_IMAGE * max(1, len(held_out)))
+        positions = anchor_positions(len(trained_on), MAX_SCENES)
         scenes = [*unit.examples, *(trained_on[position] for position in positions)]
         trained = Model.open(self._trained_url)
         seen = self._see(trained, unit, [*held_out, *scenes])
         compared = {name: seen[name].comparison for name in held_out}
-        threshold = choose_threshold([*compared.values()], [seen[name].comparison for name in unit.examples])
+        threshold = _threshold(unit, seen)
         detector = with_scenes(
             replace(trained.compact_detector(), threshold=threshold),
             [seen[name].embedding for name in scenes],
@@ -107,10 +110,12 @@ class Assess(Stage[LabelledSample, Assessment]):
         """Runs an uncalibrated detector on some images of the sample, and compares it with their labels."""
         finder = CompactFinder.of(model.compact_detector(), self._device)
         wanted = {*names}
+        scored = sample.held_out | sample.examples.keys()
         seen = {}
         for row in (row for row in sample.rows() if row.source in wanted):
             (output,) = finder.raw_objects([finder.downscaler(sample.image(row.source))])
-            found = output.decode(DecodingRequest(size_px=row.size_px, min_confidence=0))
+            lowest = 0 if row.source in scored else MIN_THRESHOLD
+            found = output.decode(DecodingRequest(size_px=row.size_px, min_confidence=lowest))
             seen[row.source] = _Seen(
                 Comparison.of_boxes(row.size_px, *_labels(sample, row), found), output.embedding
             )
@@ -121,8 +126,7 @@ class Assess(Stage[LabelledSample, Assessment]):
         """Scores the interim detector on the examples that it has not seen, beside the teacher's head without them."""
         held_out = sorted(sample.held_out)
         seen = self._see(Model.open(self._interim_url), sample, [*held_out, *sample.examples])
-        known = [seen[name].comparison for name in sample.examples if name not in left_out]
-        threshold = choose_threshold([seen[name].comparison for name in held_out], known)
+        threshold = _threshold(sample, {name: seen[name] for name in seen if name not in left_out})
         images = [seen[name].comparison for name in left_out]
         scores = {
             "images": len(images),
@@ -168,9 +172,17 @@ def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarra
     """Returns an image's boxes and its ignored regions: those of the user, or else those of the teacher."""
     if example := sample.examples.get(row.source):
         return example.boxes, example.ignored
-    boxes = np.reshape([record.box for record in row.objects], (-1, 4))
-    is_confident = np.array([record.confidence for record in row.objects], float) >= MIN_CONFIDENCE
-    return boxes[is_confident], boxes[~is_confident]
+    labels, ignored = split_by_trust(instances_of(row), row.size_px, sample.plausible_sizes)
+    return boxes_of(labels), boxes_of(ignored)
+
+
+def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
+    pseudo_labelled = [seen[name].comparison for name in sample.held_out]
+    if sum(image.num_true for image in pseudo_labelled) < MIN_CALIBRATION_OBJECTS:
+        pseudo_labelled = [seen[name].comparison for name in seen if name in sample.titles]
+    return choose_threshold(
+        pseudo_labelled, [seen[name].comparison for name in seen if name in sample.examples]
+    )
 
 
 def _scores(images: Sequence[Comparison], threshold: float) -> dict[str, float]:

@@ -21,7 +21,7 @@ from gwm.masks.job import masks_job, write_masks
 from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import CONFIG_FILE, RefineConfig
-from gwm_model.detector.compact.labels import MIN_IGNORED_CONFIDENCE
+from gwm_model.detector.compact.labels import MIN_IGNORED_CONFIDENCE, SizeRange, plausible_sizes
 from gwm_model.detector.labels.boxes import BoxedImage
 from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image
 
@@ -40,6 +40,7 @@ class LabelledSample:
     """The name for people of each copy of an input, by the name of its file."""
     examples: Mapping[str, BoxedImage]
     """The examples, by the names of their copies."""
+    plausible_sizes: SizeRange
     labels: Dataset
     shards: Sequence[str]
 
@@ -123,7 +124,14 @@ def label_sample(
         write_masks(running, inputs, (), Router())
     shards = [entry.unit for entry in job.output.table() if entry.num_rows]
     titles = storage.read_json(titles_url)
-    return LabelledSample(folder=folder, titles=titles, examples=by_name, labels=job.output, shards=shards)
+    return LabelledSample(
+        folder=folder,
+        titles=titles,
+        examples=by_name,
+        plausible_sizes=plausible_sizes(by_name.values()),
+        labels=job.output,
+        shards=shards,
+    )
 
 
 def _copy_inputs(

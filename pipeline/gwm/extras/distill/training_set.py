@@ -102,7 +102,10 @@ class WritePieces(Stage[str, EntriesByImage]):
         if example := self._sample.examples.get(row.source):
             labelled = labelled_example(example, instances_of(row), self._class_names)
         else:
-            labelled = self._with_classes(pseudo_labelled(self._sample.image(row.source), instances_of(row)))
+            image = self._sample.image(row.source)
+            labelled = self._with_classes(
+                pseudo_labelled(image, instances_of(row), self._sample.plausible_sizes)
+            )
         for number, piece in enumerate(pieces_of(labelled, self._target.pyramid)):
             name = f"{row.source}-{number}.safetensors"
             storage.write_bytes(storage.join(self._target.folder, name), _encode(piece))

@@ -9,6 +9,8 @@ import pytest
 import torch
 
 from gwm_model.detector.compact.boxes import as_maps
+from gwm_model.detector.compact.calibration import choose_threshold
+from gwm_model.detector.compact.labels import plausible_sizes, pseudo_labelled
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
@@ -18,7 +20,9 @@ from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.objects import Category
+from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.objects import Category, Instance
 from gwm_model.inference import compact_finder
 from gwm_model.inference.compact_finder import CompactFinder
 from gwm_model.postprocessing.components import iou
@@ -120,6 +124,29 @@ def test_crops_of_a_large_image_keep_their_labels_and_show_a_rare_class_as_often
             points = np.argwhere(crop.owners == number)[:, ::-1]
             assert ((points >= box[:2] - 1) & (points <= box[2:])).all()
             assert np.median(crop.image[crop.owners == number]) > 150
+
+
+def test_unsure_objects_teach_less_and_those_of_an_implausible_size_nothing() -> None:
+    none = np.zeros((0, 4))
+    example = BoxedImage(np.zeros((100, 100, 3), np.uint8), np.array([[0.0, 0, 10, 10]]), [None], none, none)
+    sides_and_confidences = (20, 0.9), (30, 0.3), (20, 0.2), (50, 0.9), (8, 0.9)
+    found = [
+        Instance(np.ones((side, side), bool), 0, 0, confidence) for side, confidence in sides_and_confidences
+    ]
+    image = np.zeros((200, 200, 3), np.uint8)
+    labelled = pseudo_labelled(image, found, plausible_sizes([example]))
+    assert labelled.certainties.tolist() == [1, 0.5]
+    assert labelled.ignored[:, 2].tolist() == [20, 50, 8]
+    assert len(pseudo_labelled(image, found, plausible_sizes([])).boxes) == 4
+
+
+def test_the_threshold_lies_between_those_for_the_teachers_count_and_the_examples() -> None:
+    def one_object_and(*scores: float) -> list[Comparison]:
+        found = [Instance(np.ones((9, 9), bool), 0, 0, score) for score in scores]
+        return [Comparison.of_boxes((9, 9), np.array([[0.0, 0, 9, 9]]), np.zeros((0, 4)), found)]
+
+    assert choose_threshold(one_object_and(0.5, 0.3), []) == 0.4
+    assert choose_threshold(one_object_and(0.5, 0.3), one_object_and(0.9, 0.3)) == 0.5
 
 
 @pytest.fixture

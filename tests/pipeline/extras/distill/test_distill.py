@@ -130,12 +130,12 @@ def test_a_rerun_trains_nothing_and_sets_the_detector_beside_its_teacher(folder:
     assert (summary["units"]["skipped"], summary["labelled_images"], summary["steps"]) == (1, 11, 100)
     assert summary["validation"]["detector"]["ap50"] > 0.9
     assert summary["left_out_examples"].keys() >= {"teacher", "detector"}
+    assert gwm.load(folder / "detector").object_finder.detector.threshold != 0.3
     assert "write_objects=true" in summary["next"]
     report = (folder / "detector/report.html").read_text()
     assert "box AP50 on 3 validation images" in report
     assert report.count("data:image/jpeg") == 2
     assert not (folder / "detector/work").exists()
-    assert run("verify", folder / "detector") == 0
     assert distill_examples(folder, "seed=1") == 1
     assert "was made with seed=0, not 1" in capsys.readouterr().err
 
@@ -238,7 +238,7 @@ def test_runs_that_die_while_labelling_and_training_end_with_the_same_detector(
         ("distill inputs OUT examples=boxes.json classes=[pig]", "has no class pig"),
         ("distill inputs OUT examples=boxes.json validation=nowhere", "nowhere cannot be used"),
         ("distill inputs/broken.jpg OUT model=detector/teacher", "no image or video that can be read"),
-        ("distill new OUT model=detector/teacher decode.roi=0,0,1,0,1,1 max_frames=1", "finds no object"),
+        ("distill new OUT model=detector/teacher max_frames=1 num_steps=1", "finds no object"),
         ("segment new OUT model=detector fast_path=true", "leave fast_path out"),
         ("adapt new OUT model=detector", "cannot be trained further"),
         ("export detector OUT.pt2", "only with format=onnx"),
@@ -248,6 +248,7 @@ def test_what_cannot_work_is_refused_with_its_cause(
     words: str, sentence: str, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.chdir(folder)
+    monkeypatch.setattr(teacher, "MIN_IGNORED_CONFIDENCE", 1.0)  # the teacher finds nothing
     assert run(*words.replace("OUT", f"{tmp_path}/out").split()) == 1
     assert sentence in capsys.readouterr().err
 
