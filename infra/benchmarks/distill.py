@@ -73,7 +73,7 @@ def quality(name: str, truth: Path, models: dict[str, Path]) -> None:
             gwm("segment", truth.with_name("images"), masks, f"model={model}", "write_objects=true")
             gwm("evaluate", masks, truth, f"output={of_default}", "report.num_samples=0")
             scores = summary_of(of_all)
-            figures = {
+            figures: dict[str, float] = {
                 key: scores[key] for key in ("ap50", "ap", "mask_ap", "ap50_without_classes") if key in scores
             }
             figures["ap50 at the default confidence"] = summary_of(of_default)["ap50"]

@@ -19,6 +19,8 @@ from gwm_model.detector.objects import MAX_OBJECTS, Box, Category, Instance
 FREE = 0
 OUTSIDE = -1
 """The owners of pixels that no object has, inside and outside the region of interest. Objects count from 1."""
+FALLBACK_SHARE = 0.15
+"""A box that wins no foreground gets this share of its available pixels as its mask."""
 
 
 class _Candidate(NamedTuple):
@@ -87,14 +89,13 @@ class CompactOutput:
         for number, candidate in enumerate(candidates, 1):
             place = candidate.place
             logits, cost = self._claim(candidate, request.size_px)
-            is_open = owners[place] == FREE
-            may_compete = candidate.confidence >= MIN_CONFIDENCE
-            is_won = (logits > 0) & (is_open | (may_compete & (cost < costs[place])))
-            # A cost of 0 cannot be beaten, so each box keeps its best pixel, even if its mask is empty otherwise.
-            if (allowed := is_won if is_won.any() else is_open | (may_compete & (costs[place] > 0))).any():
-                best = np.where(allowed, cost, np.inf).argmin()
-                is_won.flat[best] = True
-                cost.flat[best] = 0
+            is_free = owners[place] == FREE
+            rival_costs = costs[place] if candidate.confidence >= MIN_CONFIDENCE else 0
+            is_won = (logits > 0) & (is_free | (cost < rival_costs))
+            if not is_won.any():
+                is_won = _cheapest(cost, is_free | (rival_costs > 0))
+            # A cost of 0 cannot be beaten, so no object loses all its pixels to later ones.
+            cost.flat[np.where(is_won, cost, np.inf).argmin()] = 0
             np.copyto(owners[place], number, where=is_won)
             np.copyto(costs[place], cost, where=is_won)
         return owners
@@ -116,3 +117,12 @@ class CompactOutput:
         miss_x = offset_x / zoom_x + (np.arange(width, dtype=np.float32) - (width - 1) / 2)
         miss_y = offset_y / zoom_y + (np.arange(height, dtype=np.float32) - (height - 1) / 2)[:, None]
         return logits, miss_x**2 + miss_y**2
+
+
+def _cheapest(cost: np.ndarray, is_available: np.ndarray) -> np.ndarray:
+    """Returns the FALLBACK_SHARE of the available pixels that have the lowest costs."""
+    if not is_available.any():
+        return is_available
+    return np.asarray(
+        is_available & (cost <= np.quantile(cost[is_available], FALLBACK_SHARE, method="lower"))
+    )

@@ -18,6 +18,7 @@ from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source, member_at
 from gwm.io import storage
 from gwm_model.config import (
+    COMPACT_KEY,
     CONFIG_FILE,
     WEIGHTS_FILE,
     InferencePrecision,
@@ -108,6 +109,9 @@ class Model:
     @property
     def is_compact(self) -> bool:
         """Whether the model is a compact detector, as `gwm distill` writes it, and not a segmenter."""
+        if self._traits is None and self._opened is None:  # a rerun with nothing to do loads no network
+            with model_description(self.url) as description:
+                return COMPACT_KEY in description
         return self._known().pyramid is not None
 
     @property

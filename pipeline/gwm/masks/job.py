@@ -143,7 +143,7 @@ def write_masks(
 ) -> list[InputVideo]:
     """Segments the inputs that have no masks yet; returns the videos that `router` has put off until later."""
     outcomes = running.units(lambda: stages_of(for_workers(running.job), router, writers), images)
-    waiting = {}
+    waiting: dict[str, InputVideo] = {}
     for outcome in outcomes:
         waiting |= {video.source.name: video for video in outcome.waiting}
         if _is_slow_job_of_head(running):

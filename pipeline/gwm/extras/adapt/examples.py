@@ -75,7 +75,7 @@ class BoxedExamples(NamedTuple):
 
     def longest_side_px(self) -> int:
         """Returns the longest side of all the images, as they were read."""
-        return max(max(as_pixels(example.image).shape[:2]) for example in self.images)
+        return max(int(max(as_pixels(example.image).shape[:2])) for example in self.images)
 
 
 def without_examples(model: Model) -> Segmenter:

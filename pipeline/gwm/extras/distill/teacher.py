@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from gwm.common.console import counted, inform, say
 from gwm.common.errors import GwmError
 from gwm.config import FrameSelection, SegmentConfig
+from gwm.engine.job import Job
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
@@ -81,7 +83,11 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
     check_takes_boxes(job)
     inform("gwm: the teacher is fitted to the examples first.")
     start = without_examples(job.model) if job.model else builtin_segmenter()
-    fitted = fit_instance_head(run.executor(Workload.of(()), job), job.begin(), start, examples)
+    with run.start(
+        _shown_in_output(job, plan), Workload.of(()), unit="fits", total=1, is_last=False
+    ) as running:
+        fitted = fit_instance_head(running.executor, job.begin(), start, examples)
+        running.progress.advance()
     return Model.of(fitted, job.output.url, write_segmenter(fitted, job.output.url))
 
 
@@ -120,8 +126,10 @@ def label_sample(
     config = replace(plan.options.applied_to(config), frames=False, decode=limits)
     inputs = JobInputs(config)
     job = masks_job(config, inputs, teacher, {}).begin(inputs.root)
-    with run.start(job, Workload.left_of(job, inputs), unit="chunks") as running:
-        write_masks(running, inputs, (), Router())
+    with run.start(
+        _shown_in_output(job, plan), Workload.left_of(job, inputs), unit="chunks", is_last=False
+    ) as running:
+        write_masks(replace(running, job=job), inputs, (), Router())
     shards = [entry.unit for entry in job.output.table() if entry.num_rows]
     titles = storage.read_json(titles_url)
     return LabelledSample(
@@ -132,6 +140,11 @@ def label_sample(
         labels=job.output,
         shards=shards,
     )
+
+
+def _shown_in_output(job: Job[Any], plan: DistillPlan) -> Job[Any]:
+    """Returns a job whose progress is written into the command's output, where `gwm status` looks for it."""
+    return replace(job, output=plan.job.output)
 
 
 def _copy_inputs(
