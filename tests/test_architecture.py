@@ -37,6 +37,7 @@ REVIEWED = {
     GWM / "inputs": "one module for each way in which inputs are stored or named",
     GWM / "training": "the training job, from its batches to its validation",
     PROJECT / "gwm_model/detector": "one module for each step from labels to objects",
+    PROJECT / "gwm_model/detector/compact": "the same steps for the compact detector",
     PROJECT / "gwm_model/networks": "one module for each network or part of one",
     PROJECT / "gwm_model/released/aliases.py": "one table of former names",
 }

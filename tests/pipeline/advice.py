@@ -20,7 +20,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "cli/dry_run.py": ("prepare",),
     "cli/last_words.py min_quality min_object_score min_confidence": ("export",),
     "cli/last_words.py prune decode.skip_noai": ("prepare", "segment"),
-    "cli/last_words.py model": ("segment",),
+    "cli/last_words.py model write_objects": ("segment",),
     "commands/prepare.py": ("prepare",),
     "commands/segment": ("segment",),
     "commands/train.py": ("train",),
@@ -37,6 +37,7 @@ PRINTED_BY: Mapping[str, tuple[str, ...]] = {
     "engine/resources.py num_workers": ("train",),
     "extras/adapt/": ("adapt", "segment"),
     "extras/demo/": (),
+    "extras/distill/": ("distill",),
     "extras/evaluate/": ("evaluate", "train"),
     "extras/evaluate/evaluate.py": ("evaluate",),
     "extras/evaluate/layouts.py dataset": ("evaluate",),  # gwm train chooses a layout itself

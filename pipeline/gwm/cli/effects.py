@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, fields
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gwm.cli.places import TABLES
 from gwm.common.console import say
@@ -18,10 +18,12 @@ from gwm.common.fingerprint import flatten
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import entries_of
-from gwm.formats.model import Model
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, PARQUET, suffix_of
 from gwm.inputs.sources import find_images
 from gwm.tracking.registered_model import model_folder
+
+if TYPE_CHECKING:  # it loads the codecs
+    from gwm.formats.model import Model
 
 
 @dataclass(frozen=True)
@@ -49,8 +51,10 @@ class Finished:
         return found
 
     @cached_property
-    def model(self) -> Model:
+    def model(self) -> "Model":
         """The model that it was given, or that it trained."""
+        from gwm.formats.model import Model
+
         config = self.config
         if getattr(config, "makes_model", False):
             return Model.open(str(self.masks.record.text("model")))

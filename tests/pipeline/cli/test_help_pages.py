@@ -32,6 +32,10 @@ ADVICE = {name: re.findall(r"^  (\w+=\S+)", page, re.MULTILINE) for name, page i
 TRIED_ELSEWHERE = {
     "model=START": "extras/adapt/test_adapt.py",
     "examples=FOLDER": "extras/adapt/test_examples.py",
+    **dict.fromkeys(
+        ("model=TEACHER", "examples=FILE", "validation=FILE", "max_frames=640"),
+        "extras/distill/test_distill.py",
+    ),
     "initial_model=MODEL": "commands/test_train.py",
     "validation=FOLDER": "training/test_new_scenes.py",
     "min_object_score=0.6": "training/test_new_scenes.py",
