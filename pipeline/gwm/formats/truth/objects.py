@@ -160,8 +160,8 @@ def check_num_classes(truth: ObjectTruth, spec: str) -> None:
     num_classes = len(truth.counts)
     if num_classes > MAX_CLASSES:
         raise GwmError(
-            f"examples={spec} has {num_classes:,} classes, and a model tells up to {MAX_CLASSES} apart: choose some "
-            "with classes=[NAME,NAME]."
+            f"examples={spec} has {num_classes:,} classes, and gwm distill tells up to {MAX_CLASSES} apart: choose "
+            "some with classes=[NAME,NAME]."
         )
 
 

@@ -102,8 +102,12 @@ def folder(dinov2_weights: str, tmp_path_factory: pytest.TempPathFactory) -> Pat
         )
         patch.setattr(examples, "load_sam", no_sam)
         patch.setattr(naming, "NAMING", replace(naming.NAMING, crops_per_class=1, crop_patches=3))
-        assert distill_examples(folder) == 0
-        gwm.segment(folder / "new", folder / "objects", model=folder / "detector", write_objects=True)
+        with pytest.MonkeyPatch.context() as in_float32:  # so that every CPU trains about the same model
+            in_float32.setattr("gwm_model.networks.precision._cpu_has", lambda *_: False)
+            assert distill_examples(folder) == 0
+        gwm.segment(
+            folder / "new", folder / "objects", model=folder / "detector", batch_size=1, write_objects=True
+        )
     return folder
 
 
@@ -182,10 +186,14 @@ def test_a_video_is_tracked_without_dinov2(
 
 
 def test_only_images_unlike_the_inputs_are_warned_of(folder: Path, tmp_path: Path, capsys: Any) -> None:
-    assert "unfamiliar_images" not in summary_of(folder / "objects")
+    assert "unfamiliar_images" not in gwm.segment(
+        folder / "inputs/d.png", tmp_path / "known", model=folder / "detector"
+    )
     photograph = Path(__file__).parents[3] / "released/photos/duck.jpg"
-    assert run("segment", photograph, tmp_path, f"model={folder}/detector", "refine.method=none") == 0
-    assert summary_of(tmp_path)["unfamiliar_images"] == 1
+    assert (
+        run("segment", photograph, tmp_path / "other", f"model={folder}/detector", "refine.method=none") == 0
+    )
+    assert summary_of(tmp_path / "other")["unfamiliar_images"] == 1
     said = capsys.readouterr().err
     assert "trained on nothing like 1 image" in said
     assert "refine.method has no effect on a compact detector" in said
