@@ -31,7 +31,7 @@ from gwm.resume.units import InputVideo
 from gwm_model.config import RefineConfig
 
 SLOW_JOB_S = 300.0
-"""The time of all workers' networks after which a job counts as slow. Distilling takes about as long."""
+"""The time of all workers' networks after which a job counts as slow."""
 TRY_DISTILL = (
     "gwm: for many images of the same scenes, gwm distill turns this model into a detector that is several times as "
     "fast; gwm distill --help has examples."
