@@ -46,6 +46,11 @@ def count_at(image: Comparison, threshold: float) -> int:
     return sum(match.score >= threshold for match in match_boxes(image))
 
 
+def count_error_at(images: Sequence[Comparison], threshold: float) -> float:
+    """Returns the count error of some images, if their objects count from this score on."""
+    return count_error([count_at(image, threshold) for image in images], [image.num_true for image in images])
+
+
 def expected_count_error(images: Sequence[Comparison], scored: slice = slice(None)) -> float:
     """Returns the count error to expect on new images: each scored one is counted at the threshold of all others."""
     scores_by_image = [[match.score for match in match_boxes(image)] for image in images]

@@ -19,12 +19,12 @@ import numpy as np
 
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.augmentation import VIEWS, CutoutsByVideo, scaled_composite
-from gwm_model.detector.calibration import calibrated_threshold, count_at, expected_count_error
+from gwm_model.detector.calibration import calibrated_threshold, count_error_at, expected_count_error
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest, Detector
 from gwm_model.detector.labels.boxes import BoxedImage, label_boxes
 from gwm_model.detector.labels.frames import Cutout, LabelledFrame
-from gwm_model.detector.metrics import Comparison, ap50, average_precisions, count_error, match_boxes
+from gwm_model.detector.metrics import Comparison, ap50, average_precisions, match_boxes
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.scale import SCALE, Scale, composite_size, training_scale
 from gwm_model.detector.settings import Calibration, HeadSettings
@@ -239,10 +239,9 @@ class _Fit:
         if self._earlier_head is None:
             return Expectation()
         comparisons = [self._compare(self._earlier_head, example)[0] for example in examples]
-        counts = [count_at(image, MIN_CONFIDENCE) for image in comparisons]
         return Expectation(
             ap50_before=ap50(comparisons),
-            count_error_before=count_error(counts, [image.num_true for image in comparisons]),
+            count_error_before=count_error_at(comparisons, MIN_CONFIDENCE),
         )
 
     def _samples_by_fold(self, sam: Sam | None) -> list[list[Sample]]:

@@ -20,12 +20,12 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_finder
 from gwm.formats.validation import read_validation
 from gwm.media.pictures import draw_boxes, encode_jpeg, picture_size
-from gwm_model.detector.calibration import MIN_THRESHOLD, count_at
+from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
 from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
 from gwm_model.detector.compact.labels import boxes_of, split_by_trust
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.metrics import Annotation, Comparison, ap50, count_error, match_boxes
+from gwm_model.detector.metrics import Annotation, Comparison, ap50, match_boxes
 from gwm_model.detector.objects import Box
 from gwm_model.images import anchor_positions, resize_image
 from gwm_model.inference.compact_finder import CompactFinder
@@ -186,9 +186,7 @@ def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
 
 
 def _scores(images: Sequence[Comparison], threshold: float) -> dict[str, float]:
-    error = count_error(
-        [count_at(image, threshold) for image in images], [image.num_true for image in images]
-    )
+    error = count_error_at(images, threshold)
     return {"ap50": round(ap50(images), 4), "count_error": round(error, 4)}
 
 

@@ -2,9 +2,7 @@
 
 import math
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -22,6 +20,7 @@ from gwm.extras.distill.training_set import TrainingSet
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.model import write_segmenter
 from gwm.io import storage
+from gwm.io.listing import in_order
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.ranks import Ranks
 from gwm.training.steps import StepLoop, Trained, WorkerJob
@@ -90,13 +89,7 @@ class DetectorRank(StepLoop):
 
     def batches(self) -> Iterator[Batch]:
         """Yields this rank's part of each remaining batch."""
-        with ThreadPoolExecutor(BATCHES_AHEAD, thread_name_prefix="gwm-crops") as threads:
-            ahead = deque[Future[Batch]]()
-            for step in range(self.state.step, self.num_steps):
-                ahead.append(threads.submit(self._batch, step))
-                if len(ahead) > BATCHES_AHEAD:
-                    yield ahead.popleft().result()
-            yield from (future.result() for future in ahead)
+        return in_order(self._batch, range(self.state.step, self.num_steps), BATCHES_AHEAD)
 
     def _batch(self, step: int) -> Batch:
         sampler = self._early_sampler if step < self._interim_step else self._late_sampler
