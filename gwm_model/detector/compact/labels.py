@@ -1,7 +1,7 @@
 """Makes the compact detector's labelled images, from a teacher's objects and from a user's boxes."""
 
-import math
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -10,19 +10,40 @@ from gwm_model.detector.compact.pieces import LabelledImage
 from gwm_model.detector.labels.boxes import BoxedImage, mask_in_box
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, as_pixels
-from gwm_model.postprocessing.boxes import Boxes, area, ious, pixels_of, size
+from gwm_model.postprocessing.boxes import Boxes, area, ious, pixels_of
 
-MIN_IGNORED_CONFIDENCE = 0.1
-"""From this confidence up to the default one, a teacher's object is an ignored region."""
-FULL_CONFIDENCE = 0.6
-"""A less confident object teaches a lower score, or the detector would become sure of the teacher's mistakes."""
+BACKGROUND_CONFIDENCE = 0.1
+"""A teacher's object with a lower confidence is background."""
+LOWEST_LABEL_CONFIDENCE = 0.2
+"""Without examples, no less confident object is a label."""
 MIN_BORROWED_IOU = 0.6
 """An example's box without a mask takes that of a teacher's object with which it has this IoU."""
-SIZE_TOLERANCE = 2.0
-"""A teacher's object that is this many times larger or smaller than all example objects is an ignored region."""
 
-SizeRange = tuple[float, float]
-"""The smallest and the largest size of objects, as shares of their image's size."""
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabelRule:
+    """How a teacher's confidences become pseudo-labels."""
+
+    min_confidence: float
+    """An object below this confidence is an ignored region, unless it is background."""
+    full_confidence: float
+    """An object below this confidence teaches a score that is lower in proportion."""
+
+
+WITH_EXAMPLES = LabelRule(min_confidence=BACKGROUND_CONFIDENCE, full_confidence=0.8)
+"""Teachers that have seen true boxes mostly doubt false objects. With their low scores, these are hard negatives."""
+
+
+def rule_without_examples(confidences: Iterable[float]) -> LabelRule:
+    """Returns the rule for a teacher that has learned only from videos, given the confidences of all its objects.
+
+    A teacher that is sure of most objects doubts mainly parts and mistakes. One that is sure of none doubts true ones
+    too, so the rule follows the median.
+    """
+    eligible = [confidence for confidence in confidences if confidence >= LOWEST_LABEL_CONFIDENCE]
+    median = round(float(np.median(eligible)), 1)
+    min_confidence = float(np.clip(median / 2, LOWEST_LABEL_CONFIDENCE, MIN_CONFIDENCE))
+    return LabelRule(min_confidence=min_confidence, full_confidence=median)
 
 
 def boxes_of(instances: Sequence[Instance]) -> Boxes:
@@ -30,35 +51,19 @@ def boxes_of(instances: Sequence[Instance]) -> Boxes:
     return np.array([instance.box for instance in instances], float).reshape(-1, 4)
 
 
-def plausible_sizes(examples: Iterable[BoxedImage]) -> SizeRange:
-    """Returns the sizes at which the teacher's objects are believed; all of them without examples."""
-    sizes = [size(example.boxes) / math.sqrt(as_pixels(example.image)[..., 0].size) for example in examples]
-    if not sizes:
-        return 0.0, math.inf
-    every = np.concatenate(sizes)
-    return float(every.min() / SIZE_TOLERANCE), float(every.max() * SIZE_TOLERANCE)
-
-
-def split_by_trust(
-    found: Sequence[Instance], size_px: Sequence[int], plausible: SizeRange
-) -> tuple[list[Instance], list[Instance]]:
-    """Divides a teacher's objects in one image into labels and ignored regions."""
-    smallest, largest = plausible
-    labels = []
-    ignored = []
-    for instance, relative_size in zip(
-        found, size(boxes_of(found)) / math.sqrt(math.prod(size_px)), strict=True
-    ):
-        if instance.confidence >= MIN_CONFIDENCE and smallest <= relative_size <= largest:
-            labels.append(instance)
-        else:
-            ignored.append(instance)
+def split_at(found: Sequence[Instance], min_confidence: float) -> tuple[list[Instance], list[Instance]]:
+    """Divides a teacher's objects into labels and ignored regions, and drops those that are background."""
+    labels = [instance for instance in found if instance.confidence >= min_confidence]
+    ignored = [
+        instance for instance in found if BACKGROUND_CONFIDENCE <= instance.confidence < min_confidence
+    ]
     return labels, ignored
 
 
-def pseudo_labelled(image: Image, found: Sequence[Instance], plausible: SizeRange) -> LabelledImage:
-    """Labels an image with a teacher's objects, all of the first class."""
-    confident, doubtful = split_by_trust(found, image.shape[:2], plausible)
+def pseudo_labelled(image: Image, found: Sequence[Instance], rule: LabelRule) -> LabelledImage:
+    """Labels an image with a teacher's objects, all of the first class. The more confident ones lie in front."""
+    confident, doubtful = split_at(found, rule.min_confidence)
+    confident.sort(key=lambda instance: instance.confidence)
     owners = np.zeros(image.shape[:2], np.uint16)
     for number, instance in enumerate(confident, 1):
         owners[instance.place][instance.mask] = number
@@ -67,7 +72,7 @@ def pseudo_labelled(image: Image, found: Sequence[Instance], plausible: SizeRang
         owners=owners,
         boxes=boxes_of(confident),
         classes=np.zeros(len(confident), int),
-        certainties=np.minimum([instance.confidence / FULL_CONFIDENCE for instance in confident], 1.0),
+        certainties=np.minimum([instance.confidence / rule.full_confidence for instance in confident], 1.0),
         ignored=boxes_of(doubtful),
     )
 

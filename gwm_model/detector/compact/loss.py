@@ -18,6 +18,8 @@ CENTRE_RADIUS = 0.25
 """The cells within this share of a box's sides from its centre predict it."""
 MIN_RADIUS_PX = 0.8 * STRIDE_PX
 """With this radius, even the smallest box has a cell."""
+MAX_OBJECT_WEIGHT = 6
+"""An object counts for at most so many cells in the score's loss. Otherwise a few large false labels dominate it."""
 MIN_SCORE_TARGET = 0.1
 MIN_CELLS = 16
 """Losses are divided by at least this many cells, so that a nearly empty batch makes no large step."""
@@ -33,9 +35,9 @@ class Batch(NamedTuple):
     classes: Int64[Tensor, "B P"]
     certainties: Float[Tensor, "B P"]
     box_weights: Float[Tensor, "B P"]
-    """Positive near the centres of boxes, and lower for large ones, which have many such cells."""
+    """Positive near the centres of boxes, and lower for uncertain ones and for those with many such cells."""
     score_weights: Float[Tensor, "B P"]
-    """0 where an ignored region shows no object, and 1 elsewhere."""
+    """0 where an ignored region shows no object, low at the centres of large objects, and 1 elsewhere."""
     masks: Float[Tensor, "B P"]
     mask_weights: Float[Tensor, "B P"]
     """1 in and next to boxes. No mask is read elsewhere."""
@@ -67,20 +69,24 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
     # As in `owners`, the number 0 is the background. Its box is too far away for any cell.
     boxes = np.concatenate([[[-100, -100, -99, -99]], crop.boxes])
     classes = np.concatenate([[UNKNOWN_CLASS], crop.classes])
+    certainties = np.concatenate([[1.0], crop.certainties])
     radii = np.maximum(CENTRE_RADIUS * (boxes[:, 2:] - boxes[:, :2]), MIN_RADIUS_PX)
     remoteness = np.square((points[:, None] - centre(boxes)) / radii).sum(2)
     is_near = remoteness.min(1) < 1
-    # Where the centres of two objects meet, the much smaller one gets the cells, for it has no others.
-    nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes), np.inf).argmin(1)
+    # Where the centres of two objects meet, the cells go to the more certain one, or to the smaller, which has few.
+    nearest = np.where(remoteness < 1, (1 + remoteness) * size(boxes) / certainties, np.inf).argmin(1)
+    cell_certainties = is_near * certainties[nearest]
+    cells_of_object = np.bincount(nearest)[nearest]
     distances = np.concatenate([points - boxes[nearest, :2], boxes[nearest, 2:] - points], 1)
     shown = crop.owners[STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX].ravel()
+    is_known = (shown > 0) | ~_is_in_any(points, crop.ignored)
     return (
         crop.image,
         distances,
         classes[nearest],
-        np.concatenate([[0.0], crop.certainties])[nearest],
-        is_near / np.sqrt(np.bincount(nearest)[nearest]),
-        (is_near | (shown > 0) | ~_is_in_any(points, crop.ignored)).astype(float),
+        cell_certainties,
+        cell_certainties / np.sqrt(cells_of_object),
+        np.where(is_near, np.minimum(1, MAX_OBJECT_WEIGHT / cells_of_object), is_known),
         resize_map(crop.owners > 0, grid).ravel(),
         _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
         centre(boxes)[shown] - points,
@@ -125,7 +131,7 @@ def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:
     offset_errors = (cells.offsets.flatten(2).mT - batch.offsets).abs().sum(2) * batch.offset_weights
     terms = {
         "box_loss": ((1 - giou) * box_weights).sum(),
-        "score_loss": focal.sum() / is_near.sum().clamp(min=MIN_CELLS),
+        "score_loss": focal.sum() / (is_near * batch.score_weights).sum().clamp(min=MIN_CELLS),
         "class_loss": (class_errors * box_weights).sum(),
         "mask_loss": mask_errors / batch.mask_weights.sum().clamp(min=MIN_CELLS),
         "offset_loss": offset_errors.sum() / batch.masks.sum().clamp(min=MIN_CELLS),

@@ -3,17 +3,17 @@
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import cv2
 import numpy as np
 import torch
-from jaxtyping import Float, Int
+from jaxtyping import Float
 from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists
-from gwm_model.detector.compact.pieces import UNKNOWN_CLASS
+from gwm_model.detector.compact.pieces import UNKNOWN_CLASS, LabelledImage
 from gwm_model.detector.labels.boxes import BoxedImage
 from gwm_model.images import Image, as_pixels, resize_image
 from gwm_model.networks.backbone import Backbone
@@ -35,6 +35,8 @@ class NamingSettings:
     num_iterations: int = 60
     min_probability: float = 0.6
     """An object whose best class is less probable teaches no class."""
+    min_certainty: float = 0.4
+    """Nor does a less certain object, which may be none."""
 
 
 NAMING = NamingSettings()
@@ -48,13 +50,15 @@ class ClassProbe:
     weight: Float[Tensor, "F C"]
     centre: Float[Tensor, " F"]
 
-    def classify(self, backbone: Backbone, image: Image, boxes: Boxes) -> Int[np.ndarray, " N"]:
-        """Returns the index of each box's class, or UNKNOWN_CLASS."""
-        if not len(boxes):
-            return np.zeros(0, int)
-        logits = (_features(backbone, image, boxes) - self.centre) @ self.weight
-        probabilities, classes = logits.softmax(1).max(1)
-        return classes.where(probabilities >= NAMING.min_probability, UNKNOWN_CLASS).numpy()
+    def classify(self, backbone: Backbone, labelled: LabelledImage) -> LabelledImage:
+        """Gives each object of an image its class, or UNKNOWN_CLASS."""
+        classes = np.full(len(labelled.boxes), UNKNOWN_CLASS)
+        is_certain = labelled.certainties >= NAMING.min_certainty
+        if is_certain.any():
+            features = _features(backbone, labelled.image, labelled.boxes[is_certain])
+            probabilities, best = ((features - self.centre) @ self.weight).softmax(1).max(1)
+            classes[is_certain] = best.where(probabilities >= NAMING.min_probability, UNKNOWN_CLASS).numpy()
+        return replace(labelled, classes=classes)
 
 
 def fit_class_probe(backbone: Backbone, examples: Sequence[BoxedImage], names: Sequence[str]) -> ClassProbe:

@@ -33,12 +33,14 @@ class PieceEntry(NamedTuple):
     """Its area as the network sees it."""
     targets: Sequence[tuple[int, int]]
     """The classes of the objects at which crops can be aimed, each with the number of these."""
+    weight: float = 1.0
+    """A factor of the probability that it is drawn."""
 
     @staticmethod
-    def of(name: str, piece: Piece) -> "PieceEntry":
+    def of(name: str, piece: Piece, weight: float = 1.0) -> "PieceEntry":
         """Describes a piece."""
         counts = Counter(piece.labelled.classes[piece.is_target].tolist())
-        return PieceEntry(name, piece.labelled.owners.size * piece.zoom**2, sorted(counts.items()))
+        return PieceEntry(name, piece.labelled.owners.size * piece.zoom**2, sorted(counts.items()), weight)
 
 
 class _WeightedNames:
@@ -58,11 +60,12 @@ class CropPool:
     def __init__(self, entries: Sequence[PieceEntry], read: Callable[[str], Piece], side_px: int) -> None:
         self._read = read
         self._side_px = side_px
-        self._by_area = _WeightedNames({entry.name: entry.area_px for entry in entries})
+        self._by_area = _WeightedNames({entry.name: entry.weight * entry.area_px for entry in entries})
         weights = defaultdict[int, dict[str, float]](dict)
         for entry in entries:
             for class_index, count in entry.targets:
-                weights[class_index][entry.name] = count**0.5  # crowded images must not take all crops
+                # The root keeps crowded images from taking all crops.
+                weights[class_index][entry.name] = entry.weight * count**0.5
         self._by_class = [
             (class_index, _WeightedNames(weights[class_index])) for class_index in sorted(weights)
         ]

@@ -115,14 +115,22 @@ class Run:
 
     @contextmanager
     def start(
-        self, job: Job[Any], workload: Workload, *, unit: str, total: int | None = None, is_last: bool = True
+        self,
+        job: Job[Any],
+        workload: Workload,
+        *,
+        unit: str,
+        total: int | None = None,
+        is_last: bool = True,
+        shown_in: str | None = None,
     ) -> Iterator[JobRun]:
         """Starts one job, on Ray if `uses_ray` says so. Its progress counts in `unit`, up to `total` if known.
 
         Unless `is_last`, more is written into its output afterwards, so the output is not yet marked as finished.
+        The progress is written into the folder `shown_in`, by default the job's output.
         """
         executor, logger = self.executor(workload, job), self.logger
-        progress = JobProgress(job.command, job.output.url, unit=unit, total=total, part=job.part)
+        progress = JobProgress(job.command, shown_in or job.output.url, unit=unit, total=total, part=job.part)
         progress.is_last, progress.frames_were_asked = is_last, self.options.frames is True
         with progress:
             yield JobRun(

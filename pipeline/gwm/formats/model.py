@@ -107,12 +107,17 @@ class Model:
         return self._known().finds_instances
 
     @property
-    def is_compact(self) -> bool:
-        """Whether the model is a compact detector, as `gwm distill` writes it, and not a segmenter."""
+    def pyramid(self) -> Pyramid | None:
+        """The sizes at which a compact detector was trained to see images; None for a segmenter."""
         if self._traits is None and self._opened is None:  # a rerun with nothing to do loads no network
             with model_description(self.url) as description:
-                return COMPACT_KEY in description
-        return self._known().pyramid is not None
+                return Pyramid(**description[COMPACT_KEY]["pyramid"]) if COMPACT_KEY in description else None
+        return self._known().pyramid
+
+    @property
+    def is_compact(self) -> bool:
+        """Whether the model is a compact detector, as `gwm distill` writes it, and not a segmenter."""
+        return self.pyramid is not None
 
     @property
     def classes(self) -> tuple[Category, ...]:
@@ -126,7 +131,7 @@ class Model:
 
     def downscaler(self, refine: RefineConfig, tiles: int, *, as_frames: bool = False) -> Downscaler:
         """Returns what resizes still images for this model, without loading its network."""
-        if pyramid := self._known().pyramid:
+        if pyramid := self.pyramid:
             return AreaResizer(pyramid.zoomed(self.scale * tile_zoom(tiles)).side_px)
         return Downscaler.of(self.inputs, refine, tiles, as_frames=as_frames)
 

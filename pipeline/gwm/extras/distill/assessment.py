@@ -20,9 +20,10 @@ from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_finder
 from gwm.formats.validation import read_validation
 from gwm.media.pictures import draw_boxes, encode_jpeg, picture_size
+from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
 from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
-from gwm_model.detector.compact.labels import boxes_of, split_by_trust
+from gwm_model.detector.compact.labels import boxes_of, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
 from gwm_model.detector.metrics import Annotation, Comparison, ap50, match_boxes
@@ -172,7 +173,7 @@ def _labels(sample: LabelledSample, row: MaskRow) -> tuple[np.ndarray, np.ndarra
     """Returns an image's boxes and its ignored regions: those of the user, or else those of the teacher."""
     if example := sample.examples.get(row.source):
         return example.boxes, example.ignored
-    labels, ignored = split_by_trust(instances_of(row), row.size_px, sample.plausible_sizes)
+    labels, ignored = split_at(instances_of(row), MIN_CONFIDENCE)
     return boxes_of(labels), boxes_of(ignored)
 
 

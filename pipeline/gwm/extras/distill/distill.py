@@ -30,7 +30,7 @@ from gwm.extras.distill.report import (
 )
 from gwm.extras.distill.teacher import existing_teacher, label_sample, obtain_teacher
 from gwm.extras.distill.training import initial_network, train_detector, training_config
-from gwm.extras.distill.training_set import store_training_set
+from gwm.extras.distill.training_set import pyramid_for
 from gwm.extras.distill.validation import ValidationBoxes
 from gwm.formats.model import LABELLED, Model, read_labelled, write_segmenter
 from gwm.formats.validation import read_validation
@@ -84,15 +84,14 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
     plan.begin()
     teacher = obtain_teacher(run, plan, examples)
     sample = label_sample(run, plan, teacher, examples)
-    pieces = store_training_set(run, plan, sample, teacher)
     untrained = CompactDetector(
         network=network,
-        pyramid=pieces.pyramid,
+        pyramid=pyramid_for(sample),
         classes=plan.classes,
         class_name=None if plan.classes else teacher.segmenter().class_name,
         example_images=teacher.segmenter().example_images,
     )
-    state = train_detector(run, training, untrained, sample, pieces)
+    state = train_detector(run, training, untrained, sample, teacher)
     with Progress("calibration", unit="per cent", total=100, per_unit=100) as progress:
         assessment: Assessment = run.executor(Workload.of(())).run_single(Assess(plan, teacher), sample)
         progress.ended("")

@@ -4,6 +4,7 @@ import heapq
 import math
 import posixpath
 import random
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
@@ -29,6 +30,8 @@ from gwm_model.images import Image, anchor_positions, as_pixels, downscaled_size
 from gwm_model.stills import Downscaler
 
 ARCHIVES_OPENED = 32
+MAX_VIDEO_WEIGHT = 40
+"""A video's frames are alike, so in training they together count for at most so many images."""
 
 
 class Draw(NamedTuple):
@@ -99,6 +102,13 @@ def _with_members(config: DistillConfig, inputs: Iterable[Source]) -> Iterator[S
             yield source
     members_of_each = ARCHIVES_OPENED * config.max_frames // max(1, len(archives.chosen()))
     yield from unpacked(archives.chosen(), config.decode, members_of_each, frames=bool(config.frames))
+
+
+def training_weights(names: Iterable[str]) -> dict[str, float]:
+    """Returns the weight of each copy that `CopySample` has made, so that long videos do not drown the other inputs."""
+    inputs = {name: name.rpartition("-")[0] for name in names}
+    num_copies = Counter(inputs.values())
+    return {name: min(1.0, MAX_VIDEO_WEIGHT / num_copies[source]) for name, source in inputs.items()}
 
 
 class CopySample(Stage[Draw, Copied]):

@@ -2,12 +2,10 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from gwm.common.console import counted, inform, say
 from gwm.common.errors import GwmError
 from gwm.config import FrameSelection, SegmentConfig
-from gwm.engine.job import Job
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head, without_examples
@@ -23,7 +21,7 @@ from gwm.masks.job import masks_job, write_masks
 from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import CONFIG_FILE, RefineConfig
-from gwm_model.detector.compact.labels import MIN_IGNORED_CONFIDENCE, SizeRange, plausible_sizes
+from gwm_model.detector.compact.labels import BACKGROUND_CONFIDENCE
 from gwm_model.detector.labels.boxes import BoxedImage
 from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image
 
@@ -42,7 +40,6 @@ class LabelledSample:
     """The name for people of each copy of an input, by the name of its file."""
     examples: Mapping[str, BoxedImage]
     """The examples, by the names of their copies."""
-    plausible_sizes: SizeRange
     labels: Dataset
     shards: Sequence[str]
 
@@ -84,7 +81,7 @@ def obtain_teacher(run: Run, plan: DistillPlan, examples: BoxedExamples | None) 
     inform("gwm: the teacher is fitted to the examples first.")
     start = without_examples(job.model) if job.model else builtin_segmenter()
     with run.start(
-        _shown_in_output(job, plan), Workload.of(()), unit="fits", total=1, is_last=False
+        job, Workload.of(()), unit="fits", total=1, is_last=False, shown_in=plan.config.output
     ) as running:
         fitted = fit_instance_head(running.executor, job.begin(), start, examples)
         running.progress.advance()
@@ -112,12 +109,11 @@ def label_sample(
         images=folder,
         output=plan.work_url("labels"),
         model=teacher.url,
-        refine=RefineConfig(
-            method="photo_decoder", crop_refinement=False
-        ),  # crops change only the foreground
+        # Crop refinement changes only the foreground mask.
+        refine=RefineConfig(method="photo_decoder", crop_refinement=False),
         tiles=tiles,
         write_objects=True,
-        min_confidence=MIN_IGNORED_CONFIDENCE,
+        min_confidence=BACKGROUND_CONFIDENCE,
         write_files=False,
     )
     if not plan.config.placement.segment_images.num_gpus:
@@ -127,24 +123,18 @@ def label_sample(
     inputs = JobInputs(config)
     job = masks_job(config, inputs, teacher, {}).begin(inputs.root)
     with run.start(
-        _shown_in_output(job, plan), Workload.left_of(job, inputs), unit="chunks", is_last=False
+        job, Workload.left_of(job, inputs), unit="chunks", is_last=False, shown_in=plan.config.output
     ) as running:
-        write_masks(replace(running, job=job), inputs, (), Router())
+        write_masks(running, inputs, (), Router())
     shards = [entry.unit for entry in job.output.table() if entry.num_rows]
     titles = storage.read_json(titles_url)
     return LabelledSample(
         folder=folder,
         titles=titles,
         examples=by_name,
-        plausible_sizes=plausible_sizes(by_name.values()),
         labels=job.output,
         shards=shards,
     )
-
-
-def _shown_in_output(job: Job[Any], plan: DistillPlan) -> Job[Any]:
-    """Returns a job whose progress is written into the command's output, where `gwm status` looks for it."""
-    return replace(job, output=plan.job.output)
 
 
 def _copy_inputs(

@@ -6,9 +6,11 @@ from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 import torch
 
+from gwm.common.console import counted, inform
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
 from gwm.engine.resources import torch_device, with_devices
@@ -16,14 +18,16 @@ from gwm.engine.run import Run
 from gwm.engine.workload import Workload
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
-from gwm.extras.distill.training_set import TrainingSet
+from gwm.extras.distill.training_set import TrainingSet, WriteFusedPieces, WritePieces, store_training_set
 from gwm.formats.checkpoints import TrainingState
-from gwm.formats.model import write_segmenter
+from gwm.formats.model import Model, write_segmenter
 from gwm.io import storage
 from gwm.io.listing import in_order
+from gwm.tracking.mlflow_logger import MlflowLogger
 from gwm.training.log import Listener, TrainingLog
 from gwm.training.ranks import Ranks
 from gwm.training.steps import StepLoop, Trained, WorkerJob
+from gwm_model.config import CONFIG_FILE
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import BACKBONE, CompactNetwork
@@ -36,6 +40,9 @@ from gwm_model.errors import first_line
 TRAINED = "trained"
 INTERIM = "interim"
 """The folders in the work folder with the final network, and with the last one that has not seen all examples."""
+CO_TEACHER = "co-teacher"
+"""The folder in the work folder in which the co-teacher is trained."""
+CO_TEACHER_STEPS_SHARE = 1 / 3
 LEFT_OUT_STEPS_SHARE = 0.4
 """One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
 USUAL_STEPS = 800
@@ -47,14 +54,20 @@ CACHED_PIXELS = 2**26
 """A worker keeps decoded pieces with about so many pixels, of five bytes each."""
 
 
+class TrainingData(NamedTuple):
+    """The stored pieces, the names of the examples among their images, and those of them that join late."""
+
+    pieces: TrainingSet
+    examples: Sequence[str]
+    left_out: Sequence[str] = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DetectorJob(WorkerJob):
     """The training of a compact detector, as every worker receives it."""
 
     detector: CompactDetector
-    pieces: TrainingSet
-    examples: Sequence[str]
-    left_out: Sequence[str]
+    data: TrainingData
 
     def train(self, ranks: Ranks) -> None:
         """Trains from the newest checkpoint to the last step. Rank 0 then writes the network."""
@@ -77,14 +90,15 @@ class DetectorRank(StepLoop):
         self.state = self.restore(self._network, self._optimizer)
         self._module = ranks.wrap(self._network).train()
         self._interim_step = int(LEFT_OUT_STEPS_SHARE * self.num_steps)
-        piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * job.pieces.pyramid.side_px))
-        self._read = lru_cache(CACHED_PIXELS // piece_px**2)(job.pieces.read)
-        self._early_sampler = self._sampler({*job.examples} - {*job.left_out})
-        self._late_sampler = self._sampler({*job.examples})
+        pieces, examples, left_out = job.data
+        piece_px = min(PIECE_PX, round(SPARE_RESOLUTION * pieces.pyramid.side_px))
+        self._read = lru_cache(CACHED_PIXELS // piece_px**2)(pieces.read)
+        self._early_sampler = self._sampler({*examples} - {*left_out})
+        self._late_sampler = self._sampler({*examples})
 
     def _sampler(self, examples: set[str]) -> CropSampler:
-        pieces = self._job.pieces
-        pseudo_labelled = pieces.entries_of(pieces.entries.keys() - self._job.examples)
+        pieces = self._job.data.pieces
+        pseudo_labelled = pieces.entries_of(pieces.entries.keys() - self._job.data.examples)
         return CropSampler(pseudo_labelled, pieces.entries_of(examples), self._read, pieces.pyramid.crop_px)
 
     def batches(self) -> Iterator[Batch]:
@@ -98,7 +112,7 @@ class DetectorRank(StepLoop):
 
     def update(self, batch: Batch) -> dict[str, float]:
         """Trains on one batch; returns its metrics."""
-        if self._job.left_out and self.state.step == self._interim_step:
+        if self._job.data.left_out and self.state.step == self._interim_step:
             self.write_detector(INTERIM)
         began_s = time.monotonic()
         values = train_step(self._module, self._optimizer, batch, self.state.step, self.num_steps)
@@ -166,22 +180,39 @@ def left_out_examples(sample: LabelledSample) -> list[str]:
 
 
 def train_detector(
-    run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, pieces: TrainingSet
+    run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample, teacher: Model
 ) -> TrainingState:
     """Trains a detector from its last checkpoint on, into the folder TRAINED; returns the final state."""
     usual_steps = round(USUAL_STEPS * math.sqrt(max(1, len(sample.titles) / USUAL_IMAGES)))
     config = replace(config, num_steps=config.num_steps or usual_steps)
+    stage = WritePieces(sample, detector, config.output)
+    if sample.examples and sample.titles:
+        stage = WriteFusedPieces(sample, teacher, _co_teacher(run, config, detector, sample), config.output)
+    data = TrainingData(store_training_set(run, stage), [*sample.examples], left_out_examples(sample))
+    inform(f"gwm: training the detector for {counted(config.num_steps, 'step')}.")
+    return _train(run, config, detector, data, run.logger)
+
+
+def _co_teacher(run: Run, config: TrainConfig, detector: CompactDetector, sample: LabelledSample) -> Model:
+    """Trains the same network on the examples alone, unless an earlier run has. MLflow gets no curves of it."""
+    folder = storage.join(config.output, CO_TEACHER)
+    if not storage.exists(storage.join(folder, TRAINED, CONFIG_FILE)):
+        inform("gwm: training a co-teacher on the examples alone, which then revises the teacher's labels.")
+        pieces = store_training_set(run, WritePieces(replace(sample, titles={}), detector, folder))
+        config = replace(
+            config, output=folder, num_steps=math.ceil(CO_TEACHER_STEPS_SHARE * config.num_steps)
+        )
+        _train(run, config, detector, TrainingData(pieces, [*sample.examples]), MlflowLogger(None))
+    return Model.open(storage.join(folder, TRAINED))
+
+
+def _train(
+    run: Run, config: TrainConfig, detector: CompactDetector, data: TrainingData, logger: MlflowLogger
+) -> TrainingState:
     workload = Workload(training_workers=config.num_workers)
     with run.start(run.job, workload, unit="steps", total=config.num_steps, is_last=False) as running:
-        log = TrainingLog(config.output, run.logger, running.progress)
-        work = DetectorJob(
-            config=config,
-            events=Listener(log.take),
-            detector=detector,
-            pieces=pieces,
-            examples=[*sample.examples],
-            left_out=left_out_examples(sample),
-        )
+        log = TrainingLog(config.output, logger, running.progress)
+        work = DetectorJob(config=config, events=Listener(log.take), detector=detector, data=data)
         if running.executor.on_ray:
             from gwm.training.on_ray import train_on_ray
 

@@ -1,7 +1,8 @@
 """Stores the labelled sample at the detector's resolution, as small files that each training worker reads itself."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
+from itertools import starmap
 
 import cv2
 import numpy as np
@@ -12,20 +13,30 @@ from gwm.common.torch_setup import set_up_torch
 from gwm.engine.run import Run
 from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
-from gwm.extras.distill.plan import DistillPlan
+from gwm.extras.distill.sample import training_weights
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
 from gwm.formats.rle import decode_in_box
 from gwm.io import storage
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.compact.labels import labelled_example, pseudo_labelled
+from gwm_model.detector.compact.fusion import fuse_objects
+from gwm_model.detector.compact.labels import (
+    BACKGROUND_CONFIDENCE,
+    WITH_EXAMPLES,
+    LabelRule,
+    labelled_example,
+    pseudo_labelled,
+    rule_without_examples,
+)
+from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
 from gwm_model.detector.compact.pieces import LabelledImage, Piece, pieces_of
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.objects import Instance
-from gwm_model.images import decode_image, encode_image, encode_pixels
+from gwm_model.images import Image, decode_image, encode_image, encode_pixels
+from gwm_model.inference.compact_finder import CompactFinder
 
 EntriesByImage = Mapping[str, Sequence[PieceEntry]]
 
@@ -84,83 +95,93 @@ def instances_of(row: MaskRow) -> list[Instance]:
 class WritePieces(Stage[str, EntriesByImage]):
     """The stage that joins the images of one shard with their labels, and stores their pieces."""
 
-    def __init__(self, sample: LabelledSample, target: TrainingSet, class_names: Sequence[str] = ()) -> None:
-        self._sample = sample
-        self._held_out = sample.held_out
-        self._target = target
-        self._class_names = class_names
+    def __init__(self, sample: LabelledSample, detector: CompactDetector, work_url: str) -> None:
+        self.sample = sample
+        self.target = TrainingSet(
+            folder=storage.join(work_url, "pieces"), pyramid=detector.pyramid, entries={}
+        )
+        self._trained_on = {*sample.examples, *sample.titles} - sample.held_out
+        self._weights = training_weights(sample.titles)
+        self._rule = _rule_for(sample)
+        self._class_names = [category.name for category in detector.classes]
 
     def work(self, unit: str) -> Iterator[EntriesByImage]:
         """Yields the entries of the pieces of a shard's images."""
         yield {
             row.source: [*self._write(row)]
-            for row in self._sample.rows(unit)
-            if row.source not in self._held_out
+            for row in self.sample.rows(unit)
+            if row.source in self._trained_on
         }
 
     def _write(self, row: MaskRow) -> Iterator[PieceEntry]:
-        if example := self._sample.examples.get(row.source):
+        if example := self.sample.examples.get(row.source):
             labelled = labelled_example(example, instances_of(row), self._class_names)
         else:
-            image = self._sample.image(row.source)
-            labelled = self._with_classes(
-                pseudo_labelled(image, instances_of(row), self._sample.plausible_sizes)
-            )
-        for number, piece in enumerate(pieces_of(labelled, self._target.pyramid)):
+            labelled = self._pseudo_labelled(self.sample.image(row.source), instances_of(row))
+        for number, piece in enumerate(pieces_of(labelled, self.target.pyramid)):
             name = f"{row.source}-{number}.safetensors"
-            storage.write_bytes(storage.join(self._target.folder, name), _encode(piece))
-            yield PieceEntry.of(name, piece)
+            storage.write_bytes(storage.join(self.target.folder, name), _encode(piece))
+            yield PieceEntry.of(name, piece, self._weights.get(row.source, 1.0))
 
-    def _with_classes(self, labelled: LabelledImage) -> LabelledImage:
-        return labelled
+    def _pseudo_labelled(self, image: Image, of_teacher: Sequence[Instance]) -> LabelledImage:
+        return pseudo_labelled(image, of_teacher, self._rule)
 
 
-class WriteNamedPieces(WritePieces):
-    """The same stage for several classes, which a linear probe assigns to the teacher's objects."""
+class WriteFusedPieces(WritePieces):
+    """The same stage with examples: the co-teacher revises the teacher's objects, and a linear probe names them."""
 
     has_network = True
     placed_as = "segment_images"
 
-    def __init__(
-        self, sample: LabelledSample, target: TrainingSet, class_names: Sequence[str], teacher: Model
-    ) -> None:
-        super().__init__(sample, target, class_names)
+    def __init__(self, sample: LabelledSample, teacher: Model, co_teacher: Model, work_url: str) -> None:
+        super().__init__(sample, co_teacher.compact_detector(), work_url)
         self._teacher = teacher
+        self._co_teacher = co_teacher
 
     def load(self, device: str, num_threads: int) -> None:
-        """Loads the teacher's backbone, and fits the probe. That takes seconds, and gives each worker the same one."""
+        """Loads the co-teacher, and fits any probe. That takes seconds, and gives each worker the same one."""
         set_up_torch(num_threads, device)
+        finder = CompactFinder.of(self._co_teacher.compact_detector(), device)
+        self._finder = replace(finder, min_confidence=BACKGROUND_CONFIDENCE)
+        if not self._class_names:
+            return
         if (backbone := self._teacher.segmenter(device).backbone) is None:
             raise ValueError("a teacher that was fitted to boxes has a backbone")
         self._backbone = backbone
-        self._probe = fit_class_probe(backbone, [*self._sample.examples.values()], self._class_names)
+        self._probe = fit_class_probe(backbone, [*self.sample.examples.values()], self._class_names)
 
-    def _with_classes(self, labelled: LabelledImage) -> LabelledImage:
-        return replace(labelled, classes=self._probe.classify(self._backbone, labelled.image, labelled.boxes))
+    def _pseudo_labelled(self, image: Image, of_teacher: Sequence[Instance]) -> LabelledImage:
+        (found,) = self._finder.segment([self._finder.downscaler(image)], [image.shape[:2]])
+        labelled = pseudo_labelled(image, fuse_objects(of_teacher, found.instances or ()), self._rule)
+        return self._probe.classify(self._backbone, labelled) if self._class_names else labelled
 
 
-def store_training_set(run: Run, plan: DistillPlan, sample: LabelledSample, teacher: Model) -> TrainingSet:
-    """Stores the sample's pieces, unless an earlier run has. Raises GwmError if they would show no object."""
-    folder = plan.work_url("pieces")
-    if storage.exists(index_url := plan.work_url("pieces.json")):
+def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
+    """Stores the pieces of a stage's sample, unless an earlier run has."""
+    target = stage.target
+    if storage.exists(index_url := f"{target.folder}.json"):
         index = storage.read_json(index_url)
-        stored = {name: [*map(PieceEntry._make, entries)] for name, entries in index["entries"].items()}
-        return TrainingSet(folder=folder, pyramid=Pyramid(**index["pyramid"]), entries=stored)
-    target = TrainingSet(folder=folder, pyramid=_pyramid_for(sample), entries={})
-    names = [category.name for category in plan.classes]
-    stage = WriteNamedPieces(sample, target, names, teacher) if names else WritePieces(sample, target)
+        stored = {name: [*starmap(PieceEntry, entries)] for name, entries in index["entries"].items()}
+        return replace(target, entries=stored)
+    shards = stage.sample.shards
     entries: dict[str, Sequence[PieceEntry]] = {}
-    workload = Workload.of_images(len(sample.titles))
-    with run.start(plan.job, workload, unit="shards", total=len(sample.shards), is_last=False) as running:
-        for of_shard in running.executor.run([stage], sample.shards):
+    workload = Workload.of_images(len(stage.sample.titles))
+    with run.start(run.job, workload, unit="shards", total=len(shards), is_last=False) as running:
+        for of_shard in running.executor.run([stage], shards):
             entries |= of_shard
             running.progress.advance()
-    storage.write_json(index_url, {"pyramid": asdict(target.pyramid), "entries": entries})
+    storage.write_json(index_url, {"entries": entries})
     return replace(target, entries=entries)
 
 
-def _pyramid_for(sample: LabelledSample) -> Pyramid:
-    """Chooses the pyramid for the boxes of the examples, or else for those of the teacher."""
+def _rule_for(sample: LabelledSample) -> LabelRule:
+    if sample.examples:
+        return WITH_EXAMPLES
+    return rule_without_examples(record.confidence or 0.0 for row in sample.rows() for record in row.objects)
+
+
+def pyramid_for(sample: LabelledSample) -> Pyramid:
+    """Chooses the pyramid for the boxes of the examples, or else for the teacher's. Raises GwmError without any."""
     held_out = sample.held_out
     relative_boxes = []
     sides_px = []

@@ -10,7 +10,8 @@ import torch
 
 from gwm_model.detector.compact.boxes import as_maps
 from gwm_model.detector.compact.calibration import choose_threshold
-from gwm_model.detector.compact.labels import plausible_sizes, pseudo_labelled
+from gwm_model.detector.compact.fusion import fuse_objects
+from gwm_model.detector.compact.labels import WITH_EXAMPLES, pseudo_labelled, rule_without_examples
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
@@ -20,7 +21,6 @@ from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.labels.boxes import BoxedImage
 from gwm_model.detector.metrics import Comparison
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.inference import compact_finder
@@ -126,18 +126,47 @@ def test_crops_of_a_large_image_keep_their_labels_and_show_a_rare_class_as_often
             assert np.median(crop.image[crop.owners == number]) > 150
 
 
-def test_unsure_objects_teach_less_and_those_of_an_implausible_size_nothing() -> None:
-    none = np.zeros((0, 4))
-    example = BoxedImage(np.zeros((100, 100, 3), np.uint8), np.array([[0.0, 0, 10, 10]]), [None], none, none)
-    sides_and_confidences = (20, 0.9), (30, 0.3), (20, 0.2), (50, 0.9), (8, 0.9)
-    found = [
-        Instance(np.ones((side, side), bool), 0, 0, confidence) for side, confidence in sides_and_confidences
-    ]
-    image = np.zeros((200, 200, 3), np.uint8)
-    labelled = pseudo_labelled(image, found, plausible_sizes([example]))
-    assert labelled.certainties.tolist() == [1, 0.5]
-    assert labelled.ignored[:, 2].tolist() == [20, 50, 8]
-    assert len(pseudo_labelled(image, found, plausible_sizes([])).boxes) == 4
+def square(left: int, confidence: float, side_px: int = 20) -> Instance:
+    return Instance(np.ones((side_px, side_px), bool), left, 0, confidence)
+
+
+def test_doubtful_objects_are_ignored_without_examples_and_teach_a_low_score_with_them() -> None:
+    found = [square(0, 0.9), square(30, 0.16), square(60, 0.05)]
+    image = np.zeros((100, 100, 3), np.uint8)
+    without = pseudo_labelled(image, found, rule_without_examples([0.9]))
+    assert (without.boxes[:, 0].tolist(), without.ignored[:, 0].tolist()) == ([0], [30])
+    with_examples = pseudo_labelled(image, found, WITH_EXAMPLES)
+    assert with_examples.certainties == pytest.approx([0.2, 1])
+    assert not len(with_examples.ignored)
+
+
+def test_the_same_confidence_is_a_label_only_if_the_teacher_is_rarely_surer() -> None:
+    image = np.zeros((64, 64, 3), np.uint8)
+    unsure = pseudo_labelled(image, [square(0, 0.24)], rule_without_examples([0.1, 0.1, 0.24, 0.3, 0.4]))
+    sure = pseudo_labelled(image, [square(0, 0.24)], rule_without_examples([0.24, 0.7, 0.8]))
+    assert unsure.certainties == pytest.approx([0.8])
+    assert (len(sure.boxes), len(sure.ignored)) == (0, 1)
+
+
+def test_a_doubtful_duplicate_takes_neither_the_pixels_nor_the_centre_of_a_certain_object() -> None:
+    found = [square(0, 0.9, 40), square(4, 0.15, 30)]
+    labelled = pseudo_labelled(np.zeros((64, 64, 3), np.uint8), found, WITH_EXAMPLES)
+    assert (labelled.certainties[labelled.owners[:40, :40] - 1] == 1).all()
+    assert (Batch.of([labelled]).certainties.view(16, 16)[4:6, 4:6] == 1).all()
+
+
+def test_a_large_object_weighs_no_more_in_the_scores_loss_than_a_small_one() -> None:
+    batch = Batch.of([discs(128, (64, 64, radius, 0)) for radius in (16, 60)])
+    small, large = (batch.score_weights * (batch.box_weights > 0)).sum(1).tolist()
+    assert large == pytest.approx(small)
+
+
+def test_fusion_averages_each_pair_once_and_doubts_what_only_one_model_finds() -> None:
+    of_teacher = [square(2, 0.3), square(0, 0.6), square(50, 0.6)]
+    fused = fuse_objects(of_teacher, [square(1, 0.6), square(100, 0.9)])
+    assert [instance.box.left for instance in fused] == pytest.approx([1 / 3, 50, 2, 100])
+    assert [instance.confidence for instance in fused] == pytest.approx([0.6, 0.4, 0.2, 0.3])
+    assert len(fuse_objects(of_teacher, [])) == len(fuse_objects([], of_teacher)) == 3
 
 
 def test_the_threshold_lies_between_those_for_the_teachers_count_and_the_examples() -> None:

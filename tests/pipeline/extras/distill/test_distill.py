@@ -4,8 +4,10 @@ import asyncio
 import csv
 import json
 import shutil
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count
@@ -22,6 +24,7 @@ from gwm.cli.main import main
 from gwm.common.torch_setup import keeping_torch_settings
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.distill import teacher, training
+from gwm.formats.checkpoints import CHECKPOINTS
 from gwm.io import storage
 from gwm.masks import inference
 from gwm.masks import job as masks_job
@@ -171,6 +174,14 @@ def test_the_objects_are_the_same_everywhere_and_their_union_is_the_mask(
     assert summary_of(tmp_path / "scores")["j_mean"] == 1
 
 
+def test_a_rerun_with_nothing_to_do_loads_no_detector(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gwm.formats.model._load", None)
+    summary = gwm.segment(
+        folder / "new", folder / "objects", model=folder / "detector", batch_size=1, write_objects=True
+    )
+    assert summary["units"]["done"] == 0
+
+
 def test_a_video_is_tracked_without_dinov2(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,9 +267,42 @@ def test_what_cannot_work_is_refused_with_its_cause(
     words: str, sentence: str, folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(teacher, "MIN_IGNORED_CONFIDENCE", 1.0)  # the teacher finds nothing
+    monkeypatch.setattr(teacher, "BACKGROUND_CONFIDENCE", 1.0)  # the teacher finds nothing
     assert run(*words.replace("OUT", f"{tmp_path}/out").split()) == 1
     assert sentence in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_kills_while_labelling_and_in_both_trainings_change_no_weight(folder: Path, tmp_path: Path) -> None:
+    script = """
+import sys
+sys.modules["ray"] = None
+from gwm.cli.main import main
+from gwm.extras.distill import teacher, training
+teacher.CHUNK_IMAGES_ON_CPU = 1
+training.CHECKPOINT_EVERY_STEPS = 3
+sys.exit(main(sys.argv[1:]))
+"""
+    options = [f"model={folder}/detector/teacher", f"examples={folder}/boxes.json", "tracking.uri=none"]
+    options += ["max_frames=6", "num_steps=36", "batch_size=2"]
+
+    def start(output: Path) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            [sys.executable, "-c", script, "distill", folder / "inputs", output, *options]
+        )
+
+    whole, killed = tmp_path / "whole", tmp_path / "killed"
+    assert start(whole).wait() == 0
+    for place in ("labels/shards", f"{training.CO_TEACHER}/{CHECKPOINTS}", CHECKPOINTS):
+        process = start(killed)
+        while process.poll() is None and len([*killed.glob(f"work/{place}/*")]) < 2:
+            time.sleep(0.02)
+        process.kill()
+        assert process.wait() == -signal.SIGKILL
+    assert start(killed).wait() == 0
+    for name in ("segmenter.safetensors", "segmenter.json"):
+        assert (killed / name).read_bytes() == (whole / name).read_bytes()
 
 
 @pytest.mark.slow
@@ -292,39 +336,45 @@ def test_a_submitted_job_on_two_workers_needs_only_the_bucket_and_registers_its_
 ) -> None:
     import mlflow
 
-    for path in (folder / "boxes.json", *folder.glob("inputs/*"), *folder.glob("start/*")):
-        storage.write_bytes(f"{s3.url}/{path.relative_to(folder)}", path.read_bytes())
-    words = [
-        f"{s3.url}/inputs",
-        f"{s3.url}/detector",
-        f"model={s3.url}/start",
-        f"examples={s3.url}/boxes.json",
-    ]
-    words += [*OPTIONS, "num_workers=2", "placement.segment_images.num_actors=1"]
-    words += [f"tracking.uri={mlflow_server}", "tracking.registered_model=shapes"]
-    command = [
-        sys.executable,
-        "-m",
-        "gwm",
-        "submit",
-        "distill",
-        *words,
-        "--address",
-        ray_cluster.address,
-        "--follow",
-    ]
-    ended = subprocess.run(command, capture_output=True, text=True, env=ray_cluster.environment, check=False)
-    assert ended.returncode == 0, ended.stdout[-4000:] + ended.stderr
+    def submit(*words: str) -> None:
+        command = [
+            sys.executable,
+            "-m",
+            "gwm",
+            "submit",
+            *words,
+            "--address",
+            ray_cluster.address,
+            "--follow",
+        ]
+        ended = subprocess.run(
+            command, capture_output=True, text=True, env=ray_cluster.environment, check=False
+        )
+        assert ended.returncode == 0, ended.stdout[-4000:] + ended.stderr
+
+    for pattern in ("boxes.json", "inputs/*", "start/*", "new/*.png"):
+        for path in folder.glob(pattern):
+            storage.write_bytes(f"{s3.url}/{path.relative_to(folder)}", path.read_bytes())
+    shared = "placement.segment_images.num_actors=1", f"tracking.uri={mlflow_server}"
+    sources = f"model={s3.url}/start", f"examples={s3.url}/boxes.json"
+    options = *OPTIONS, *shared, "num_workers=2", "tracking.registered_model=shapes"
+    submit("distill", f"{s3.url}/inputs", f"{s3.url}/detector", *sources, *options)
     client = mlflow.MlflowClient(mlflow_server, mlflow_server)
     (version,) = client.search_model_versions("name='shapes'")
-    assert [metric.step for metric in client.get_metric_history(version.run_id, "box_loss")] == [
-        20,
-        40,
-        60,
-        80,
-        100,
-    ]
+    curve = client.get_metric_history(version.run_id, "box_loss")
+    assert [metric.step for metric in curve] == [20, 40, 60, 80, 100]
+
     monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_server)
     on_cluster = scores_of(folder / "new/boxes.json", model="models:/shapes/1")["ap50"]
     alone = scores_of(folder / "new/boxes.json", model=str(folder / "detector"))["ap50"]
     assert on_cluster == pytest.approx(alone, abs=0.05)
+
+    submit(
+        "segment",
+        f"{s3.url}/new",
+        f"{s3.url}/objects",
+        "model=models:/shapes/1",
+        "write_objects=true",
+        *shared,
+    )
+    assert scores_of(folder / "new/boxes.json", masks=f"{s3.url}/objects")["f1"] > 0.9

@@ -11,8 +11,9 @@ import pytest
 
 from gwm.config import DistillConfig, FrameSelection
 from gwm.extras.adapt import example_images
+from gwm.extras.distill import sample
 from gwm.extras.distill.report import keep_teacher_warning
-from gwm.extras.distill.sample import CopySample, Draw, choose_sample
+from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_weights
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.formats.truth.pictures import Picture, image_at
 from gwm.inputs.kinds import Source
@@ -42,6 +43,17 @@ def test_copies_follow_the_selection_of_frames_and_the_region(make_video: Any, t
     assert [*copied.titles.values()] == ["a.mp4, frame 0", "a.mp4, frame 4"]
     image = cv2.imread(str(tmp_path / min(copied.titles)))
     assert image[:, 40:].std() < 1 < image[:, :30].std()
+
+
+def test_the_frames_of_a_long_video_share_a_limited_weight(
+    make_video: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sample, "MAX_VIDEO_WEIGHT", 3)
+    video = Source(url=str(make_video("a.mp4", num_frames=6)), name="a.mp4", kind="video")
+    stage = CopySample(str(tmp_path), FrameSelection(), 64, [])
+    (many,) = stage.work(Draw(0, video, 6))
+    (few,) = stage.work(Draw(1, video, 2))
+    assert [*training_weights(many.titles | few.titles).values()] == [0.5] * 6 + [1] * 2
 
 
 @pytest.mark.parametrize(("paths", "num_listed"), [([], 10), (["photo-25.jpg"], 30)])
