@@ -12,6 +12,7 @@ from gwm.common.console import Progress
 from gwm.common.torch_setup import set_up_torch
 from gwm.config import SegmentConfig
 from gwm.engine.stage import Stage
+from gwm.extras.distill.differences import Difference, largest_differences
 from gwm.extras.distill.plan import DistillPlan
 from gwm.extras.distill.teacher import LabelledSample
 from gwm.extras.distill.training import INTERIM, TRAINED, left_out_examples
@@ -19,16 +20,14 @@ from gwm.extras.distill.training_set import instances_of
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model, open_finder
 from gwm.formats.validation import read_validation
-from gwm.media.pictures import draw_boxes, encode_jpeg, picture_size
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector.calibration import MIN_THRESHOLD, count_error_at
 from gwm_model.detector.compact.calibration import choose_threshold, with_scenes
 from gwm_model.detector.compact.labels import boxes_of, split_at
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.interface import DecodingRequest
-from gwm_model.detector.metrics import Annotation, Comparison, ap50, match_boxes
-from gwm_model.detector.objects import Box
-from gwm_model.images import anchor_positions, resize_image
+from gwm_model.detector.metrics import Comparison, ap50
+from gwm_model.images import anchor_positions
 from gwm_model.inference.compact_finder import CompactFinder
 
 if TYPE_CHECKING:
@@ -38,15 +37,6 @@ MAX_SCENES = 512
 """The detector remembers the embeddings of up to so many training images."""
 MIN_CALIBRATION_OBJECTS = 10
 """If the held-out images have fewer objects, the threshold is chosen on training images too."""
-PICTURE_SIDE_PX = 640
-
-
-class Difference(NamedTuple):
-    """An image with the boxes of both models, as two JPEGs."""
-
-    title: str
-    teacher: bytes
-    detector: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,9 +92,9 @@ class Assess(Stage[LabelledSample, Assessment]):
             figures["agreement"] = {"images": len(compared), **_scores([*compared.values()], threshold)}
         if left_out := left_out_examples(unit):
             figures["left_out_examples"] = self._left_out_scores(unit, left_out)
-        worst = sorted(compared, key=lambda name: -_num_differences(compared[name], threshold))
-        shown = worst[: self._config.report.num_samples]
-        differences = [_difference(unit, name, compared[name], threshold) for name in shown]
+        differences = [
+            *islice(largest_differences(unit, compared, threshold), self._config.report.num_samples)
+        ]
         yield Assessment(detector=detector, figures=figures, differences=differences)
 
     def _see(self, model: Model, sample: LabelledSample, names: Sequence[str]) -> dict[str, _Seen]:
@@ -189,23 +179,3 @@ def _threshold(sample: LabelledSample, seen: Mapping[str, _Seen]) -> float:
 def _scores(images: Sequence[Comparison], threshold: float) -> dict[str, float]:
     error = count_error_at(images, threshold)
     return {"ap50": round(ap50(images), 4), "count_error": round(error, 4)}
-
-
-def _num_differences(image: Comparison, threshold: float) -> int:
-    """Returns the number of objects that only one of the two models finds."""
-    is_matched = [match.true_index is not None for match in match_boxes(image) if match.score >= threshold]
-    return image.num_true + len(is_matched) - 2 * sum(is_matched)
-
-
-def _difference(sample: LabelledSample, name: str, compared: Comparison, threshold: float) -> Difference:
-    image = resize_image(sample.image(name), *picture_size(*compared.size_px, PICTURE_SIDE_PX))
-
-    def drawn(annotations: Sequence[Annotation]) -> bytes:
-        boxes = np.array([Box.from_xywh(*annotation["bbox"]) for annotation in annotations], float)
-        return encode_jpeg(draw_boxes(image, boxes.reshape(-1, 4), compared.size_px))
-
-    return Difference(
-        title=sample.titles[name],
-        teacher=drawn([true for true in compared.true if not true["iscrowd"]]),
-        detector=drawn([found for found in compared.found if found["score"] >= threshold]),
-    )

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gwm.common.console import counted
-from gwm.extras.distill.assessment import Difference
+from gwm.extras.distill.differences import Difference
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.io import storage
 from gwm.report.curves import read_losses
@@ -118,6 +118,6 @@ def _differences(output: str, summary: Summary) -> Block:
     if agreement := summary.get("agreement"):
         text = (
             f"On {counted(agreement['images'], 'held-out image')}, the detector has AP50 {100 * agreement['ap50']:.0f} "
-            "against the teacher's boxes. Where they differ, either of them may be right."
+            "against the teacher's boxes. Only one of the two finds an object with a red box, and either may be right."
         )
     return Block(title="Where they differ most", text=text, samples=samples)

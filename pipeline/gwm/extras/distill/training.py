@@ -1,4 +1,4 @@
-"""Trains the compact detector on the stored pieces, with the loop and the Ray Train workers of `gwm train`."""
+"""Trains the compact detector and any co-teacher, with the loop and the Ray Train workers of `gwm train`."""
 
 import math
 import time

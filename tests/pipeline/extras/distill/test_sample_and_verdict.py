@@ -12,11 +12,14 @@ import pytest
 from gwm.config import DistillConfig, FrameSelection
 from gwm.extras.adapt import example_images
 from gwm.extras.distill import sample
+from gwm.extras.distill.differences import marked_boxes
 from gwm.extras.distill.report import keep_teacher_warning
 from gwm.extras.distill.sample import CopySample, Draw, choose_sample, training_weights
 from gwm.formats.rle import decode_in_box, encode_mask
 from gwm.formats.truth.pictures import Picture, image_at
 from gwm.inputs.kinds import Source
+from gwm_model.detector.metrics import Comparison
+from gwm_model.detector.objects import Instance
 
 
 def test_the_sample_is_shared_fairly_among_folders_and_videos_and_has_no_example() -> None:
@@ -64,6 +67,16 @@ def test_endless_inputs_are_listed_only_until_the_examples_are_found(
     search = example_images.InputSearch(paths, FrameSelection())
     endless = (image_at(f"photo-{number}.jpg") for number in count())
     assert len([*search.watch_until_found(endless, paths)]) == num_listed
+
+
+def test_the_report_marks_the_objects_that_only_one_model_finds() -> None:
+    labels = np.array([[0.0, 0, 9, 9], [20, 0, 29, 9]])
+    doubted = np.array([[40.0, 0, 49, 9]])
+    scores = {0: 0.9, 20: 0.1, 40: 0.9, 60: 0.9}
+    found = [Instance(np.ones((9, 9), bool), left, 0, score) for left, score in scores.items()]
+    of_teacher, of_detector = marked_boxes(Comparison.of_boxes((9, 70), labels, doubted, found), 0.3)
+    assert {box.left: is_matched for box, is_matched in of_teacher} == {0: True, 20: False}
+    assert {box.left: is_matched for box, is_matched in of_detector} == {0: True, 40: True, 60: False}
 
 
 def test_a_mask_is_decoded_within_its_box() -> None:
