@@ -45,7 +45,7 @@ def comparison_in_words(summary: Summary) -> str:
 
 def keep_teacher_warning(summary: Summary) -> str:
     """Returns the advice to keep the teacher if the detector is clearly worse, and otherwise an empty string."""
-    advice = f"keep the teacher, model={summary['teacher']}, or try more inputs with a larger max_frames."
+    advice = f"keep the teacher, model={summary['teacher']}, or distill anew with more labelled images in examples=."
     if key := _best_evidence(summary):
         teacher, detector = (summary[key][role]["ap50"] for role in ROLES)
         is_evidence = key == "validation" or summary[key]["true_objects"] >= FEW_OBJECTS
