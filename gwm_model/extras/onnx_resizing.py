@@ -12,6 +12,7 @@ from gwm_model.detector.compact.scale import MAX_ENLARGEMENT, MULTIPLE_PX
 from gwm_model.extras.export import OPSET
 
 FIXED_POINT_UNIT = 2**22
+"""Pillow rounds each weight to a whole number of parts, of which this many make 1."""
 
 RESIZING = """
 <ir_version: {ir_version}, opset_import: ["" : {opset}, "gwm" : 1]>

@@ -15,7 +15,9 @@ from gwm_model.postprocessing.boxes import ious
 
 TEACHER_WEIGHT = 2 / 3
 CO_TEACHER_WEIGHT = 1 - TEACHER_WEIGHT
+"""The weights of the two models in the confidence of a fused object."""
 MIN_FUSED_IOU = 0.5
+"""Two boxes with a higher IoU show the same object."""
 
 
 def fuse_objects(of_teacher: Sequence[Instance], of_co_teacher: Sequence[Instance]) -> list[Instance]:

@@ -118,6 +118,6 @@ def _differences(output: str, summary: Summary) -> Block:
     if agreement := summary.get("agreement"):
         text = (
             f"On {counted(agreement['images'], 'held-out image')}, the detector has AP50 {100 * agreement['ap50']:.0f} "
-            "against the teacher's boxes. Only one of the two finds an object with a red box, and either may be right."
+            "against the teacher's boxes. Red boxes mark objects that only one model finds; either may be right."
         )
     return Block(title="Where they differ most", text=text, samples=samples)

@@ -43,6 +43,7 @@ INTERIM = "interim"
 CO_TEACHER = "co-teacher"
 """The folder in the work folder in which the co-teacher is trained."""
 CO_TEACHER_STEPS_SHARE = 1 / 3
+"""The co-teacher takes this share of the detector's steps."""
 LEFT_OUT_STEPS_SHARE = 0.4
 """One fold of the examples joins the training only after this share of the steps, so that it can be scored then."""
 USUAL_STEPS = 800
