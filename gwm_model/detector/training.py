@@ -16,13 +16,20 @@ from gwm_model.detector.loss import InstanceLoss, Targets, cell_targets
 from gwm_model.detector.network import CELLS_PER_PATCH, InstanceHead
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.images import Image
+from gwm_model.learning.optimisation import (
+    as_floats,
+    linear_schedule,
+    make_adamw,
+    set_gradients,
+    set_learning_rate,
+    update_weights,
+)
 from gwm_model.learning.ridge import moments_of, solve_ridge
-from gwm_model.learning.training import apply_gradients
 from gwm_model.networks.prototypes import fit_prototypes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingSettings:
+class HeadTrainingSettings:
     """The tuned values of the head's training."""
 
     learning_rate: float = 3e-3
@@ -47,7 +54,7 @@ class TrainingSettings:
     """Objects must cover more than this share of one cell of such a patch."""
 
 
-TRAINING = TrainingSettings()
+TRAINING = HeadTrainingSettings()
 
 
 class Sample(NamedTuple):
@@ -155,7 +162,7 @@ class HeadTrainer:
     def __init__(self, head: InstanceHead, device: torch.device, num_steps: int, batch_size: int, seed: int):
         self.head = head.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
         self.num_steps = num_steps
-        self.optimizer = torch.optim.AdamW(
+        self.optimizer = make_adamw(
             head.parameters(), TRAINING.learning_rate, weight_decay=TRAINING.weight_decay
         )
         self.module: nn.Module = InstanceLoss(head)
@@ -165,12 +172,15 @@ class HeadTrainer:
     def step(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> dict[str, float]:
         """Updates the head with a sample for each of this rank's slots in the batch; returns loss and gradient norm."""
         features, targets = self._batch(step, samples_by_slot)
-        self.optimizer.zero_grad()
-        loss = self.module(features, targets)
-        loss.backward()
-        return apply_gradients(
-            self.optimizer, loss.detach(), self._learning_rate(step), TRAINING.max_gradient_norm
-        )
+
+        def forward_backward() -> dict[str, Tensor]:
+            loss = self.module(features, targets)
+            set_gradients(self.module, loss)
+            return {"loss": loss}
+
+        set_learning_rate(self.optimizer, self._learning_rate(step))
+        metrics = update_weights(self.module, self.optimizer, forward_backward, TRAINING.max_gradient_norm)
+        return as_floats(metrics)
 
     def _batch(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> tuple[Tensor, Targets]:
         """Draws the whole batch on every rank, so that the number of ranks changes nothing, and keeps its own slots."""
@@ -186,6 +196,10 @@ class HeadTrainer:
         return features.permute(0, 3, 1, 2), Targets(*map(torch.stack, fields))
 
     def _learning_rate(self, step: int) -> float:
-        warmup = (step + 1) / (TRAINING.warmup_share * self.num_steps)
-        decay = (self.num_steps - step) / (TRAINING.decay_share * self.num_steps)
-        return TRAINING.learning_rate * min(1.0, warmup, decay)
+        return linear_schedule(
+            TRAINING.learning_rate,
+            step,
+            self.num_steps,
+            warmup_steps=TRAINING.warmup_share * self.num_steps,
+            decay_steps=TRAINING.decay_share * self.num_steps,
+        )

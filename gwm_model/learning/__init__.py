@@ -1,1 +1,1 @@
-"""Training without labels: the motion loss, pseudo-labels, self-training and the training step."""
+"""Training: the motion loss, pseudo-labels, self-training, and the update step of every network."""

@@ -1,4 +1,4 @@
-"""One training step, in plain torch: batch -> loss -> gradient -> AdamW. Distribution is applied from outside.
+"""The segmenter's training step, from a batch to its loss and gradients. Distribution is applied from outside.
 
 `SegmenterLoss` takes the frozen backbone's features from the caller, who keeps them, so that no frame passes
 the backbone twice.
@@ -16,6 +16,15 @@ from torch import Tensor, nn
 from gwm_model.config import ObjectiveConfig, OptimizerConfig, Precision
 from gwm_model.errors import first_line
 from gwm_model.learning.objective import training_loss
+from gwm_model.learning.optimisation import (
+    as_floats,
+    linear_schedule,
+    make_adamw,
+    polynomial_schedule,
+    set_gradients,
+    set_learning_rate,
+    update_weights,
+)
 from gwm_model.learning.pseudo_labels import label_losses, patch_label_losses, pseudo_label_loss
 from gwm_model.learning.self_training import self_training_loss
 from gwm_model.networks.appearance import appearance_cut
@@ -139,7 +148,7 @@ def make_optimizer(module: nn.Module, config: OptimizerConfig) -> torch.optim.Ad
         {"params": others, "weight_decay": 0.0},
     ]
     is_on_gpu = next(module.parameters()).is_cuda
-    return torch.optim.AdamW(groups, lr=config.learning_rate, fused=is_on_gpu or None)
+    return make_adamw(groups, config.learning_rate, fused=is_on_gpu)
 
 
 def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> float:
@@ -148,15 +157,20 @@ def learning_rate_at(step: int, num_steps: int, config: OptimizerConfig) -> floa
     `poly` is detectron2's WarmupPolyLR as the paper's code sets it: warm-up from 1e-6 of the rate, times a falling
     power of the steps left to `poly_steps`.
     """
+    warmup_steps = max(1, config.warmup_steps)
     if config.schedule == "poly":
-        done = min(1.0, step / max(1, config.warmup_steps))
-        left = max(0.0, 1.0 - step / config.poly_steps)
-        falling: float = left**POLY_POWER
-        return config.learning_rate * (POLY_START * (1.0 - done) + done) * falling
-    warmup = min(1.0, (step + 1) / max(1, config.warmup_steps))
+        return polynomial_schedule(
+            config.learning_rate,
+            step,
+            config.poly_steps,
+            warmup_steps=warmup_steps,
+            start_share=POLY_START,
+            power=POLY_POWER,
+        )
     decay_steps = max(1.0, config.decay_fraction * num_steps)
-    decay = min(1.0, (num_steps - step) / decay_steps)
-    return config.learning_rate * min(warmup, decay)
+    return linear_schedule(
+        config.learning_rate, step, num_steps, warmup_steps=warmup_steps, decay_steps=decay_steps
+    )
 
 
 def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) -> Float[Tensor, ""]:
@@ -165,11 +179,9 @@ def backpropagate(module: nn.Module, batch: TrainBatch, precision: Precision) ->
     if precision == "auto" and device.type == "cpu":
         precision = "float32"  # a whole step in bfloat16 was measured on a GPU only
     with autocast(device, precision):
-        loss = module(batch)
-    module.zero_grad(set_to_none=True)
-    loss.backward(torch.where(loss.isfinite(), 1.0, torch.nan))
-    value: Tensor = loss.detach()
-    return value
+        loss: Tensor = module(batch)
+    set_gradients(module, loss)
+    return loss.detach()
 
 
 Backpropagation = Callable[[nn.Module, TrainBatch, Precision], Tensor]
@@ -208,20 +220,23 @@ def recorded(module: nn.Module, batch: TrainBatch, precision: Precision) -> Back
     Other shapes run without the graph. Recording changes neither weights nor later random numbers. Other threads, such
     as the batch loader's, may use the GPU meanwhile. Raises RuntimeError if it fails.
     """
-    device, graph, own = batch.images.device, torch.cuda.CUDAGraph(), deepcopy(batch)
+    device = batch.images.device
+    graph = torch.cuda.CUDAGraph()
+    static_batch = deepcopy(batch)
     torch.cuda.synchronize(device)
     stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
     with torch.random.fork_rng([device]):
         with torch.cuda.stream(stream):
             warmup_copy = deepcopy(module)
             for _ in range(WARMUP_STEPS):
-                backpropagate(warmup_copy, own, precision)
+                backpropagate(warmup_copy, static_batch, precision)
         with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
-            loss = backpropagate(module, own, precision)
+            loss = backpropagate(module, static_batch, precision)
     gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
 
     def replay(module: nn.Module, batch: TrainBatch, precision: Precision) -> Tensor:
-        places, given = own.tensors(), batch.tensors()
+        places = static_batch.tensors()
+        given = batch.tensors()
         if [each.shape for each in places] != [each.shape for each in given]:
             return backpropagate(module, batch, precision)
         for place, tensor in zip(places, given, strict=True):
@@ -249,17 +264,8 @@ def train_step(
     A batch whose loss or gradient is not finite changes nothing; its `gradient_norm` is not finite then, on every
     rank: the gradients of all ranks are averaged.
     """
-    return apply_gradients(optimizer, backward(module, batch, precision), learning_rate, max_gradient_norm)
-
-
-def apply_gradients(
-    optimizer: torch.optim.Optimizer, loss: Tensor, learning_rate: float, max_gradient_norm: float
-) -> dict[str, float]:
-    """Clips the gradients of a loss, and takes a step if they are finite; returns what `train_step` does."""
-    for group in optimizer.param_groups:
-        group["lr"] = learning_rate
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    norm = nn.utils.clip_grad_norm_(parameters, max_gradient_norm)
-    if torch.isfinite(norm):
-        optimizer.step()
-    return {"loss": float(loss), "gradient_norm": float(norm)}
+    set_learning_rate(optimizer, learning_rate)
+    metrics = update_weights(
+        module, optimizer, lambda: {"loss": backward(module, batch, precision)}, max_gradient_norm
+    )
+    return as_floats(metrics)

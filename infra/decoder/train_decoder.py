@@ -2,6 +2,7 @@
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,11 +12,16 @@ from samples import Photograph, photographs, sample
 from torch.nn import functional as F
 
 from gwm.common.torch_setup import keep_memory
+from gwm_model.learning.optimisation import make_adamw, one_cycle_schedule, set_gradients, update_weights
 from gwm_model.postprocessing.decoder import WEIGHTS_FILE, Decoder, enlarged
 
 CELLS_PX = 7, 7, 3.5
 """Of the coarse grid: linear probes have the first, and the residual head the last."""
-STEPS, BATCH_SIZE, LEARNING_RATE = 7000, 4, 5e-3
+STEPS = 7000
+BATCH_SIZE = 4
+LEARNING_RATE = 5e-3
+WARMUP_SHARE = 0.05
+MAX_GRADIENT_NORM = 1.0
 
 
 def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -28,31 +34,34 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     )
 
 
+def forward_backward(decoder: Decoder, batch: torch.Tensor, cell_px: float) -> dict[str, torch.Tensor]:
+    """Sets the gradients for a batch whose coarse masks have cells of this size; returns the loss."""
+    images = batch[:, :3].contiguous()
+    grid = [round(side / cell_px) for side in images.shape[2:]]
+    coarse = F.interpolate(batch[:, 3:4], grid, mode="bilinear")[:, 0]
+    loss = loss_of(decoder.logits(images, coarse, enlarged(images, coarse)), batch[:, 4:])
+    set_gradients(decoder, loss)
+    return {"loss": loss}
+
+
 def fit(some: Sequence[Photograph], steps: int) -> Decoder:
-    """A decoder that was fitted to the masks, through its cut."""
+    """Trains a new decoder on the masks of some photographs, through its graph cut."""
     keep_memory()
     torch.manual_seed(0)
-    random, decoder, losses = np.random.default_rng(0), Decoder(), []
+    random = np.random.default_rng(0)
+    decoder = Decoder()
     for parameter in decoder.network.output.parameters():  # it starts as no change
         torch.nn.init.zeros_(parameter)
-    optimizer = torch.optim.Adam(decoder.parameters(), LEARNING_RATE, fused=True)
-    schedule = torch.optim.lr_scheduler.OneCycleLR(
-        optimizer, LEARNING_RATE, total_steps=steps, pct_start=0.05
-    )
+    optimizer = make_adamw(decoder.parameters(), LEARNING_RATE, weight_decay=0.0, fused=True)
+    schedule = one_cycle_schedule(optimizer, LEARNING_RATE, steps, warmup_share=WARMUP_SHARE)
+    losses = []
     for step in range(1, steps + 1):
         batch = torch.from_numpy(np.stack([sample(some, random) for _ in range(BATCH_SIZE)]))
         batch = batch.mT.contiguous() if random.random() < 0.3 else batch
-        images, cell_px = batch[:, :3].contiguous(), random.choice(CELLS_PX)
-        coarse = F.interpolate(
-            batch[:, 3:4], [round(side / cell_px) for side in images.shape[2:]], mode="bilinear"
-        )
-        loss = loss_of(decoder.logits(images, coarse[:, 0], enlarged(images, coarse[:, 0])), batch[:, 4:])
-        optimizer.zero_grad()
-        loss.backward()  # type: ignore[no-untyped-call]
-        torch.nn.utils.clip_grad_norm_(decoder.parameters(), 1.0)
-        optimizer.step()
+        on_batch = partial(forward_backward, decoder, batch, random.choice(CELLS_PX))
+        metrics = update_weights(decoder, optimizer, on_batch, MAX_GRADIENT_NORM)
         schedule.step()
-        losses.append(loss.item())
+        losses.append(metrics["loss"].item())
         if step % 500 == 0:
             print(f"step {step}: loss {np.mean(losses[-500:]):.3f}", flush=True)
     return decoder.eval().to(memory_format=torch.contiguous_format)

@@ -2,6 +2,7 @@
 
 import argparse
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import cv2
@@ -13,9 +14,14 @@ from torch.nn import functional as F
 
 import gwm
 from gwm_model.learning.labeller import NUM_CUES, SCALE
+from gwm_model.learning.optimisation import make_adamw, one_cycle_schedule, set_gradients, update_weights
 from gwm_model.networks.small_unet import SmallUNet
 
-PHOTOGRAPHS, BATCH_SIZE, LEARNING_RATE = 240, 12, 4e-3
+PHOTOGRAPHS = 240
+BATCH_SIZE = 12
+LEARNING_RATE = 4e-3
+WARMUP_SHARE = 0.1
+WEIGHT_DECAY = 0.02
 
 
 def cut_out(files: Sequence[Path]) -> list[Photograph]:
@@ -35,13 +41,25 @@ def composites(photographs: Sequence[Photograph], recipe: Recipe) -> list[np.nda
     return [sample for scene in scenes for sample in scene.samples()]
 
 
+def forward_backward(network: SmallUNet, batch: torch.Tensor) -> dict[str, torch.Tensor]:
+    """Sets the gradients for a batch; returns the loss. Without its Dice term, small things are learned last."""
+    with torch.autocast("cpu", torch.bfloat16):
+        logits = network(batch[:, :NUM_CUES].to(torch.bfloat16, memory_format=torch.channels_last)).float()
+    targets = F.avg_pool2d(batch[:, NUM_CUES:].float(), SCALE)
+    masks = logits.sigmoid()
+    dice = 1 - (2 * (masks * targets).sum((2, 3)) + 4) / ((masks + targets).sum((2, 3)) + 4)
+    loss = 2 * F.binary_cross_entropy_with_logits(logits, targets) + 0.3 * dice[:, 0].mean()
+    set_gradients(network, loss)
+    return {"loss": loss}
+
+
 def fit(samples: Sequence[np.ndarray], steps: int) -> SmallUNet:
-    """A network that was fitted by cross-entropy, and by the Dice loss, without which small things are learned last."""
+    """Trains a new network on some samples."""
     torch.manual_seed(0)
     generator = np.random.default_rng(0)
     network = SmallUNet(NUM_CUES, 2).to(memory_format=torch.channels_last)
-    optimizer = torch.optim.AdamW(network.parameters(), LEARNING_RATE, weight_decay=0.02)
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, LEARNING_RATE, total_steps=steps, pct_start=0.1)
+    optimizer = make_adamw(network.parameters(), LEARNING_RATE, weight_decay=WEIGHT_DECAY)
+    schedule = one_cycle_schedule(optimizer, LEARNING_RATE, steps, warmup_share=WARMUP_SHARE)
     for step in range(steps):
         batch = torch.from_numpy(
             np.stack([samples[each] for each in generator.integers(len(samples), size=BATCH_SIZE)])
@@ -49,19 +67,11 @@ def fit(samples: Sequence[np.ndarray], steps: int) -> SmallUNet:
         if generator.random() < 0.5:
             batch = batch.flip(3)
             batch[:, NUM_CUES - 2] *= -1  # the flow to the right
-        with torch.autocast("cpu", torch.bfloat16):
-            logits = network(
-                batch[:, :NUM_CUES].to(torch.bfloat16, memory_format=torch.channels_last)
-            ).float()
-        targets, masks = F.avg_pool2d(batch[:, NUM_CUES:].float(), SCALE), logits.sigmoid()
-        dice = 1 - (2 * (masks * targets).sum((2, 3)) + 4) / ((masks + targets).sum((2, 3)) + 4)
-        loss = 2 * F.binary_cross_entropy_with_logits(logits, targets) + 0.3 * dice[:, 0].mean()
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
+        on_batch = partial(forward_backward, network, batch)
+        metrics = update_weights(network, optimizer, on_batch, max_gradient_norm=None)
         schedule.step()
         if step % 500 == 0:
-            print(f"step {step}: loss {loss.item():.3f}", flush=True)
+            print(f"step {step}: loss {metrics['loss'].item():.3f}", flush=True)
     return network.eval().to(memory_format=torch.contiguous_format)
 
 

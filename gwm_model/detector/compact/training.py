@@ -1,68 +1,69 @@
-"""One training step of the compact detector, with its optimiser and schedule."""
+"""The compact detector's training step, and the tuned values of its optimiser."""
 
-import math
 from dataclasses import dataclass
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from gwm_model.detector.compact.loss import Batch, losses
 from gwm_model.detector.compact.network import CompactNetwork
+from gwm_model.learning.optimisation import (
+    RATE_FACTOR,
+    as_floats,
+    linear_schedule,
+    make_adamw,
+    set_gradients,
+    set_learning_rate,
+    update_weights,
+)
 from gwm_model.networks.precision import autocast
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingSettings:
+class CompactTrainingSettings:
     """The tuned values of AdamW. The learning rates rise linearly, stay, and fall linearly to zero."""
 
-    backbone_learning_rate: float = 5e-4
-    head_learning_rate: float = 2e-3
+    learning_rate: float = 2e-3
+    backbone_rate_factor: float = 0.25
+    """The pretrained backbone gets this share of the learning rate."""
     weight_decay: float = 0.02
     warmup_share: float = 0.05
     decay_share: float = 0.7
     max_gradient_norm: float = 2.0
 
 
-TRAINING = TrainingSettings()
+TRAINING = CompactTrainingSettings()
 
 
 def make_optimizer(network: CompactNetwork) -> torch.optim.Optimizer:
     """Returns the optimiser, with one group for the backbone and one for the rest."""
     backbone = [weight for weight in network.backbone.parameters() if weight.requires_grad]
     head = [weight for name, weight in network.named_parameters() if not name.startswith("backbone.")]
-    groups = [
-        {"params": backbone, "peak_lr": TRAINING.backbone_learning_rate},
-        {"params": head, "peak_lr": TRAINING.head_learning_rate},
-    ]
-    optimizer = torch.optim.AdamW(groups, weight_decay=TRAINING.weight_decay, fused=True)
-    optimizer.register_load_state_dict_post_hook(_restore_memory_order)
-    return optimizer
-
-
-def _restore_memory_order(optimizer: torch.optim.Optimizer) -> None:
-    """Gives loaded moments the strides of their weights. The fused kernel assumes this, and checkpoints lose them."""
-    for weight, state in optimizer.state.items():
-        for name in ("exp_avg", "exp_avg_sq"):
-            state[name] = torch.empty_like(weight).copy_(state[name])
+    groups = [{"params": backbone, RATE_FACTOR: TRAINING.backbone_rate_factor}, {"params": head}]
+    return make_adamw(groups, TRAINING.learning_rate, weight_decay=TRAINING.weight_decay, fused=True)
 
 
 def train_step(
     network: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch, step: int, num_steps: int
 ) -> dict[str, float]:
-    """Trains a network, which DDP may have wrapped, on one batch. A gradient that is not finite changes no weight."""
-    rising = (step + 1) / (TRAINING.warmup_share * num_steps)
-    falling = (num_steps - step) / (TRAINING.decay_share * num_steps)
-    for group in optimizer.param_groups:
-        group["lr"] = group["peak_lr"] * min(1.0, rising, falling)
+    """Trains a network, which DDP may have wrapped, on one batch; returns the batch's metrics."""
     device = next(network.parameters()).device
     batch = batch.to(device)
-    with autocast(device, "auto"):
-        cells = network(batch.images.permute(0, 3, 1, 2))
-    terms = losses(cells, batch)
-    optimizer.zero_grad()
-    torch.autograd.backward(terms["loss"])
-    terms["gradient_norm"] = nn.utils.clip_grad_norm_(network.parameters(), TRAINING.max_gradient_norm)
-    values = dict(zip(terms, torch.stack([*terms.values()]).tolist(), strict=True))
-    if math.isfinite(values["gradient_norm"]):
-        optimizer.step()
-    return {**values, "learning_rate": optimizer.param_groups[-1]["lr"]}
+
+    def forward_backward() -> dict[str, Tensor]:
+        with autocast(device, "auto"):
+            cells = network(batch.images.permute(0, 3, 1, 2))
+        terms = losses(cells, batch)
+        set_gradients(network, terms["loss"])
+        return terms
+
+    learning_rate = linear_schedule(
+        TRAINING.learning_rate,
+        step,
+        num_steps,
+        warmup_steps=TRAINING.warmup_share * num_steps,
+        decay_steps=TRAINING.decay_share * num_steps,
+    )
+    set_learning_rate(optimizer, learning_rate)
+    metrics = update_weights(network, optimizer, forward_backward, TRAINING.max_gradient_norm)
+    return {**as_floats(metrics), "learning_rate": learning_rate}

@@ -1,25 +1,44 @@
-"""Fits a small network in seconds; on CPUs to the same bytes, however many cores there are."""
+"""Trains a small network in seconds. On CPUs, its weights are the same for any number of cores."""
 
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
+from functools import partial
 from itertools import pairwise
 from typing import TypeVar
 
 import numpy as np
 import torch
-from jaxtyping import Float
+from jaxtyping import Float, Int
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.cores import Mapper
+from gwm_model.learning.optimisation import gradients_of, make_adamw, one_cycle_schedule, update_weights
 
 Batch = TypeVar("Batch")
 
-CROPS, CROP_PX, LEARNING_RATE = 10, 64, 8e-3
-SPECK_WEIGHT = 8.0
-"""Of a false pixel in a crop without any object: it makes an event, and one at an edge does not."""
+WARMUP_SHARE = 0.1
+"""The learning rate rises during this first share of the steps."""
+LEARNING_RATE = 8e-3
+"""The peak learning rate of a student's first training."""
+FINE_TUNING_RATE = 2e-3
+"""That of its later trainings."""
+CROPS_PER_BATCH = 10
+CROP_PX = 64
+FLIP_PROBABILITY = 0.25
+"""The probability that half a batch is mirrored, for each of the two axes."""
+FALSE_ALARM_WEIGHT = 8.0
+"""The extra weight of a false pixel in a crop without any object. It would start an event, unlike one at an edge."""
 MINING_ROUNDS = 4
-"""So often in a fit, the student's errors are looked for: crops then lie mostly there."""
+"""The student's errors are measured this many times in a training, and the next crops are drawn towards them."""
+MINING_CELL_PX = CROP_PX // 4
+"""Objects and errors are averaged in cells of this size."""
+UNIFORM_SHARE = 0.25
+"""The share of crops that lie anywhere."""
+OBJECT_SHARE = 0.4
+"""The share of crops that lie on objects."""
+ERROR_SHARE = 0.35
+"""The share of crops that lie on the student's errors."""
 
 
 def fit(
@@ -32,23 +51,36 @@ def fit(
     *,
     trains_norms: bool = True,
 ) -> None:
-    """AdamW in one cycle. A batch comes in two halves, one for each core: threads that share it would mostly wait."""
-    weights = [each for each in network.parameters() if each.requires_grad]
-    # The twin has batch statistics of its own.
-    twin = deepcopy(network, {id(each): each for each in weights}).train(trains_norms)
-    optimizer = torch.optim.AdamW(weights, fused=True)
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, learning_rate, num_steps, pct_start=0.1)
+    """Trains a network with a one-cycle schedule, and leaves it in evaluation mode.
+
+    Args:
+        network: the network to train.
+        loss: returns a network's loss on half a batch.
+        batches: yields each batch as two halves, one for each core, because threads that share one would mostly wait.
+        num_steps: the number of batches.
+        learning_rate: the peak of the schedule.
+        mapper: maps a function over the two halves, possibly in parallel.
+        trains_norms: whether batch normalisation updates its statistics.
+    """
+    weights = [weight for weight in network.parameters() if weight.requires_grad]
+    # The second half goes through a replica, which shares the weights but has its own batch statistics.
+    replica = deepcopy(network, {id(weight): weight for weight in weights}).train(trains_norms)
+    optimizer = make_adamw(weights, learning_rate, fused=True)
+    schedule = one_cycle_schedule(optimizer, learning_rate, num_steps, warmup_share=WARMUP_SHARE)
 
     @torch.enable_grad()
-    def gradients(half: tuple[nn.Module, Batch]) -> Sequence[Tensor]:
-        return torch.autograd.grad(loss(*half), weights)
+    def gradients(network_and_half: tuple[nn.Module, Batch]) -> Sequence[Tensor]:
+        return gradients_of(loss(*network_and_half), weights)
+
+    def forward_backward(halves: Sequence[Batch]) -> dict[str, Tensor]:
+        of_first_half, of_second_half = mapper(gradients, zip((network, replica), halves, strict=True))
+        for weight, first, second in zip(weights, of_first_half, of_second_half, strict=True):
+            weight.grad = torch.add(first, second, out=torch.empty_like(weight))
+        return {}
 
     for halves in batches:
-        network.train(trains_norms)
-        first, second = mapper(gradients, zip((network, twin), halves, strict=True))
-        for weight, one, other in zip(weights, first, second, strict=True):
-            weight.grad = torch.add(one, other, out=torch.empty_like(weight))
-        optimizer.step()
+        network.train(trains_norms)  # drawing the batch may have put it into evaluation mode
+        update_weights(network, optimizer, partial(forward_backward, halves), max_gradient_norm=None)
         schedule.step()
     network.eval().zero_grad()
 
@@ -62,64 +94,83 @@ def fit_student(
     is_first: bool,
     tick: Callable[[], None] = lambda: None,
 ) -> None:
-    """Fits a student to crops of its inputs, which have the mask as one more channel; `tick` hears of each step."""
+    """Trains a student on random crops, most of which show objects or its errors.
+
+    Args:
+        student: the network to train.
+        samples: its inputs for some frames, each with the true mask as the last channel.
+        num_steps: the number of steps.
+        mapper: maps a function over items, possibly in parallel.
+        is_first: whether the student is untrained so far.
+        tick: is called once for each step.
+    """
     random = np.random.default_rng(len(samples))
 
-    def half(centres: np.ndarray) -> Tensor:
-        crops = torch.stack([_crop(samples[number], y, x) for number, y, x in centres.tolist()])
-        return crops.flip([axis for axis in (2, 3) if random.random() < 0.25])
+    def half_batch(centres: Int[np.ndarray, "N 3"]) -> Tensor:
+        crops = torch.stack([_crop(samples[index], y, x) for index, y, x in centres.tolist()])
+        return crops.flip([axis for axis in (2, 3) if random.random() < FLIP_PROBABILITY])
 
     def batches() -> Iterator[list[Tensor]]:
-        for first, last in pairwise(np.linspace(0, num_steps, MINING_ROUNDS + 1).astype(int).tolist()):
-            judge = student.eval() if first or not is_first else None
-            for some in np.split(
-                _centres(judge, samples, CROPS * (last - first), random, mapper), last - first
-            ):
+        round_starts = np.linspace(0, num_steps, MINING_ROUNDS + 1).astype(int).tolist()
+        for start, stop in pairwise(round_starts):
+            is_untrained = is_first and start == 0
+            trained_student = None if is_untrained else student.eval()
+            num_crops = CROPS_PER_BATCH * (stop - start)
+            centres = _draw_centres(trained_student, samples, num_crops, random, mapper)
+            for batch_centres in np.split(centres, stop - start):
                 tick()
-                yield [*map(half, np.split(some, 2))]
+                yield [half_batch(half) for half in np.split(batch_centres, 2)]
 
-    def loss(network: nn.Module, crops: Tensor) -> Tensor:
-        logits = network(crops[:, :-1].to(torch.float32, memory_format=torch.channels_last))
-        masks = crops[:, -1].float()
-        is_empty = masks.amax((1, 2), keepdim=True) < 0.5
-        return F.binary_cross_entropy_with_logits(
-            logits, masks, 1 + SPECK_WEIGHT * is_empty * logits.detach().sigmoid()
-        )
-
-    # The statistics of a few crops are not those of inference, so later fits correct the student with frozen norms.
-    rate = LEARNING_RATE if is_first else LEARNING_RATE / 4
-    fit(student, loss, batches(), num_steps, rate, mapper, trains_norms=is_first)
+    learning_rate = LEARNING_RATE if is_first else FINE_TUNING_RATE
+    # The statistics of a few crops are not those of inference, so later trainings freeze the batch normalisation.
+    fit(student, _student_loss, batches(), num_steps, learning_rate, mapper, trains_norms=is_first)
 
 
-def _centres(
+def _student_loss(student: nn.Module, crops: Float[Tensor, "B 7 h w"]) -> Float[Tensor, ""]:
+    """Returns the cross entropy of a student's masks, in which false pixels of empty crops count more."""
+    logits = student(crops[:, :-1].to(torch.float32, memory_format=torch.channels_last))
+    masks = crops[:, -1].float()
+    is_empty = masks.amax((1, 2), keepdim=True) < 0.5
+    pixel_weights = 1 + FALSE_ALARM_WEIGHT * is_empty * logits.detach().sigmoid()
+    return F.binary_cross_entropy_with_logits(logits, masks, pixel_weights)
+
+
+def _draw_centres(
     student: nn.Module | None,
     samples: Sequence[Tensor],
     count: int,
     random: np.random.Generator,
     mapper: Mapper,
-) -> np.ndarray:
-    """Sample, row and column of crops: a quarter anywhere, the others on objects and the student's errors."""
-    cell = CROP_PX // 4
+) -> Int[np.ndarray, "N 3"]:
+    """Draws the centres of crops, each as a sample's index, a row and a column.
+
+    Without a student, every pixel of an object counts as an error.
+    """
 
     @torch.no_grad()
-    def objects_and_errors(sample: Tensor) -> Tensor:
+    def objects_and_errors(sample: Tensor) -> Float[Tensor, "2 i j"]:
         mask = sample[-1].float()
-        found = 0.0 if student is None else student(sample[None, :-1].float())[0].sigmoid()
-        return F.avg_pool2d(torch.stack([mask, abs(found - mask)]), cell)
+        predicted = 0.0 if student is None else student(sample[None, :-1].float())[0].sigmoid()
+        return F.avg_pool2d(torch.stack([mask, abs(predicted - mask)]), MINING_CELL_PX)
 
-    maps = torch.stack([*mapper(objects_and_errors, samples)], 1)
-    objects, errors = np.sqrt(maps.cpu().numpy().astype(np.float64).round(2)) + 1e-9
-    weights = 0.25 / objects.size + 0.4 * objects / objects.sum() + 0.35 * errors / errors.sum()
-    places = np.stack(
-        np.unravel_index(random.choice(weights.size, count, p=weights.ravel()), weights.shape), 1
+    shares = torch.stack([*mapper(objects_and_errors, samples)], 1).cpu().numpy()
+    # Rounding keeps tiny numerical differences from changing the draw, and the root favours small objects.
+    objects, errors = np.sqrt(shares.astype(np.float64).round(2)) + 1e-9
+    probabilities = (
+        UNIFORM_SHARE / objects.size
+        + OBJECT_SHARE * objects / objects.sum()
+        + ERROR_SHARE * errors / errors.sum()
     )
-    places[:, 1:] = cell * places[:, 1:] + random.integers(-cell, 2 * cell, (count, 2))
-    return places
+    cells = random.choice(probabilities.size, count, p=probabilities.ravel())
+    centres = np.stack(np.unravel_index(cells, probabilities.shape), 1)
+    jitter_px = random.integers(-MINING_CELL_PX, 2 * MINING_CELL_PX, (count, 2))
+    centres[:, 1:] = MINING_CELL_PX * centres[:, 1:] + jitter_px
+    return centres
 
 
 def _crop(sample: Float[Tensor, "C h w"], y: int, x: int) -> Float[Tensor, "C i j"]:
-    top, left = (
-        max(0, min(at - CROP_PX // 2, side - CROP_PX))
-        for at, side in zip((y, x), sample.shape[1:], strict=True)
-    )
+    """Returns the square around a pixel, moved so that it lies inside the sample."""
+    height, width = sample.shape[1:]
+    top = max(0, min(y - CROP_PX // 2, height - CROP_PX))
+    left = max(0, min(x - CROP_PX // 2, width - CROP_PX))
     return sample[:, top : top + CROP_PX, left : left + CROP_PX]
