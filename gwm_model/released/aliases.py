@@ -74,9 +74,7 @@ MOVED = {
     ("gwm_model.postprocessing", "gwm_model.inference"): "postprocess",
     ("gwm_model.postprocessing", "gwm_model.released"): "tracking",
     ("gwm_model.scene", "gwm_model.extras.cameras"): "views",
-    ("gwm_model.tracks", "gwm_model.extras.tracks"): (
-        "composites detection joins linking separator singles teaching"
-    ),
+    ("gwm_model.tracks", "gwm_model.extras.tracks"): "composites detection joins linking separator singles",
     ("gwm_model.tracks", "gwm_model.postprocessing"): "boxes",
     ("pipeline", "gwm.commands"): "prepare segment train",
     ("pipeline", "gwm.extras.adapt"): "adapt",
@@ -106,6 +104,7 @@ MODULES = {
     "gwm.stages.track_objects": "gwm.extras.recordings.tracks.stages",
     "gwm_model.cut_out": "gwm_model.postprocessing.matting",
     "gwm_model.cuts": "gwm_model.flow.shots",
+    "gwm_model.extras.tracks.teaching": "gwm_model.extras.tracks.fine_tuning",
     "gwm_model.flow_refine": "gwm_model.flow.flow_refinement",
     "gwm_model.labels": "gwm_model.postprocessing.components",
     "gwm_model.learning.linear_probe": "gwm_model.extras.adapt.still_image_probe",
@@ -118,6 +117,7 @@ MODULES = {
     "gwm_model.refine": "gwm_model.postprocessing.upsampling",
     "gwm_model.second_look": "gwm_model.inference.crop_refinement",
     "gwm_model.tensor_files": "gwm_model.networks.weights",
+    "gwm_model.tracks.teaching": "gwm_model.extras.tracks.fine_tuning",
     "pipeline.common.rows": "gwm.resume.units",
     "pipeline.runtime.device": "gwm.engine.resources",
     "pipeline.stages.refine_masks": "gwm.masks.segment_images",

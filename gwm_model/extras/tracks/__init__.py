@@ -1,1 +1,1 @@
-"""Masks of a video become tracks: objects are separated in each frame, and linked through time."""
+"""Turns the masks of a video into tracks: `detection.py` separates each frame's objects, `linking.py` links them."""

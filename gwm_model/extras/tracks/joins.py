@@ -1,66 +1,101 @@
-"""The cost of joining the end of one track to the start of another, by motion, size and look."""
+"""The cost of joining the end of one tracklet to the start of another, from their motion, size and appearance.
+
+Distances are in object *sizes*: the square root of a box's area. `tempo` is how many times faster than pedestrians the
+video's objects move, and at least 1.
+"""
 
 import numpy as np
 
-from gwm_model.extras.tracks.detection import DETECTION
+from gwm_model.extras.tracks.appearance import DESCRIPTOR_LENGTH
 from gwm_model.postprocessing.boxes import area, centre, intersections, size
 
-JITTER, DRIFT, TURN = 0.25, 0.15, 0.35
-"""How far an object strays from its course: in its sizes, in sizes a second, and as a share of its way."""
-SIZE_WEIGHT, LOOK_WEIGHT, SPREAD_WEIGHT, MAX_COST = 1.5, 20.0, 0.5, 4.0
-ALIKE = 0.99
-"""Looks that are more similar than this tell nothing."""
-END = np.dtype(
+POSITION_NOISE = 0.25
+"""The expected error of a position that is extrapolated over no time, in sizes."""
+DRIFT_PER_S = 0.15
+"""How much that error grows in a second, in sizes."""
+DRIFT_PER_DISTANCE = 0.35
+"""How much it grows with the extrapolated distance, as a share of that distance."""
+UNCERTAINTY_WEIGHT = 0.5
+"""The weight of the logarithm of the expected error, which makes short gaps cheaper than long ones."""
+SIZE_WEIGHT = 1.5
+"""The weight of the logarithm of the change in size."""
+APPEARANCE_WEIGHT = 20.0
+"""The weight of the cosine distance between the appearance descriptors."""
+SAME_APPEARANCE = 0.99
+"""Descriptors with a higher cosine similarity count as identical."""
+MAX_COST = 4.0
+"""Two tracklets whose join costs more are different objects."""
+CONSECUTIVE_STEPS = 1.5
+"""Two frames are consecutive if they are less than this many usual frame intervals apart."""
+
+ENDPOINT = np.dtype(
     [
-        ("time_s", "f8"),
+        ("time_s", "f8"),  # this and the next two are those of the outermost detection
         ("box", "f8", 4),
         ("at_border", "?"),
-        ("place", "f8", 2),
-        ("velocity", "f8", 2),
+        ("position", "f8", 2),  # smoothed
+        ("velocity", "f8", 2),  # in pixels a second
         ("has_velocity", "?"),
         ("size", "f8"),
-        ("look", "f8", DETECTION["look"].shape),
+        ("appearance", "f8", DESCRIPTOR_LENGTH),  # a unit vector
     ]
 )
+"""The state of an object at the start or the end of a tracklet."""
 
 
-def end_of(times_s: np.ndarray, found: np.ndarray, num_near: int, tempo: float) -> np.ndarray:
-    """The END at the first of a track's detections. All give its look, and the near ones its motion and size."""
-    boxes, near_s = found["box"][:num_near].astype(float), times_s[:num_near] - times_s[:num_near].mean()
-    places = centre(boxes)
-    velocity = near_s @ places / (near_s @ near_s + 0.002 * len(boxes) / tempo**2)
-    place = (places[0] + places.mean(0) + velocity * near_s[0]) / 2
-    look = (found["look"] * found["score"][:, None] ** 2).sum(0)
-    look /= np.linalg.norm(look) + 1e-9
-    outermost = times_s[0], boxes[0], found["at_border"][0]
-    return np.array((*outermost, place, velocity, len(boxes) > 1, size(boxes).mean(), look), END)
+def estimate_endpoint(
+    times_s: np.ndarray, detections: np.ndarray, num_motion_frames: int, tempo: float
+) -> np.ndarray:
+    """Returns the ENDPOINT at the first of a tracklet's detections. For its end, pass them in reverse order.
+
+    The first `num_motion_frames` detections give the motion and the size, and all of them give the appearance.
+    """
+    boxes = detections["box"][:num_motion_frames].astype(float)
+    centres = centre(boxes)
+    centred_s = times_s[:num_motion_frames] - times_s[:num_motion_frames].mean()
+    ridge = 0.002 * len(boxes) / tempo**2
+    velocity = centred_s @ centres / (centred_s @ centred_s + ridge)
+    # Halfway between the first centre and the fitted line.
+    position = (centres[0] + centres.mean(0) + velocity * centred_s[0]) / 2
+    appearance = (detections["appearance"] * detections["score"][:, None] ** 2).sum(0)
+    appearance /= np.linalg.norm(appearance) + 1e-9
+    outermost = times_s[0], boxes[0], detections["at_border"][0]
+    has_velocity = len(boxes) > 1
+    return np.array((*outermost, position, velocity, has_velocity, size(boxes).mean(), appearance), ENDPOINT)
 
 
 def join_costs(ends: np.ndarray, starts: np.ndarray, step_s: float, tempo: float) -> np.ndarray:
-    """Of each end (row) with each start; above MAX_COST they are two objects."""
-    overlap = intersections(ends["box"], starts["box"]) / np.minimum.outer(
-        area(ends["box"]), area(starts["box"])
-    )
-    unlike, ends = (ALIKE - np.einsum("ik,jk", ends["look"], starts["look"])).clip(0), ends[:, None]
+    """Returns the cost of joining each end (row) to each start (column). Frames are usually `step_s` apart."""
+    smaller_areas = np.minimum.outer(area(ends["box"]), area(starts["box"]))
+    overlap = intersections(ends["box"], starts["box"]) / smaller_areas
+    similarity = np.einsum("ik,jk", ends["appearance"], starts["appearance"])
+    ends = ends[:, None]
     gap_s = abs(starts["time_s"] - ends["time_s"])
-    is_next = gap_s < 1.5 * step_s
-    velocities = [
-        np.where(one["has_velocity"][..., None], one["velocity"], other["velocity"])
-        for one, other in ((ends, starts), (starts, ends))
-    ]
-    ways, usual = np.stack(velocities) * gap_s[..., None], (ends["size"] + starts["size"]) / 2
-    astray = np.linalg.norm(starts["place"] - ends["place"] - ways, axis=-1).mean(0) / usual
-    spread = JITTER + DRIFT * tempo * gap_s + TURN * np.linalg.norm(ways, axis=-1).mean(0) / usual
-    # What is so fast that it never overlaps itself has no velocity yet.
-    spread = np.maximum(
-        spread, (is_next & ~ends["has_velocity"] & ~starts["has_velocity"]) * astray.clip(0, 1.5)
+    is_consecutive = gap_s < CONSECUTIVE_STEPS * step_s
+
+    # The gap is bridged once with each side's velocity, and the two errors are averaged.
+    end_velocity = np.where(ends["has_velocity"][..., None], ends["velocity"], starts["velocity"])
+    start_velocity = np.where(starts["has_velocity"][..., None], starts["velocity"], ends["velocity"])
+    displacements = np.stack([end_velocity, start_velocity]) * gap_s[..., None]
+    mean_size = (ends["size"] + starts["size"]) / 2
+    error = np.linalg.norm(starts["position"] - ends["position"] - displacements, axis=-1).mean(0) / mean_size
+    distance_px = np.linalg.norm(displacements, axis=-1).mean(0)
+    expected_error = (
+        POSITION_NOISE + DRIFT_PER_S * tempo * gap_s + DRIFT_PER_DISTANCE * distance_px / mean_size
     )
+    # An object that is so fast that it never overlaps itself has only tracklets of one frame, without a velocity.
+    is_motion_unknown = is_consecutive & ~ends["has_velocity"] & ~starts["has_velocity"]
+    expected_error = np.maximum(expected_error, is_motion_unknown * error.clip(0, 1.5))
+
+    may_have_left = ends["at_border"] | starts["at_border"]
     costs = (
-        astray / spread
-        + SPREAD_WEIGHT * np.log(spread / JITTER)
+        error / expected_error
+        + UNCERTAINTY_WEIGHT * np.log(expected_error / POSITION_NOISE)
         + SIZE_WEIGHT * abs(np.log(ends["size"] / starts["size"]))
-        + LOOK_WEIGHT * unlike
-        + (ends["at_border"] | starts["at_border"]) * (gap_s - step_s).clip(0, 2)
+        + APPEARANCE_WEIGHT * (SAME_APPEARANCE - similarity).clip(0)
+        + may_have_left * (gap_s - step_s).clip(0, 2)
     )
-    # What comes into view, or leaves it, changes its size and look from one frame to the next.
-    return np.asarray(np.where(is_next & (overlap > 0.4), np.minimum(costs, MAX_COST - 0.2 * overlap), costs))
+    # An object that comes into view, or leaves it, changes its size and appearance from one frame to the next.
+    # Overlapping boxes of consecutive frames can therefore always be joined.
+    capped_costs = np.minimum(costs, MAX_COST - 0.2 * overlap)
+    return np.asarray(np.where(is_consecutive & (overlap > 0.4), capped_costs, costs))

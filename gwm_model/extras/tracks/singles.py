@@ -1,4 +1,8 @@
-"""What a video's masks say of its objects: how large they are, whether they meet, and which components are single."""
+"""Surveys a video's masks: how large its objects are, whether they touch, and which components are single objects.
+
+Connected components are followed from frame to frame. One that begins with a merge or ends in a split is a crowd,
+unless the parts are fragments of one object. A *size* is the square root of a box's area.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -10,20 +14,30 @@ import numpy as np
 from gwm_model.extras.tracks.detection import Components, Mask
 from gwm_model.postprocessing.boxes import Boxes, gaps, size
 
-MIN_LENGTH_S = 0.11
-"""A briefer component is no evidence."""
-MIN_TRADE, TRADE_S = 1.5, 0.32
-"""Parts trade area if the ratio of their areas changes by this factor, within this time."""
-FPS_RANGE = 25, 240
-"""Rates are clipped to it: evidence takes several frames, and a survey may see only 64 in a row."""
-NEAR = 0.5
-"""The widest gap between pieces of one object, in sizes."""
-PEER_SHARE = 0.25
-"""A component of less than this share of another's area may be a limb of it."""
+MIN_COMPONENT_AREA_PX = 6.0
+"""Smaller components of the shrunk masks are ignored."""
+MIN_DURATION_S = 0.11
+"""A component that lasts less long is no evidence."""
+MIN_RELATIVE_AREA = 0.15
+"""A component needs more than this share of the typical area to count as an object."""
+MIN_OVERLAP = 0.15
+"""Components of consecutive frames are linked if they share more than this much of the smaller one's area."""
+LIMB_AREA_SHARE = 0.25
+"""A component with at most this share of another's area may be a limb of it, and makes no merge or split."""
+MAX_FRAGMENT_GAP = 0.5
+"""The widest gap between the fragments of one object, in sizes."""
+AREA_EXCHANGE_FACTOR = 1.5
+"""Two parts exchange area if the ratio of their areas changes by more than this factor."""
+AREA_EXCHANGE_S = 0.32
+"""The exchange only counts if the parts are seen together for less than this time."""
+MIN_FPS = 25
+"""A lower frame rate counts as this one, because evidence takes several frames."""
+MAX_FPS = 240
+"""A higher frame rate counts as this one, because a survey may see only 64 frames in a row."""
 
 
-class Sighting(NamedTuple):
-    """A component of one frame."""
+class Observation(NamedTuple):
+    """A connected component in one frame."""
 
     frame: int
     box: Boxes
@@ -34,117 +48,147 @@ class Sighting(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _Chain:
-    """A component through the frames in which it neither merges nor splits."""
+    """A component through the consecutive frames in which it neither merges nor splits."""
 
-    sightings: list[Sighting] = field(default_factory=list)
-    parts: list[list["_Chain"]] = field(default_factory=list)
-    """Those that merged into it, and those into which it split."""
+    observations: list[Observation] = field(default_factory=list)
+    part_groups: list[list["_Chain"]] = field(default_factory=list)
+    """Up to two groups: the chains that merged into this one, and those into which it split."""
 
 
 class Survey(NamedTuple):
-    """The result of `survey`, in the pixels of the video."""
+    """The result of `survey_masks`, in the pixels of the video."""
 
     object_px: float
-    singles: list[Sighting]
-    """Components that no merge has made and no split ends; where only pieces meet, those that are alone."""
+    """The typical size of a single object."""
+    singles: list[Observation]
+    """The components that are taken for exactly one whole object."""
     crowd_share: float
-    """The share of the others: crowds, and pieces of one object."""
-    has_company: bool
-    """Whether several objects are seen at once."""
+    """The share of the components that are crowds, or fragments of one object."""
+    has_simultaneous_objects: bool
+    """Whether several single objects are seen at once."""
 
 
-def survey(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0, fps: float = 25) -> Survey:
-    """Follows the components of masks that were shrunk by `zoom`, each with its position among the video's frames."""
-    chains, fps = _chains(masks, zoom), float(np.clip(fps, *FPS_RANGE))
-    lasting = [chain for chain in chains if len(chain.sightings) >= round(MIN_LENGTH_S * fps)] or chains
+def survey_masks(masks: Iterable[tuple[int, Mask]], zoom: float = 1.0, fps: float = 25) -> Survey:
+    """Finds the single objects in masks that were shrunk by `zoom`. Each mask comes with its position in the video."""
+    chains = _follow_components(masks, zoom)
+    fps = float(np.clip(fps, MIN_FPS, MAX_FPS))
+    lasting = [chain for chain in chains if len(chain.observations) >= round(MIN_DURATION_S * fps)] or chains
     if not lasting:
-        return Survey(1.0, [], 0.0, has_company=False)
-    usual = _usual([each for chain in lasting for each in chain.sightings])
-    objects = dict.fromkeys(chain for chain in lasting if _usual(chain.sightings).area > 0.15 * usual.area)
-    changes = [
-        ([part for part in each if part in objects], chain) for chain in chains for each in chain.parts
-    ]
-    meetings = [(parts, whole) for parts, whole in changes if len(parts) > 1]
-    crowds = {whole for _, whole in meetings}
-    numbered = {
-        chain: [each._replace(chain=number) for each in chain.sightings]
-        for number, chain in enumerate(objects)
-    }
-    if meetings and all(_are_pieces(*each, fps) for each in meetings):
-        # No two objects meet, so neighbours are pieces.
-        crowds = {part for parts, _ in meetings for part in parts}
-        singles = _alone([each for own in numbered.values() for each in own], chains)
+        return Survey(1.0, [], 0.0, has_simultaneous_objects=False)
+    typical = _median_by_size([observation for chain in lasting for observation in chain.observations])
+
+    objects: dict[_Chain, list[Observation]] = {}
+    for chain in lasting:
+        if _median_by_size(chain.observations).area > MIN_RELATIVE_AREA * typical.area:
+            objects[chain] = [observation._replace(chain=len(objects)) for observation in chain.observations]
+
+    junctions = []  # the merges and splits of two or more objects
+    for whole in chains:
+        for group in whole.part_groups:
+            parts = [part for part in group if part in objects]
+            if len(parts) > 1:
+                junctions.append((parts, whole))
+
+    if junctions and all(_are_fragments(parts, whole, fps) for parts, whole in junctions):
+        # No two objects ever touch, so any components that are near each other are fragments.
+        not_single = {part for parts, _ in junctions for part in parts}
+        singles = _isolated([observation for chain in objects for observation in objects[chain]], chains)
     else:
-        singles = [each for chain, own in numbered.items() if chain not in crowds for each in own]
-    frames = [each.frame for each in singles]
-    object_px = float(size(_usual(singles or [usual]).box))
-    crowded = sum(len(chain.sightings) for chain in crowds)
+        not_single = {whole for _, whole in junctions}
+        single_chains = [chain for chain in objects if chain not in not_single]
+        singles = [observation for chain in single_chains for observation in objects[chain]]
+
+    num_not_single = sum(len(chain.observations) for chain in not_single)
+    frames_with_singles = {single.frame for single in singles}
     return Survey(
-        object_px,
-        singles,
-        crowded / max(1, crowded + len(singles)),
-        has_company=len({*frames}) < 0.95 * len(frames),
+        object_px=float(size(_median_by_size(singles or [typical]).box)),
+        singles=singles,
+        crowd_share=num_not_single / max(1, num_not_single + len(singles)),
+        has_simultaneous_objects=len(frames_with_singles) < 0.95 * len(singles),
     )
 
 
-def _are_pieces(parts: list[_Chain], whole: _Chain, fps: float) -> bool:
-    """Whether they are brief and never far from each other, as when a post cuts one object.
+def _are_fragments(parts: list[_Chain], whole: _Chain, fps: float) -> bool:
+    """Tells whether the parts of a merge or split belong to one object, as when a post hides its middle.
 
-    Behind a row of posts the whole is brief too. There one piece soon gains what another loses, which animals in a
-    huddle do not.
+    Fragments stay near each other, and last less long than the whole. Behind a row of posts the whole is brief too.
+    There, one fragment soon gains the area that another loses, which animals in a huddle do not.
     """
-    seen = [{each.frame: each for each in part.sightings} for part in parts]
-    frames = set(seen[0]).intersection(*seen)
-    boxes = np.array([[part[frame].box for frame in frames] for part in seen])
-    areas = np.array([[part[frame].area for frame in frames] for part in seen])
-    is_brief = len(frames) < round(TRADE_S * fps)
-    trade_area = is_brief and np.ptp(np.log(areas / areas[0]), 1).max() > np.log(MIN_TRADE)
-    are_briefer = max(map(len, seen)) < len(whole.sightings)
-    return bool((are_briefer or trade_area) and gaps(boxes[:, None], boxes).max() < NEAR)
+    parts_by_frame = [{observation.frame: observation for observation in part.observations} for part in parts]
+    common_frames = set(parts_by_frame[0]).intersection(*parts_by_frame)
+    boxes = np.array([[part[frame].box for frame in common_frames] for part in parts_by_frame])
+    areas = np.array([[part[frame].area for frame in common_frames] for part in parts_by_frame])
+    is_brief = len(common_frames) < round(AREA_EXCHANGE_S * fps)
+    exchange_area = is_brief and np.ptp(np.log(areas / areas[0]), 1).max() > np.log(AREA_EXCHANGE_FACTOR)
+    are_briefer_than_whole = max(map(len, parts_by_frame)) < len(whole.observations)
+    if not (are_briefer_than_whole or exchange_area):
+        return False
+    return bool(gaps(boxes[:, None], boxes).max() < MAX_FRAGMENT_GAP)
 
 
-def _alone(sightings: list[Sighting], chains: list[_Chain]) -> list[Sighting]:
-    """Those near which there is nothing but specks and limbs."""
-    frames = defaultdict[int, list[Sighting]](list)
-    for each in (each for chain in chains for each in chain.sightings):
-        frames[each.frame].append(each)
+def _isolated(candidates: list[Observation], chains: list[_Chain]) -> list[Observation]:
+    """Returns the candidates that have no other component nearby, except for much smaller ones."""
+    by_frame = defaultdict[int, list[Observation]](list)
+    for chain in chains:
+        for observation in chain.observations:
+            by_frame[observation.frame].append(observation)
 
-    def is_alone(one: Sighting) -> bool:
-        peers = np.array([each.box for each in frames[one.frame] if each.area > PEER_SHARE * one.area])
-        return bool((gaps(one.box, peers) < NEAR).sum() == 1)
-
-    return [*filter(is_alone, sightings)]
-
-
-def _usual(sightings: list[Sighting]) -> Sighting:
-    """That of median size; specks, of which there may be many, count little."""
-    order = np.argsort(size(np.array([each.box for each in sightings])), kind="stable")
-    weights = np.sqrt([sightings[each].area for each in order]).cumsum()
-    return sightings[int(order[np.searchsorted(weights, weights[-1] / 2)])]
+    isolated = []
+    for candidate in candidates:
+        min_area = LIMB_AREA_SHARE * candidate.area
+        boxes = np.array([other.box for other in by_frame[candidate.frame] if other.area > min_area])
+        if (gaps(candidate.box, boxes) < MAX_FRAGMENT_GAP).sum() == 1:  # only the candidate itself
+            isolated.append(candidate)
+    return isolated
 
 
-def _chains(masks: Iterable[tuple[int, Mask]], zoom: float) -> list[_Chain]:
-    chains, live, last, last_frame = list[_Chain](), list[_Chain](), None, 0
+def _median_by_size(observations: list[Observation]) -> Observation:
+    """Returns the observation of median size. Each weighs the root of its area, so that many tiny ones count little."""
+    order = np.argsort(size(np.array([observation.box for observation in observations])), kind="stable")
+    cumulative_weights = np.sqrt([observations[index].area for index in order]).cumsum()
+    middle = np.searchsorted(cumulative_weights, cumulative_weights[-1] / 2)
+    return observations[int(order[middle])]
+
+
+def _follow_components(masks: Iterable[tuple[int, Mask]], zoom: float) -> list[_Chain]:
+    """Links the components of consecutive frames into chains. A merge, a split or a gap in the frames ends a chain."""
+    chains: list[_Chain] = []
+    previous: Components | None = None
+    previous_chains: list[_Chain] = []
+    previous_frame = 0
     for frame, mask in masks:
-        now = Components.of(mask, 6.0)
-        following = [_Chain() for _ in now.areas]
-        if last is not None and frame == last_frame + 1 and live and following:
-            common = np.zeros((len(live) + 1, len(following) + 1))
-            np.add.at(common, (last.labels[mask], now.labels[mask]), 1)
-            links = common[1:, 1:] > 0.15 * np.minimum.outer(last.areas, now.areas)
-            before, after = links * last.areas[:, None], links * now.areas
-            links &= (before > PEER_SHARE * before.max(0)) & (
-                after > PEER_SHARE * after.max(1, keepdims=True)
-            )
-            splits, merges = links.sum(1) > 1, links.sum(0) > 1
-            for row, column in np.argwhere(links & ~splits[:, None] & ~merges):
-                following[column] = live[row]
-            for row in np.flatnonzero(splits):
-                live[row].parts.append([following[each] for each in np.flatnonzero(links[row])])
-            for column in np.flatnonzero(merges):
-                following[column].parts.append([live[each] for each in np.flatnonzero(links[:, column])])
-        chains += [chain for chain in following if not chain.sightings]
-        for chain, box, area in zip(following, now.boxes, now.areas, strict=True):
-            chain.sightings.append(Sighting(frame, box / zoom, float(area) / zoom**2))
-        live, last, last_frame = following, now, frame
+        current = Components.from_mask(mask, MIN_COMPONENT_AREA_PX)
+        current_chains = [_Chain() for _ in current.areas]
+        if previous is not None and frame == previous_frame + 1 and previous_chains and current_chains:
+            _continue_chains(previous_chains, current_chains, _overlap_links(previous, current, mask))
+        chains += [chain for chain in current_chains if not chain.observations]
+        for chain, box, area in zip(current_chains, current.boxes, current.areas, strict=True):
+            chain.observations.append(Observation(frame, box / zoom, float(area) / zoom**2))
+        previous = current
+        previous_chains = current_chains
+        previous_frame = frame
     return chains
+
+
+def _overlap_links(previous: Components, current: Components, current_mask: Mask) -> np.ndarray:
+    """Returns which previous component (row) overlaps which current one (column), without the links of limbs."""
+    shared_px = np.zeros((len(previous.areas) + 1, len(current.areas) + 1))
+    np.add.at(shared_px, (previous.labels[current_mask], current.labels[current_mask]), 1)
+    links = shared_px[1:, 1:] > MIN_OVERLAP * np.minimum.outer(previous.areas, current.areas)
+    previous_areas = links * previous.areas[:, None]
+    current_areas = links * current.areas
+    links &= previous_areas > LIMB_AREA_SHARE * previous_areas.max(0)
+    links &= current_areas > LIMB_AREA_SHARE * current_areas.max(1, keepdims=True)
+    return np.asarray(links)
+
+
+def _continue_chains(previous: list[_Chain], current: list[_Chain], links: np.ndarray) -> None:
+    """Replaces each new chain in `current` by the previous one that it continues, and records merges and splits."""
+    splits = links.sum(1) > 1
+    merges = links.sum(0) > 1
+    for row, column in np.argwhere(links & ~splits[:, None] & ~merges):
+        current[column] = previous[row]
+    for row in np.flatnonzero(splits):
+        previous[row].part_groups.append([current[column] for column in np.flatnonzero(links[row])])
+    for column in np.flatnonzero(merges):
+        current[column].part_groups.append([previous[row] for row in np.flatnonzero(links[:, column])])

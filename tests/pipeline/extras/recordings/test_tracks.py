@@ -1,4 +1,4 @@
-"""Tracks of whole commands, with a model that finds what is white; their MOT files, and their scores."""
+"""Tests tracking, MOT files and their scores through whole commands, with a model that segments white pixels."""
 
 import json
 import shutil
@@ -18,11 +18,11 @@ import torch
 from gwm.cli.main import main
 from gwm.common.errors import DONE, PARTIAL, UnitError
 from gwm.common.torch_setup import keeping_torch_settings
-from gwm.extras.recordings.tracks import stages as track_objects
+from gwm.extras.recordings.tracks import stages
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.resume.verify import verify
-from gwm_model.extras.tracks import teaching
+from gwm_model.extras.tracks import fine_tuning
 from tests.pipeline.extras.recordings.test_long_videos import (  # noqa: F401
     SCENERY,
     SIZE,
@@ -53,30 +53,30 @@ def film(frames, rate=10):
 
 
 def hide_and_seek(rate=10, shown=14):
-    """A ball is hidden for 0.9 s."""
+    """Writes a video in which a ball is hidden for 0.9 s."""
     film([picture((20, 20))] * shown + [picture()] * round(0.9 * rate) + [picture((22, 20))] * shown, rate)
 
 
-def numbers():
-    return {number for row in rows() for number in row["object_ids"]}
+def track_ids():
+    return {track_id for row in rows() for track_id in row["object_ids"]}
 
 
 def interrupt(patch, name, calls):
-    original, counter = getattr(track_objects, name), count()
+    original, counter = getattr(stages, name), count()
 
     def call(*arguments):
         if next(counter) == calls:
             raise KeyboardInterrupt
         return original(*arguments)
 
-    patch.setattr(track_objects, name, spy := Mock(side_effect=call))
+    patch.setattr(stages, name, spy := Mock(side_effect=call))
     return spy
 
 
 @pytest.fixture
 def passing(monkeypatch):
-    """Two balls touch as they pass."""
-    monkeypatch.setattr(teaching, "STEPS", 4)
+    """Writes a video in which two balls touch as they pass each other."""
+    monkeypatch.setattr(fine_tuning, "NUM_STEPS", 4)
     film([picture((12 + step, 18), (52 - step, 29)) for step in range(40)])
 
 
@@ -96,11 +96,11 @@ def test_objects_that_touch_divide_the_mask():
 
 
 @pytest.mark.usefixtures("passing")
-def test_an_interrupted_tracking_goes_on_to_the_same_bytes(monkeypatch):
+def test_an_interrupted_tracking_resumes_to_the_same_bytes(monkeypatch):
     with keeping_torch_settings():
         torch.set_num_threads(2)
         assert segment(OBJECTS, output="whole") == DONE
-    spies = [interrupt(monkeypatch, *each) for each in (("survey", 0), ("detect", 20), ("merged", 20))]
+    spies = [interrupt(monkeypatch, *each) for each in (("survey_masks", 0), ("detect", 20), ("merged", 20))]
     for _ in spies:
         assert segment(OBJECTS) == 130
         assert main(["export", "masks", "tracks.csv"]) == 1
@@ -113,23 +113,23 @@ def test_an_interrupted_tracking_goes_on_to_the_same_bytes(monkeypatch):
 
 
 @pytest.mark.parametrize(("rate", "shown"), [(10, 4), (60, 9)])
-def test_a_hidden_object_keeps_its_number_at_any_rate(rate, shown, monkeypatch):
-    monkeypatch.setattr(teaching, "SelfTraining", None)  # nothing touches
+def test_a_hidden_object_keeps_its_id_at_any_frame_rate(rate, shown, monkeypatch):
+    monkeypatch.setattr(fine_tuning, "SeparatorFineTuning", None)  # nothing touches
     hide_and_seek(rate, shown)
     assert segment(OBJECTS) == DONE
-    assert numbers() == {1}
+    assert track_ids() == {1}
 
 
-def test_other_options_only_link_and_draw_again(monkeypatch, capsys):
+def test_changed_options_repeat_only_linking_and_drawing(monkeypatch, capsys):
     hide_and_seek()
     assert segment(OBJECTS, "write_files=true") == DONE
     first, marked = shard_bytes("masks"), Path("masks/cam.mp4").read_bytes()
-    monkeypatch.setattr(track_objects, "detect", None)
+    monkeypatch.setattr(stages, "detect", None)
     interrupt(monkeypatch, "merged", 34)
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5") == 130
-    assert main(["export", "masks", "tracks.csv"]) == 1, "it has numbers of both runs"
+    assert main(["export", "masks", "tracks.csv"]) == 1, "it has track IDs of both runs"
     assert segment(OBJECTS, "tracks.max_hidden_s=0.5", "write_files=true") == DONE
-    assert numbers() == {1, 2}
+    assert track_ids() == {1, 2}
     assert Path("masks/cam.mp4").read_bytes() != marked
     for options in (["tracks.max_hidden_s=0.5", "tracks.num_objects=1"], []):
         assert segment(OBJECTS, *options) == DONE
@@ -140,7 +140,7 @@ def test_other_options_only_link_and_draw_again(monkeypatch, capsys):
     assert not verify("masks")
 
 
-def test_damaged_detections_are_made_anew_and_finished_tracks_need_none(monkeypatch, capsys):
+def test_damaged_detections_are_recomputed_and_finished_tracks_need_none(monkeypatch, capsys):
     hide_and_seek()
     assert segment(OBJECTS) == DONE
     for file in Path("masks/tracks").glob("*.parquet"):
@@ -150,7 +150,7 @@ def test_damaged_detections_are_made_anew_and_finished_tracks_need_none(monkeypa
     assert "was damaged" in capsys.readouterr().err
     assert segment(OBJECTS, "tracks.num_objects=2") == DONE
     shutil.rmtree("masks/tracks")
-    monkeypatch.setattr(track_objects, "survey", None)
+    monkeypatch.setattr(stages, "survey_masks", None)
     assert segment(OBJECTS) == DONE
 
 
@@ -225,22 +225,22 @@ def test_runs_are_shrunk_and_divided_like_pixels(share):
 
 
 def test_an_object_that_a_post_cuts_stays_one(monkeypatch):
-    monkeypatch.setattr(teaching, "STEPS", 4)
+    monkeypatch.setattr(fine_tuning, "NUM_STEPS", 4)
     frames = np.stack([picture((12 + step / 2, 20)) for step in range(80)])
     frames[:, :, 31:33] = 0
     film(frames)
     assert segment(OBJECTS) == DONE
-    assert numbers() == {1}
+    assert track_ids() == {1}
     assert all(decode_mask(row["objects_rle"][0], *SIZE).sum() > 0.95 * mask_of(row).sum() for row in rows())
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_workers_of_ray_go_on_to_the_bytes_of_one_process(monkeypatch):
+def test_ray_workers_resume_to_the_same_bytes_as_one_process(monkeypatch):
     meeting = [picture((12 + step, 18), (52 - step, 29)) for step in range(40)]
     film(meeting + [picture()] * 520 + meeting)
     assert segment(OBJECTS, output="whole") == DONE
-    interrupt(monkeypatch, "survey", 0)
+    interrupt(monkeypatch, "survey_masks", 0)
     assert segment(OBJECTS) == 130
     shutil.copy("whole/validation.json", "masks")
     program = "import gwm.engine.workload as e, gwm.cli.main as m, sys; "

@@ -1,9 +1,9 @@
-"""What an output keeps of a video's tracking, in its folder `tracks`.
+"""The files of a video's tracking, in the output's folder `tracks`.
 
-HASH-MASKS.safetensors      the detector; MASKS stands for the video's masks
-HASH-MASKS-UNIT.parquet     the detections in a shard's frames, from which other options link again
-HASH-SHARDS[-OPTIONS]       says that exactly these shards have their tracks, with the default options or these
-HASH-SHARDS[-OPTIONS]-all   the same for an instance head, and that its objects without a track are in the columns
+HASH-MASKS.safetensors      the `DetectionParameters`; HASH stands for the video's name, and MASKS for its masks
+HASH-MASKS-UNIT.parquet     the detections in one shard's frames, so that a change of options repeats only the linking
+HASH-SHARDS[-OPTIONS]       a marker that exactly these shards have their tracks, with the default options or these
+HASH-SHARDS[-OPTIONS]-all   the same for an instance head, whose objects without a track are in the columns too
 HASH.npz                    left by earlier versions where they were interrupted
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +24,7 @@ from safetensors.numpy import load, save
 from gwm.common.errors import UnitError
 from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
-from gwm.extras.recordings.tracks.head_objects import SET_ASIDE
+from gwm.extras.recordings.tracks.head_objects import UNTRACKED_OBJECTS_KEY
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
@@ -34,140 +34,152 @@ from gwm.inputs.kinds import Source
 from gwm.io import storage
 from gwm_model.extras.tracks.detection import DETECTION
 
-DETECTIONS = pa.schema({"frame_index": pa.int32(), "detections": pa.binary(), "rles": pa.list_(pa.binary())})
-"""A row for each frame that has a mask: an array of DETECTION, and the run lengths of each."""
+DETECTIONS_SCHEMA = pa.schema(
+    {"frame_index": pa.int32(), "detections": pa.binary(), "rles": pa.list_(pa.binary())}
+)
+"""A file of detections has a row for each frame that has a mask, with the fields of `FrameDetections`."""
 
 
 @dataclass(frozen=True)
-class Video:
-    """A video, its shards, and the files that its tracking had when the command listed them."""
+class VideoToTrack:
+    """A video with its shards of masks, and the URLs of its tracking files."""
 
     output: Dataset
     source: Source
     entries: Sequence[ShardEntry]
     files: frozenset[str]
+    """The tracking files that existed when the command listed them."""
 
     @property
     def num_frames(self) -> int:
-        """In all its shards."""
+        """The number of frames in all its shards."""
         return sum(entry.num_rows for entry in self.entries)
 
     @cached_property
-    def prefix(self) -> str:
-        """How the URLs begin of all that was derived from exactly these masks."""
+    def masks_prefix(self) -> str:
+        """The common start of the URLs of all files that were derived from exactly these masks."""
         return self._url(f"-{digest({entry.unit: entry.num_errors for entry in self.entries})[:12]}")
 
     @property
-    def detector_url(self) -> str:
-        """Where its `Detector` lies."""
-        return f"{self.prefix}.safetensors"
+    def parameters_url(self) -> str:
+        """The URL of its `DetectionParameters`."""
+        return f"{self.masks_prefix}.safetensors"
 
     def detections_url(self, entry: ShardEntry) -> str:
-        """Where the DETECTIONS of one of its shards lie."""
-        return f"{self.prefix}-{entry.unit}.parquet"
+        """Returns the URL of the detections in one of its shards."""
+        return f"{self.masks_prefix}-{entry.unit}.parquet"
 
-    def undetected(self) -> list[ShardEntry]:
-        """The shards without detections."""
+    def shards_without_detections(self) -> list[ShardEntry]:
+        """Returns the shards whose file of detections is missing."""
         return [entry for entry in self.entries if self.detections_url(entry) not in self.files]
 
     def done_url(self, config: TracksConfig) -> str:
-        """The file that says that it has its tracks."""
+        """Returns the URL of the marker that these shards were tracked with these options."""
         options = "" if config == TracksConfig() else f"-{digest(flatten(config))[:12]}"
         ending = "-all" if self.output.record.frames_as_stills else ""
         return f"{self._done_prefix}{options}{ending}"
 
     def is_done(self, config: TracksConfig) -> bool:
-        """Whether it has these tracks. The earliest versions left no file, and only the shards tell."""
+        """Tells whether it was tracked with these options. The earliest versions left no marker, so its shards tell."""
         if self.files or config != TracksConfig():
             return self.done_url(config) in self.files
         tables = (self.output.read_shard(entry.unit, [ID_COLUMN, "mask_rle"]) for entry in self.entries)
-        return all(has_all_ids(table) and SET_ASIDE not in table.schema.metadata for table in tables)
+        return all(
+            has_all_ids(table) and UNTRACKED_OBJECTS_KEY not in table.schema.metadata for table in tables
+        )
 
     @property
     def has_other_options(self) -> bool:
         """Whether these shards have tracks that were made with other options than the defaults."""
-        of_defaults = {self._done_prefix, self.done_url(TracksConfig())}
-        return any(url.startswith(self._done_prefix) for url in self.files - of_defaults)
+        default_markers = {self._done_prefix, self.done_url(TracksConfig())}
+        return any(url.startswith(self._done_prefix) for url in self.files - default_markers)
 
     @cached_property
     def _done_prefix(self) -> str:
+        """The common start of the markers' URLs. It changes whenever a shard is rewritten."""
         return self._url(f"-{content_digest(self.entries)}")
 
     def _url(self, ending: str) -> str:
         return side_url(self.output, TRACKS, self.source.name, ending)
 
 
-def videos_with_masks(output: Dataset, sources: Iterable[Source]) -> Iterator[Video]:
-    """Those of the videos that have shards."""
-    if not (sources := [*sources]):
+def videos_with_masks(output: Dataset, sources: Iterable[Source]) -> Iterator[VideoToTrack]:
+    """Yields those of the videos that have shards in the output, each with its existing tracking files."""
+    sources = list(sources)
+    if not sources:
         return
-    shards, files = shards_by_video(output.entries()), defaultdict[str, set[str]](set)
-    length = len(side_url(output, TRACKS, "", ""))
+    shards = shards_by_video(output.entries())
+    prefix_length = len(side_url(output, TRACKS, "", ""))  # a name's hash has a fixed length
+    files_by_prefix = defaultdict[str, set[str]](set)
     for url in storage.list_folder(storage.join(output.url, TRACKS)):
-        files[url[:length]].add(url)
+        files_by_prefix[url[:prefix_length]].add(url)
     for source in sources:
         if source.name in shards:
-            own = frozenset(files[side_url(output, TRACKS, source.name, "")])
-            yield Video(output, source, shards[source.name], own)
+            files = frozenset(files_by_prefix[side_url(output, TRACKS, source.name, "")])
+            yield VideoToTrack(output, source, shards[source.name], files)
 
 
 @dataclass(frozen=True, slots=True)
-class Detector:
-    """How the objects of a video are found."""
+class DetectionParameters:
+    """What was learned about one video in order to divide its masks into objects."""
 
     object_px: float
-    """Their usual size in the video: the root of their boxes' area."""
+    """The typical size of an object in the video: the square root of its box's area."""
     weights: Mapping[str, np.ndarray] = field(default_factory=dict)
-    """Those of its separator; none where objects are the components of the masks."""
-    largest: float = 1.0
-    """The size of the largest single objects, in usual sizes."""
+    """The weights of its separator network. Without any, the objects are the masks' connected components."""
+    max_scale: float = 1.0
+    """The size of the largest single objects, as a multiple of `object_px`."""
 
     def write(self, url: str) -> None:
-        """In one piece."""
-        storage.write_bytes(url, save({**self.weights, "sizes": np.array([self.object_px, self.largest])}))
+        """Writes the parameters atomically, as safetensors."""
+        storage.write_bytes(url, save({**self.weights, "sizes": np.array([self.object_px, self.max_scale])}))
 
     @staticmethod
-    def read(url: str) -> "Detector":
-        """That of a file; UnitError if it is damaged."""
-        with _intact(url) as content:
+    def read(url: str) -> "DetectionParameters":
+        """Reads the parameters. A damaged file is deleted, and raises UnitError."""
+        with _deleting_if_damaged(url) as content:
             weights = load(content)
-            object_px, largest = weights.pop("sizes").tolist()
-            return Detector(object_px, weights, largest)
+            object_px, max_scale = weights.pop("sizes").tolist()
+            return DetectionParameters(object_px, weights, max_scale)
 
 
-Detections = dict[int, tuple[np.ndarray, list[bytes]]]
-"""The rows of DETECTIONS by their frames."""
+class FrameDetections(NamedTuple):
+    """The objects of one frame, before they are linked."""
+
+    detections: np.ndarray
+    """An array of DETECTION."""
+    rles: list[bytes]
+    """The run-length encoded mask of each. It is empty for an instance head, whose masks are in the shard."""
 
 
-def write_detections(url: str, frames: Detections) -> None:
-    """In one piece."""
+def write_detections(url: str, frames: Mapping[int, FrameDetections]) -> None:
+    """Writes the detections of a shard's frames atomically, as Parquet."""
     columns = [
-        [*frames],
-        [found.tobytes() for found, _ in frames.values()],
-        [rles for _, rles in frames.values()],
+        list(frames),
+        [frame.detections.tobytes() for frame in frames.values()],
+        [frame.rles for frame in frames.values()],
     ]
-    table = pa.table(columns, schema=DETECTIONS)
+    table = pa.table(columns, schema=DETECTIONS_SCHEMA)
     storage.write_bytes(url, parquet_bytes(table, compression="zstd", write_page_checksum=True))
 
 
-def read_detections(url: str) -> Detections:
-    """Those of a file; UnitError if it is damaged."""
-    with _intact(url) as content:
-        table = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True).read(
-            use_threads=False
-        )
+def read_detections(url: str) -> dict[int, FrameDetections]:
+    """Reads a shard's detections by their frame index. A damaged file is deleted, and raises UnitError."""
+    with _deleting_if_damaged(url) as content:
+        file = pq.ParquetFile(pa.BufferReader(content), page_checksum_verification=True)
         return {
-            row["frame_index"]: (np.frombuffer(row["detections"], DETECTION), row["rles"])
-            for row in table.to_pylist()
+            row["frame_index"]: FrameDetections(np.frombuffer(row["detections"], DETECTION), row["rles"])
+            for row in file.read(use_threads=False).to_pylist()
         }
 
 
 @contextmanager
-def _intact(url: str) -> Iterator[bytes]:
+def _deleting_if_damaged(url: str) -> Iterator[bytes]:
+    """Yields a file's bytes. If the caller cannot parse them, it deletes the file, so that a rerun writes it again."""
     content = storage.read_bytes(url)
     try:
         yield content
-    except MemoryError:
+    except MemoryError:  # Arrow's is also an ArrowException, but says nothing about the file
         raise
     except (pa.ArrowException, SafetensorError, OSError, KeyError, ValueError) as error:
         storage.delete(url)
@@ -175,8 +187,9 @@ def _intact(url: str) -> Iterator[bytes]:
 
 
 def merged(parts: Iterable[tuple[int, bytes]], size_px: Sequence[int]) -> dict[int, bytes]:
-    """The run lengths of a frame's objects by their ascending numbers, from those of numbered parts; 0 is none."""
-    objects = defaultdict[int, list[dict[str, Any]]](list)
-    for number, rle in parts:
-        objects[number].append({"size": [*size_px], "counts": rle})
-    return {number: bytes(coco.merge(objects[number])["counts"]) for number in sorted(objects) if number}
+    """Unites the run-length encoded masks that have the same track ID. Returns them by ascending ID, without ID 0."""
+    parts_by_id = defaultdict[int, list[dict[str, Any]]](list)
+    for track_id, rle in parts:
+        if track_id:
+            parts_by_id[track_id].append({"size": list(size_px), "counts": rle})
+    return {track_id: bytes(coco.merge(parts_by_id[track_id])["counts"]) for track_id in sorted(parts_by_id)}

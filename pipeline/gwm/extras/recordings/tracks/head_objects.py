@@ -17,64 +17,71 @@ from gwm.formats.dataset import Dataset
 from gwm.formats.masks import mask_rows
 from gwm.formats.objects import NO_TRACK, ObjectList, ObjectRecord, with_objects
 from gwm_model.detector.objects import Box
-from gwm_model.extras.tracks.detection import DETECTION, looks_of
+from gwm_model.extras.tracks.appearance import appearance_descriptors
+from gwm_model.extras.tracks.detection import DETECTION
 
-SET_ASIDE = b"untracked_objects"
+UNTRACKED_OBJECTS_KEY = b"untracked_objects"
 """The key of the shard's metadata under which earlier versions kept the objects without a track, as JSON."""
-LOOK_PIXELS = 1024
-"""So many of an object's pixels give its colours."""
+APPEARANCE_PIXELS = 1024
+"""An object's appearance descriptor is computed from at most this many of its pixels."""
 
 
 def head_objects(table: pa.Table) -> dict[int, list[ObjectRecord]]:
-    """Returns all objects of each readable frame, the most confident first, however the shard was tracked."""
-    set_aside = json.loads(table.schema.metadata.get(SET_ASIDE, "{}"))
-    frames = {}
+    """Returns all objects of each readable frame, the most confident first, whether or not the shard was tracked."""
+    untracked = json.loads(table.schema.metadata.get(UNTRACKED_OBJECTS_KEY, "{}"))
+    objects_by_frame = {}
     for row in mask_rows(table):
         if row.frame_index is None or not row.separates_objects:
             continue
         records = list(row.objects)
-        for confidence, rle, box in set_aside.get(str(row.frame_index), ()):
+        for confidence, rle, box in untracked.get(str(row.frame_index), ()):
             extent = Box.from_inclusive(*box)
             records.append(
                 ObjectRecord(rle=rle.encode(), size_px=row.size_px, extent=extent, confidence=confidence)
             )
         # The stored detections of a frame are in this order.
         records.sort(key=lambda record: (record.confidence, record.rle), reverse=True)
-        frames[row.frame_index] = records
-    return frames
+        objects_by_frame[row.frame_index] = records
+    return objects_by_frame
 
 
-def described(objects: Sequence[ObjectRecord], pixels: np.ndarray, size_px: tuple[int, int]) -> np.ndarray:
-    """Returns a DETECTION for each object of a frame of this size, which `pixels` may show smaller."""
-    samples = [MaskRuns(record.rle, *size_px).sample(LOOK_PIXELS) for record in objects]
-    points, areas = zip(*samples, strict=True)
+def as_detections(
+    objects: Sequence[ObjectRecord], pixels: np.ndarray, size_px: tuple[int, int]
+) -> np.ndarray:
+    """Describes each object of a frame as a DETECTION for linking. `pixels` may be smaller than its `size_px`."""
+    height_px, width_px = size_px
+    samples = [MaskRuns(record.rle, height_px, width_px).sample(APPEARANCE_PIXELS) for record in objects]
+    sampled_xy, areas = zip(*samples, strict=True)
     boxes = np.array([record.box for record in objects])
-    found = np.zeros(len(objects), DETECTION)
-    found["box"] = boxes
-    found["area"] = areas
-    found["component"] = range(len(objects))
-    found["score"] = [record.confidence for record in objects]
-    found["at_border"] = np.c_[boxes[:, :2], size_px[::-1] - boxes[:, 2:]].min(1) <= 1
-    x, y = np.hstack(points)
-    owners = found["component"].repeat([sample.shape[1] for sample in points])
-    colours = pixels[y * len(pixels) // size_px[0], x * pixels.shape[1] // size_px[1]]
-    found["look"] = looks_of(colours, y, owners, boxes)
-    return found
+    margins_px = np.c_[boxes[:, :2], (width_px, height_px) - boxes[:, 2:]]
+
+    x, y = np.hstack(sampled_xy)
+    owners = np.arange(len(objects)).repeat([xy.shape[1] for xy in sampled_xy])
+    colours = pixels[y * pixels.shape[0] // height_px, x * pixels.shape[1] // width_px]
+
+    detections = np.zeros(len(objects), DETECTION)
+    detections["box"] = boxes
+    detections["area"] = areas
+    detections["component"] = range(len(objects))  # no two count as touching
+    detections["score"] = [record.confidence for record in objects]
+    detections["at_border"] = margins_px.min(1) <= 1
+    detections["appearance"] = appearance_descriptors(colours, y, owners, boxes)
+    return detections
 
 
-def with_track_ids(table: pa.Table, numbers: Iterator[list[int]], output: Dataset) -> pa.Table:
-    """Numbers a shard's objects. `numbers` yields those of each frame's `head_objects`, with 0 for no track.
+def with_track_ids(table: pa.Table, ids_by_frame: Iterator[list[int]], output: Dataset) -> pa.Table:
+    """Returns a shard with track IDs. `ids_by_frame` yields those of each frame's `head_objects`, with 0 for no track.
 
     A frame's objects are sorted by their track IDs. Those without a track follow, the most confident first.
     """
     frames = {}
     for frame, objects in head_objects(table).items():
-        pairs = zip(objects, next(numbers), strict=True)
-        records = [record._replace(id=number or NO_TRACK) for record, number in pairs]
+        pairs = zip(objects, next(ids_by_frame), strict=True)
+        records = [record._replace(id=track_id or NO_TRACK) for record, track_id in pairs]
         records.sort(key=lambda record: (record.id == NO_TRACK, record.id))
         frames[frame] = ObjectList(records, has_confidences=True, has_classes=bool(output.record.classes))
     table = with_objects(table, [frames.get(frame) for frame in table["frame_index"].to_pylist()], output)
-    metadata = {key: value for key, value in table.schema.metadata.items() if key != SET_ASIDE}
+    metadata = {key: value for key, value in table.schema.metadata.items() if key != UNTRACKED_OBJECTS_KEY}
     return table.replace_schema_metadata(metadata)
 
 
@@ -84,33 +91,34 @@ class ClassVotes:
     def __init__(self) -> None:
         self._votes = defaultdict[int, dict[str, tuple[int, float]]](dict)
         """By track and class, the number of frames and the sum of their confidences."""
-        self._numbers: list[pa.Array] = []
+        self._ids_by_shard: list[pa.Array] = []
 
-    def count(self, table: pa.Table, numbers: Iterator[list[int]]) -> None:
-        """Counts the votes of the video's next shard. `numbers` is as in `with_track_ids`."""
+    def count(self, table: pa.Table, ids_by_frame: Iterator[list[int]]) -> None:
+        """Counts the votes of the video's next shard, and takes that shard's track IDs from `ids_by_frame`."""
         frames = head_objects(table).values()
-        numbers_of_frames = [next(numbers) for _ in frames]
-        self._numbers.append(pa.array(numbers_of_frames, pa.list_(pa.int32())))
-        for record, number in zip(chain(*frames), chain(*numbers_of_frames), strict=True):
-            if record.category and number != NO_TRACK:
-                votes = self._votes[number]
+        shard_ids = [next(ids_by_frame) for _ in frames]
+        self._ids_by_shard.append(pa.array(shard_ids, pa.list_(pa.int32())))
+        for record, track_id in zip(chain(*frames), chain(*shard_ids), strict=True):
+            if record.category and track_id != NO_TRACK:
+                votes = self._votes[track_id]
                 num_frames, confidence = votes.get(record.category.name, (0, 0.0))
                 votes[record.category.name] = num_frames + 1, confidence + (record.confidence or 0.0)
 
-    def numbers(self) -> Iterator[list[int]]:
-        """Yields again all the track IDs that `count` has taken."""
-        for of_shard in self._numbers:
-            yield from of_shard.to_pylist()
+    def replay_ids(self) -> Iterator[list[int]]:
+        """Yields again, frame by frame, all the track IDs that `count` has taken."""
+        for shard_ids in self._ids_by_shard:
+            yield from shard_ids.to_pylist()
 
     def with_track_classes(self, table: pa.Table, output: Dataset) -> pa.Table:
         """Adds the results of the vote to a shard that has its track IDs."""
         frames: list[ObjectList | None] = []
         for row in mask_rows(table):
             objects = row.objects
-            records = [record._replace(track_class=self._winner(record.id)) for record in objects]
+            records = [record._replace(track_class=self._majority_class(record.id)) for record in objects]
             frames.append(replace(objects, records=records) if row.separates_objects else None)
         return with_objects(table, frames, output)
 
-    def _winner(self, track_id: int | None) -> str | None:
+    def _majority_class(self, track_id: int | None) -> str | None:
+        """Returns the class with the most votes, or None for an object without a track."""
         votes = self._votes.get(track_id or NO_TRACK, {})
         return max(votes, key=votes.__getitem__, default=None)

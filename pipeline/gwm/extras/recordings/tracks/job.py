@@ -1,4 +1,4 @@
-"""The step of `gwm segment` that gives videos their tracks."""
+"""The step of `gwm segment` that tracks the objects of videos, once their masks are written."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -11,9 +11,9 @@ from gwm.engine.executor import Stages
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.workload import Workload, are_few
-from gwm.extras.recordings.tracks.files import Video, videos_with_masks
+from gwm.extras.recordings.tracks.files import VideoToTrack, videos_with_masks
 from gwm.extras.recordings.tracks.stages import (
-    TEACHING_STEPS,
+    SEPARATOR_PROGRESS_STEPS,
     DetectObjects,
     PlanDetection,
     TeachSeparator,
@@ -28,73 +28,105 @@ from gwm.io.listing import in_order
 
 
 def track_videos(running: JobRun, sources: Iterable[Source]) -> dict[str, Any]:
-    """Numbers the objects of the videos that lack that; returns the summary's `tracks` if any has failed."""
-    job, reasons = running.job, dict[str, str]()
+    """Tracks the videos that lack tracks. Returns the summary's `tracks` if any of them has failed, and else nothing.
+
+    There are three phases: fitting each video's separator, detecting the objects of each frame, and linking them.
+    """
+    job = running.job
     if not job.config.write_objects:
         return {}
-    videos, ledger, side_files = _untracked(job, sources), PartWriter(job.output.url), SideFiles(job.output)
-    num_tracked = sum(video.has_other_options for video in videos)
-    if job.config.tracks == TracksConfig() and num_tracked:
+    videos = _untracked_videos(job, sources)
+    _warn_of_omitted_options(job.config.tracks, videos)
+    phases = _Phases(running)
+    side_files = SideFiles(job.output)
+
+    if not job.output.record.frames_as_stills:
+        unfitted = [video for video in videos if video.parameters_url not in video.files]
+        progress = Progress("separator", unit="steps", total=SEPARATOR_PROGRESS_STEPS * len(unfitted))
+        phases.run([TeachSeparator(job)], unfitted, progress)
+
+    videos = phases.without_failed(videos)
+    undetected = [video for video in videos if video.shards_without_detections()]
+    num_frames = sum(entry.num_rows for video in undetected for entry in video.shards_without_detections())
+    progress = Progress("objects", unit="frames", total=num_frames)
+    phases.run([PlanDetection(job), DetectObjects(job)], undetected, progress)
+
+    videos = phases.without_failed(videos)
+    for video in videos:
+        side_files.remove_drawings(video.source)  # they show the former track IDs, or none
+    progress = Progress("tracks", unit="frames", total=sum(video.num_frames for video in videos))
+    phases.run([TrackObjects(job)], videos, progress)
+
+    if not phases.failures:
+        return {}
+    return {"tracks": {"failed": len(phases.failures), "reason": min(phases.failures.values())}}
+
+
+class _Phases:
+    """Runs the phases of tracking, and remembers which videos have failed."""
+
+    def __init__(self, running: JobRun) -> None:
+        self._running = running
+        self._manifest = PartWriter(running.job.output.url)
+        self.failures: dict[str, str] = {}
+        """The first reason of each failed video, by the video's name."""
+
+    def run(self, stages: Stages, videos: Sequence[VideoToTrack], progress: Progress) -> None:
+        """Runs stages on videos. It reports each failure once, and adds rewritten shards to the manifest."""
+        if not videos:
+            return
+        with progress:
+            for update in self._running.executor.run(stages, videos):
+                progress.advance(update.count)
+                self._running.progress.advance(0)
+                self._running.totals.seconds.update(update.seconds)
+                if update.entry is not None:
+                    self._manifest.add(update.entry)
+                if update.reason and update.video not in self.failures:
+                    say(f"gwm: no tracks could be made for {update.reason}.")
+                    self.failures[update.video] = update.reason
+        self._manifest.write()
+
+    def without_failed(self, videos: Sequence[VideoToTrack]) -> list[VideoToTrack]:
+        """Returns the videos that have not failed in any phase so far."""
+        return [video for video in videos if video.source.name not in self.failures]
+
+
+def _warn_of_omitted_options(config: TracksConfig, videos: Sequence[VideoToTrack]) -> None:
+    """Warns if a run without `tracks.*` options is about to replace tracks that were made with some."""
+    num_videos = sum(video.has_other_options for video in videos)
+    if config == TracksConfig() and num_videos:
         say(
-            f"gwm: an earlier run tracked {counted(num_tracked, 'video')} with tracks.* options that this run lacks. "
+            f"gwm: an earlier run tracked {counted(num_videos, 'video')} with tracks.* options that this run lacks. "
             "The defaults, which it uses instead, can give other track IDs; repeat the options to get the former ones."
         )
 
-    def phase(stages: Stages, units: Sequence[Video], progress: Progress) -> None:
-        if not units:
-            return
-        with progress:
-            for tracked in running.executor.run(stages, units):
-                progress.advance(tracked.count)
-                running.progress.advance(0)
-                running.totals.seconds.update(tracked.seconds)
-                if tracked.entry is not None:
-                    ledger.add(tracked.entry)
-                if tracked.reason and tracked.video not in reasons:
-                    say(f"gwm: no tracks could be made for {tracked.reason}.")
-                    reasons[tracked.video] = tracked.reason
-        ledger.write()
-        videos[:] = [video for video in videos if video.source.name not in reasons]
 
-    untaught = [video for video in videos if video.detector_url not in video.files]
-    phase(
-        [TeachSeparator(job)],
-        [] if job.output.record.frames_as_stills else untaught,
-        Progress("separator", unit="steps", total=TEACHING_STEPS * len(untaught)),
-    )
-    unseen = [video for video in videos if video.undetected()]
-    total = sum(entry.num_rows for video in unseen for entry in video.undetected())
-    phase([PlanDetection(job), DetectObjects(job)], unseen, Progress("objects", unit="frames", total=total))
-    for video in videos:
-        side_files.remove_drawings(video.source)
-    total = sum(video.num_frames for video in videos)
-    phase([TrackObjects(job)], videos, Progress("tracks", unit="frames", total=total))
-    return {"tracks": {"failed": len(reasons), "reason": min(reasons.values())}} if reasons else {}
+def _untracked_videos(job: Job[SegmentConfig], sources: Iterable[Source]) -> list[VideoToTrack]:
+    """Returns the videos that have masks but no tracks. A tracked video that lacks its marker file gets one."""
 
-
-def _untracked(job: Job[SegmentConfig], sources: Iterable[Source]) -> list[Video]:
-    """The videos that have masks and lack tracks; the others are marked as done."""
-
-    def if_untracked(video: Video) -> Video | None:
+    def if_untracked(video: VideoToTrack) -> VideoToTrack | None:
         if not video.is_done(job.config.tracks):
             return video
         if not video.files:
             storage.write_bytes(video.done_url(job.config.tracks), b"\n")
         return None
 
-    return [*filter(None, in_order(if_untracked, videos_with_masks(job.output, sources)))]
+    return [video for video in in_order(if_untracked, videos_with_masks(job.output, sources)) if video]
 
 
 def with_tracking(
     masks: Workload, config: SegmentConfig, sources: Callable[[Dataset], Iterable[Source]]
 ) -> Workload:
-    """The workload of the missing masks, and of videos that have theirs but whose objects are yet to be found."""
+    """Extends the workload of the missing masks: it is only small if few videos with masks still lack detections."""
 
-    def are_few_left() -> bool:
+    def are_few_undetected() -> bool:
         output = Dataset.found(config.output) if config.write_objects else None
         videos = videos_with_masks(output, sources(output)) if output else ()
         return are_few(
-            each.source for each in videos if not each.is_done(config.tracks) and each.undetected()
+            video.source
+            for video in videos
+            if not video.is_done(config.tracks) and video.shards_without_detections()
         )
 
-    return replace(masks, is_small=cache(lambda: masks.is_small() and are_few_left()))
+    return replace(masks, is_small=cache(lambda: masks.is_small() and are_few_undetected()))

@@ -1,8 +1,9 @@
 """The stages of tracking, for videos that have their masks.
 
-`TeachSeparator` looks at a sample of a video. `DetectObjects` takes runs of its shards, on any worker. `TrackObjects`
-links the detections in the video's order, and writes each shard again with its objects. Where the instance head has
-found the objects already, there is no separator, and `DetectObjects` only describes them.
+`TeachSeparator` fits the separator network to a sample of a video. `PlanDetection` groups the video's shards, and
+`DetectObjects` divides their masks into objects, on any worker. `TrackObjects` links the detections in the video's
+order, and rewrites each shard with its objects. Where the instance head has found the objects already, there is no
+separator, and `DetectObjects` only describes them. The summary reports times under the stages' names.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,14 +21,14 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.extras.recordings.tracks.files import (
-    Detections,
-    Detector,
-    Video,
+    DetectionParameters,
+    FrameDetections,
+    VideoToTrack,
     merged,
     read_detections,
     write_detections,
 )
-from gwm.extras.recordings.tracks.head_objects import ClassVotes, described, head_objects, with_track_ids
+from gwm.extras.recordings.tracks.head_objects import ClassVotes, as_detections, head_objects, with_track_ids
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
 from gwm.formats.manifest import ShardEntry, write_part
@@ -40,283 +41,339 @@ from gwm.media.runs import continued, keyframes_before
 from gwm.media.video import probe
 from gwm.resume.units import Timed
 from gwm_model.extras.tracks.detection import DETECTION, detect, working_size
-from gwm_model.extras.tracks.singles import Survey, survey
+from gwm_model.extras.tracks.singles import Survey, survey_masks
 from gwm_model.images import downscaled_size
 
-SURVEYED_FRAMES, SURVEY_PX = 768, 512
-"""About so many masks of a video are surveyed, with at most this longer side."""
-TEACHING_STEPS = 20
-"""In which progress counts a video's survey, its cutouts and the tuning."""
-NO_DETECTIONS = np.zeros(0, DETECTION), list[bytes]()
+SURVEYED_FRAMES = 768
+"""About this many masks of a video are surveyed."""
+MIN_SURVEYED_SHARDS = 4
+"""They come from at least this many shards, if the video has as many with foreground."""
+SURVEY_SIDE_PX = 512
+"""Surveyed masks are shrunk to at most this longer side."""
+SEPARATOR_PROGRESS_STEPS = 20
+"""The progress bar counts the fitting of one video's separator as this many steps."""
+NO_DETECTIONS = FrameDetections(np.zeros(0, DETECTION), [])
+
+Row = Mapping[str, Any]
+"""Some columns of one frame in a shard of masks."""
 
 
 @dataclass(slots=True, kw_only=True)
-class Tracked(Timed):
-    """Progress with a video, or why it gets no tracks."""
+class TrackingUpdate(Timed):
+    """What a stage tells the driver: its progress, a rewritten shard, or why a video gets no tracks."""
 
     count: int = 0
-    """Frames, or steps of teaching."""
+    """The frames, or progress steps of the separator, that were done since the last update."""
     entry: ShardEntry | None = None
-    """A shard that has got its objects."""
+    """A shard that was rewritten with its objects."""
     video: str = ""
+    """The name of a video that has failed."""
     reason: str = ""
 
 
-class ShardRun(NamedTuple):
-    """Shards that one worker decodes one after another."""
+class ConsecutiveShards(NamedTuple):
+    """Shards of a video whose frames one worker decodes in one pass."""
 
     source: Source
-    detector_url: str
+    parameters_url: str
     shards: Sequence[tuple[ShardEntry, FrameList, str]]
-    """Each with its frames that have a mask, and the URL of its detections."""
+    """Each shard with its frames that have a mask, and the URL for its detections."""
 
 
-Work = TypeVar("Work", Video, ShardRun)
+Unit = TypeVar("Unit", VideoToTrack, ConsecutiveShards)
 
 
-class _TrackingStage(Stage[Work, Any]):
-    """A stage at which a video may fail without losing its masks."""
+class _TrackingStage(Stage[Unit, Any]):
+    """A stage in which a video may fail without losing its masks. Subclasses implement `_work`."""
 
     placed_as = "track_objects"
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._output, self._config, self._limits = job.output, job.config, job.config.decode
+        self._output = job.output
+        self._config = job.config
+        self._limits = job.config.decode
 
-    def work(self, unit: Work | Tracked) -> Iterator[Any]:
-        """What `_work` makes, and the reason if that fails."""
-        if isinstance(unit, Tracked):
+    def work(self, unit: Unit | TrackingUpdate) -> Iterator[Any]:
+        """Yields the results of `_work`, or the reason why it fails. An earlier stage's update passes through."""
+        if isinstance(unit, TrackingUpdate):
             yield unit
             return
         try:
             with closing_video(self._limits):
                 yield from self._work(unit)
         except UnitError as error:
-            yield Tracked(
-                video=unit.source.name, reason=printable(without_secrets(f"{unit.source.name}: {error}"))
-            )
+            reason = printable(without_secrets(f"{unit.source.name}: {error}"))
+            yield TrackingUpdate(video=unit.source.name, reason=reason)
 
-    def _work(self, unit: Work) -> Iterator[Any]:
+    def _work(self, unit: Unit) -> Iterator[Any]:
         raise NotImplementedError
 
-    def _rows(self, entry: ShardEntry, *columns: str) -> list[dict[str, Any]]:
-        """Those that have a mask."""
-        table = self._output.read_shard(
-            entry.unit, ["frame_index", "height_px", "width_px", "area_fraction", *columns]
-        )
+    def _rows_with_masks(self, entry: ShardEntry, *extra_columns: str) -> list[Row]:
+        """Reads the rows of a shard, without those of frames that have failed."""
+        columns = ["frame_index", "height_px", "width_px", "area_fraction", *extra_columns]
+        table = self._output.read_shard(entry.unit, columns)
         return [row for row in table.to_pylist() if row["area_fraction"] is not None]
 
 
-class TeachSeparator(_TrackingStage[Video]):
-    """Writes a video's detector."""
+class TeachSeparator(_TrackingStage[VideoToTrack]):
+    """Writes a video's `DetectionParameters`, with a fine-tuned separator if its objects may touch."""
 
-    def _work(self, unit: Video) -> Iterator[Tracked]:
-        left = TEACHING_STEPS
-        for _ in self._steps(unit):
-            yield Tracked(count=(count := min(1, left)))
-            left -= count
-        yield Tracked(count=left)
+    def _work(self, unit: VideoToTrack) -> Iterator[TrackingUpdate]:
+        """Runs `_write_parameters`, and reports exactly SEPARATOR_PROGRESS_STEPS of progress meanwhile."""
+        steps_left = SEPARATOR_PROGRESS_STEPS
+        for _ in self._write_parameters(unit):
+            count = min(1, steps_left)
+            steps_left -= count
+            yield TrackingUpdate(count=count)
+        yield TrackingUpdate(count=steps_left)
 
-    def _steps(self, unit: Video) -> Iterator[None]:
-        rows, is_whole = self._sample(unit)
+    def _write_parameters(self, video: VideoToTrack) -> Iterator[None]:
+        """Surveys a sample of the masks, and fine-tunes a separator if one is needed. Each yield marks progress."""
+        rows, is_whole_video = self._sample_rows(video)
         if not rows:
-            Detector(1.0).write(unit.detector_url)
+            DetectionParameters(object_px=1.0).write(video.parameters_url)
             return
-        size_px = _size(next(iter(rows.values())))
-        zoom = min(1.0, SURVEY_PX / max(size_px))
-        small = [max(1, round(zoom * side)) for side in size_px]
-        step_s = VideoMasks(self._output, unit.entries, self._limits, self._config.images).clock.step_s
-        found = survey(((place, _runs(row).shrunk(*small)) for place, row in rows.items()), zoom, 1 / step_s)
+        size_px = _frame_size(next(iter(rows.values())))
+        zoom = min(1.0, SURVEY_SIDE_PX / max(size_px))
+        survey_px = [max(1, round(zoom * side)) for side in size_px]
+        step_s = VideoMasks(self._output, video.entries, self._limits, self._config.images).clock.step_s
+        masks = ((position, _mask_runs(row).shrunk(*survey_px)) for position, row in rows.items())
+        survey = survey_masks(masks, zoom, 1 / step_s)
         yield
-        if found.crowd_share or (found.has_company and not is_whole):
-            with _one_thread():
-                yield from self._teach(unit, rows, found, size_px)
+        may_touch_elsewhere = survey.has_simultaneous_objects and not is_whole_video
+        if survey.crowd_share or may_touch_elsewhere:
+            with _one_torch_thread():
+                yield from self._fine_tune(video, rows, survey, size_px)
         else:
-            Detector(found.object_px).write(unit.detector_url)
+            DetectionParameters(survey.object_px).write(video.parameters_url)
 
-    def _sample(self, video: Video) -> tuple[dict[int, dict[str, Any]], bool]:
-        """Rows with foreground by their positions, from evenly spread shards and the fullest; and if they are all."""
-        entries = [*by_first_frame(self._output, video.entries).values()]
-        starts = np.cumsum([0, *(entry.num_rows for entry in entries)]).tolist()
-        areas = np.array([sum(row["area_fraction"] for row in self._rows(entry)) for entry in entries])
-        chosen = shown = np.flatnonzero(areas)
-        if len(shown) > (most := max(4, SURVEYED_FRAMES // entries[0].num_rows)):
-            spread = shown[np.linspace(0, len(shown) - 1, most - most // 4).astype(int)]
-            chosen = np.union1d(spread, np.argsort(-areas, kind="stable")[: most // 4])
-        rows = (
-            pair for each in chosen for pair in enumerate(self._rows(entries[each], "mask_rle"), starts[each])
+    def _sample_rows(self, video: VideoToTrack) -> tuple[dict[int, Row], bool]:
+        """Returns a sample of the rows with foreground by their position, and whether it has all such rows.
+
+        Three quarters of the sampled shards are spread evenly, and the others are those with the most foreground.
+        """
+        entries = list(by_first_frame(self._output, video.entries).values())
+        first_positions = np.cumsum([0, *(entry.num_rows for entry in entries)]).tolist()
+        areas = np.array(
+            [sum(row["area_fraction"] for row in self._rows_with_masks(entry)) for entry in entries]
         )
-        return {place: row for place, row in rows if row["area_fraction"]}, len(chosen) == len(shown)
+        with_foreground = np.flatnonzero(areas)
+        max_shards = max(MIN_SURVEYED_SHARDS, SURVEYED_FRAMES // entries[0].num_rows)
+        chosen = with_foreground
+        if len(with_foreground) > max_shards:
+            num_fullest = max_shards // 4
+            spread = np.linspace(0, len(with_foreground) - 1, max_shards - num_fullest).astype(int)
+            fullest = np.argsort(-areas, kind="stable")[:num_fullest]
+            chosen = np.union1d(with_foreground[spread], fullest)
+        rows: dict[int, Row] = {}
+        for index in chosen:
+            shard_rows = enumerate(self._rows_with_masks(entries[index], "mask_rle"), first_positions[index])
+            rows |= {position: row for position, row in shard_rows if row["area_fraction"]}
+        return rows, len(chosen) == len(with_foreground)
 
-    def _teach(
-        self, video: Video, rows: Mapping[int, Mapping[str, Any]], found: Survey, size_px: tuple[int, int]
+    def _fine_tune(
+        self, video: VideoToTrack, rows: Mapping[int, Row], survey: Survey, size_px: tuple[int, int]
     ) -> Iterator[None]:
-        from gwm_model.extras.tracks.teaching import SelfTraining
+        """Fine-tunes the separator on the video's single objects, and writes it. Each yield marks progress."""
+        from gwm_model.extras.tracks.fine_tuning import SeparatorFineTuning
 
-        training = SelfTraining(found, size_px)
+        tuning = SeparatorFineTuning(survey, size_px)
         frames = all_frames(video.source, sandboxed(self._limits, probe, video.source))
-        shown = _picked(frames, [rows[place] for place in training.frames])
-        for place, pixels in zip(training.frames, shown.stream(training.size_px, self._limits), strict=True):
-            training.add(place, pixels, _runs(rows[place]).shrunk(*training.size_px))
-            if place in training.frames[::24]:
+        training_frames = _frames_of_rows(frames, [rows[position] for position in tuning.frames])
+        images = training_frames.stream(tuning.size_px, self._limits)
+        for index, (position, pixels) in enumerate(zip(tuning.frames, images, strict=True)):
+            tuning.add_frame(position, pixels, _mask_runs(rows[position]).shrunk(*tuning.size_px))
+            if index % 24 == 0:
                 yield
-        yield from (None for step, _ in enumerate(training.teach()) if not step % 10)
-        Detector(training.object_px, training.weights, training.largest).write(video.detector_url)
+        for step, _ in enumerate(tuning.train()):
+            if step % 10 == 0:
+                yield
+        DetectionParameters(tuning.object_px, tuning.weights, tuning.max_scale).write(video.parameters_url)
 
 
-class PlanDetection(_TrackingStage[Video]):
-    """A video -> the runs of its shards that lack detections."""
+class PlanDetection(_TrackingStage[VideoToTrack]):
+    """Groups the shards of a video that lack detections, so that few frames are decoded twice."""
 
     placed_as = "plan_chunks"
 
-    def _work(self, unit: Video) -> Iterator[ShardRun]:
+    def _work(self, unit: VideoToTrack) -> Iterator[ConsecutiveShards]:
         index = sandboxed(self._limits, probe, unit.source)
-        frames, shards, spans = all_frames(unit.source, index), [], []
-        for first, entry in by_first_frame(self._output, unit.undetected()).items():
-            shards.append((entry, _picked(frames, rows := self._rows(entry)), unit.detections_url(entry)))
-            spans.append((min(first, len(frames) - 1), rows[-1]["frame_index"] + 1 if rows else first))
+        frames = all_frames(unit.source, index)
+        shards = []
+        frame_spans = []
+        for first_frame, entry in by_first_frame(self._output, unit.shards_without_detections()).items():
+            rows = self._rows_with_masks(entry)
+            shards.append((entry, _frames_of_rows(frames, rows), unit.detections_url(entry)))
+            stop_frame = rows[-1]["frame_index"] + 1 if rows else first_frame
+            frame_spans.append((min(first_frame, len(frames) - 1), stop_frame))
+        continuations = continued(frame_spans, range(len(frame_spans)), keyframes_before(index))
         start = 0
-        for stop, goes_on in enumerate(continued(spans, range(len(spans)), keyframes_before(index)), 1):
-            if not goes_on:
-                yield ShardRun(unit.source, unit.detector_url, shards[start:stop])
+        for stop, is_continued in enumerate(continuations, 1):
+            if not is_continued:
+                yield ConsecutiveShards(unit.source, unit.parameters_url, shards[start:stop])
                 start = stop
 
 
-class DetectObjects(_TrackingStage[ShardRun]):
-    """Writes the detections of shards. Frames without foreground are not read."""
+class DetectObjects(_TrackingStage[ConsecutiveShards]):
+    """Writes a file of detections for each shard. Frames without foreground are not read."""
 
     is_shared = True
 
-    def _work(self, unit: ShardRun) -> Iterator[Tracked]:
-        return self._describe(unit) if self._output.record.frames_as_stills else self._separate(unit)
+    def _work(self, unit: ConsecutiveShards) -> Iterator[TrackingUpdate]:
+        if self._output.record.frames_as_stills:
+            return self._describe_head_objects(unit)
+        return self._divide_masks(unit)
 
-    def _describe(self, unit: ShardRun) -> Iterator[Tracked]:
+    def _describe_head_objects(self, unit: ConsecutiveShards) -> Iterator[TrackingUpdate]:
+        """Makes detections of the instance head's objects, for which it needs the frames' colours."""
         for entry, frames, url in unit.shards:
-            rows = self._rows(entry)
+            rows = self._rows_with_masks(entry)
             objects = head_objects(self._output.read_shard(entry.unit))
-            detections = dict.fromkeys(objects, NO_DETECTIONS)
-            if shown := {place: row for place, row in enumerate(rows) if objects[row["frame_index"]]}:
-                pictures = frames.pick([*shown]).stream(downscaled_size(*_size(rows[0])), self._limits)
-                for row, pixels in zip(shown.values(), pictures, strict=True):
-                    frame = row["frame_index"]
-                    detections[frame] = described(objects[frame], pixels, _size(row)), []
-            write_detections(url, detections)
-            yield Tracked(count=entry.num_rows)
+            by_frame = dict.fromkeys(objects, NO_DETECTIONS)
+            positions = [position for position, row in enumerate(rows) if objects[row["frame_index"]]]
+            if positions:
+                images = frames.pick(positions).stream(downscaled_size(*_frame_size(rows[0])), self._limits)
+                for position, pixels in zip(positions, images, strict=True):
+                    frame = rows[position]["frame_index"]
+                    detections = as_detections(objects[frame], pixels, _frame_size(rows[position]))
+                    by_frame[frame] = FrameDetections(detections, rles=[])
+            write_detections(url, by_frame)
+            yield TrackingUpdate(count=entry.num_rows)
 
-    def _separate(self, unit: ShardRun) -> Iterator[Tracked]:
-        detector, network = Detector.read(unit.detector_url), None
-        if detector.weights:
+    def _divide_masks(self, unit: ConsecutiveShards) -> Iterator[TrackingUpdate]:
+        """Divides each foreground mask into objects: by the video's separator, or else into connected components."""
+        parameters = DetectionParameters.read(unit.parameters_url)
+        network = None
+        if parameters.weights:
             from gwm_model.extras.tracks.separator import Separator
 
-            network = Separator.of(detector.weights).votes
+            network = Separator.of(parameters.weights).votes
         for entry, frames, url in unit.shards:
-            rows = self._rows(entry, "mask_rle")
-            detections = {row["frame_index"]: NO_DETECTIONS for row in rows}
-            if shown := [place for place, row in enumerate(rows) if row["area_fraction"]]:
-                size_px, zoom = working_size(_size(rows[0]), detector.object_px)
-                pictures = frames.pick(shown).stream(size_px, self._limits)
-                with _one_thread() if network else nullcontext():
-                    for place, pixels in zip(shown, pictures, strict=True):
-                        runs = _runs(rows[place])
-                        labels, found = detect(
-                            pixels,
-                            runs.shrunk(*size_px),
-                            zoom * detector.object_px,
-                            network,
-                            detector.largest,
-                        )
-                        detections[rows[place]["frame_index"]] = found, runs.divided(labels)
-            write_detections(url, detections)
-            yield Tracked(count=entry.num_rows)
+            rows = self._rows_with_masks(entry, "mask_rle")
+            by_frame = {row["frame_index"]: NO_DETECTIONS for row in rows}
+            positions = [position for position, row in enumerate(rows) if row["area_fraction"]]
+            if positions:
+                size_px, zoom = working_size(_frame_size(rows[0]), parameters.object_px)
+                object_px = zoom * parameters.object_px
+                images = frames.pick(positions).stream(size_px, self._limits)
+                with _one_torch_thread() if network else nullcontext():
+                    for position, pixels in zip(positions, images, strict=True):
+                        row = rows[position]
+                        runs = _mask_runs(row)
+                        mask = runs.shrunk(*size_px)
+                        labels, detections = detect(pixels, mask, object_px, network, parameters.max_scale)
+                        by_frame[row["frame_index"]] = FrameDetections(detections, runs.divided(labels))
+            write_detections(url, by_frame)
+            yield TrackingUpdate(count=entry.num_rows)
 
 
-class TrackObjects(_TrackingStage[Video]):
-    """Numbers the objects in the shards of a video."""
+class TrackObjects(_TrackingStage[VideoToTrack]):
+    """Links a video's detections, rewrites its shards with objects and track IDs, and marks the video as done."""
 
-    def _work(self, unit: Video) -> Iterator[Tracked]:
-        from gwm_model.extras.tracks.linking import Limits, link  # scipy is slow to import
-
+    def _work(self, unit: VideoToTrack) -> Iterator[TrackingUpdate]:
         masks = VideoMasks(self._output, unit.entries, self._limits, self._config.images)
-        entries, written = masks.entries, []
-        # Each file is read twice, or the masks of a whole window would stay in memory.
-        ahead, behind = ((read_detections(unit.detections_url(each)) for each in entries) for _ in range(2))
-        frames = (
-            (row["time_s"], found[row["frame_index"]][0])
-            for rows, found in zip(masks.rows([]), ahead, strict=True)
-            for row in rows
-        )
-        are_whole = self._output.record.frames_as_stills
-        numbers = link(
-            frames, Limits(step_s=masks.clock.step_s, are_whole=are_whole, **asdict(self._config.tracks))
-        )
+        ids_by_frame = self._link(unit, masks)
         votes = ClassVotes()
         if self._output.record.classes:  # a track's last frame has a vote before its first is written
-            for entry in entries:
-                votes.count(self._output.read_shard(entry.unit), numbers)
-                yield Tracked()
-            numbers = votes.numbers()
-        self._withdraw(unit, entries)
-        for entry, found in zip(entries, behind, strict=True):
+            for entry in masks.entries:
+                votes.count(self._output.read_shard(entry.unit), ids_by_frame)
+                yield TrackingUpdate()
+            ids_by_frame = votes.replay_ids()
+        self._mark_unfinished(unit, masks.entries)
+        written = []
+        for entry in masks.entries:
+            # `_link` reads the same file. Keeping its contents would hold the masks of a whole window in memory.
+            detections = read_detections(unit.detections_url(entry))
             table = self._output.read_shard(entry.unit)
-            if are_whole:
-                table = with_track_ids(table, numbers, self._output)
+            if self._output.record.frames_as_stills:
+                table = with_track_ids(table, ids_by_frame, self._output)
             else:
-                table = with_objects(table, _joined_parts(table, found, numbers), self._output)
+                table = with_objects(table, _objects_by_row(table, detections, ids_by_frame), self._output)
             if self._output.record.classes:
                 table = votes.with_track_classes(table, self._output)
-            written.append(self._write(entry, table))
-            yield Tracked(entry=written[-1], count=entry.num_rows)
+            written.append(self._rewrite_shard(entry, table))
+            yield TrackingUpdate(entry=written[-1], count=entry.num_rows)
         storage.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
 
-    def _withdraw(self, video: Video, entries: Sequence[ShardEntry]) -> None:
-        """Makes a video unfinished until its last shard is written, so that no export mixes old and new numbers."""
-        for url in video.files:
-            if not url.startswith(video.prefix):
-                storage.delete(url)
-        # After a kill, shards that the ledger knows in another form would look damaged.
-        write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
-        last = next((each for each in reversed(entries) if each.num_rows > each.num_errors), entries[-1])
-        if has_all_ids(table := self._output.read_shard(last.unit)):
-            self._write(last, with_ids_withdrawn(table))
+    def _link(self, video: VideoToTrack, masks: VideoMasks) -> Iterator[list[int]]:
+        """Returns a lazy iterator over the track IDs of each frame's detections."""
+        from gwm_model.extras.tracks.linking import link  # scipy is slow to import
+        from gwm_model.extras.tracks.window import LinkSettings
 
-    def _write(self, entry: ShardEntry, table: pa.Table) -> ShardEntry:
-        metadata = {**table.schema.metadata, b"tracked": b"1"}  # the ledger tells shards apart by their size
+        def timed_detections() -> Iterator[tuple[float, np.ndarray]]:
+            for rows, entry in zip(masks.rows([]), masks.entries, strict=True):
+                by_frame = read_detections(video.detections_url(entry))
+                for row in rows:
+                    yield row["time_s"], by_frame[row["frame_index"]].detections
+
+        settings = LinkSettings(
+            step_s=masks.clock.step_s,
+            has_whole_objects=self._output.record.frames_as_stills,
+            **asdict(self._config.tracks),
+        )
+        return link(timed_detections(), settings)
+
+    def _mark_unfinished(self, video: VideoToTrack, entries: Sequence[ShardEntry]) -> None:
+        """Makes a video count as untracked until its last shard is rewritten, so that no export mixes old and new IDs.
+
+        It deletes the markers and outdated files, takes the shards off the manifest, and clears the last shard's IDs.
+        """
+        for url in video.files:
+            if not url.startswith(video.masks_prefix):
+                storage.delete(url)
+        # After a kill, shards that the manifest knows in another form would look damaged.
+        write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
+        with_masks = [entry for entry in entries if entry.num_rows > entry.num_errors]
+        last = (with_masks or entries)[-1]
+        table = self._output.read_shard(last.unit)
+        if has_all_ids(table):
+            self._rewrite_shard(last, with_ids_withdrawn(table))
+
+    def _rewrite_shard(self, entry: ShardEntry, table: pa.Table) -> ShardEntry:
+        """Replaces a shard, and returns its new entry for the manifest."""
+        metadata = {
+            **table.schema.metadata,
+            b"tracked": b"1",
+        }  # the manifest tells shards apart by their size
         written = self._output.write_shard(entry.unit, table.replace_schema_metadata(metadata))
         return replace(written, versions=entry.versions)
 
 
-def _joined_parts(
-    table: pa.Table, found: Detections, numbers: Iterator[list[int]]
+def _objects_by_row(
+    table: pa.Table, detections: Mapping[int, FrameDetections], ids_by_frame: Iterator[list[int]]
 ) -> list[ObjectList | None]:
-    """Returns the objects of each row of a shard: the parts of its mask, joined by the track IDs in `numbers`."""
+    """Returns the objects of each row of a shard, or None for a failed frame. Parts with one track ID are united."""
     objects: list[ObjectList | None] = []
     for row in table.select(["frame_index", "height_px", "width_px"]).to_pylist():
-        if row["frame_index"] not in found:
+        if row["frame_index"] not in detections:
             objects.append(None)
             continue
-        _, parts = found[row["frame_index"]]
-        rles = merged(zip(next(numbers), parts, strict=True), _size(row))
-        records = [ObjectRecord(rle=rle, size_px=_size(row), id=number) for number, rle in rles.items()]
+        size_px = _frame_size(row)
+        parts = zip(next(ids_by_frame), detections[row["frame_index"]].rles, strict=True)
+        rles = merged(parts, size_px)
+        records = [ObjectRecord(rle=rle, size_px=size_px, id=track_id) for track_id, rle in rles.items()]
         objects.append(ObjectList(records))
     return objects
 
 
 @contextmanager
-def _one_thread() -> Iterator[None]:
-    """More threads would give other last digits, and little speed to so small a network."""
+def _one_torch_thread() -> Iterator[None]:
+    """Limits torch to one thread. More would change the last digits, and hardly speed up so small a network."""
     with keeping_torch_settings():
         set_up_torch(1)
         yield
 
 
-def _size(row: Mapping[str, Any]) -> tuple[int, int]:
+def _frame_size(row: Row) -> tuple[int, int]:
     return row["height_px"], row["width_px"]
 
 
-def _runs(row: Mapping[str, Any]) -> MaskRuns:
-    return MaskRuns(row["mask_rle"], *_size(row))
+def _mask_runs(row: Row) -> MaskRuns:
+    return MaskRuns(row["mask_rle"], *_frame_size(row))
 
 
-def _picked(frames: FrameList, rows: Sequence[Mapping[str, Any]]) -> FrameList:
+def _frames_of_rows(frames: FrameList, rows: Sequence[Row]) -> FrameList:
+    """Selects the video's frames that belong to these rows; UnitError if the video has become too short for them."""
     if rows and rows[-1]["frame_index"] >= len(frames):
         raise UnitError("it now has fewer frames than masks")
     return frames.pick([row["frame_index"] for row in rows])

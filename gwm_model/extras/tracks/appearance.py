@@ -1,0 +1,48 @@
+"""The appearance descriptor by which detections are compared: colour histograms of horizontal bands of an object."""
+
+import numpy as np
+from jaxtyping import Float, Int, UInt8
+
+from gwm_model.postprocessing.boxes import Boxes
+
+NUM_BANDS = 3
+"""An object's box is cut into this many bands from top to bottom, each of which has its own histograms."""
+NUM_CHANNELS = 3
+"""A band has one histogram each for brightness, red against green, and blue against yellow."""
+NUM_BINS = 12
+"""The number of bins of one histogram."""
+DESCRIPTOR_LENGTH = NUM_BANDS * NUM_CHANNELS * NUM_BINS
+
+
+def appearance_descriptors(
+    colours: UInt8[np.ndarray, "P 3"], y: Int[np.ndarray, " P"], owners: Int[np.ndarray, " P"], boxes: Boxes
+) -> Float[np.ndarray, "N D"]:
+    """Computes a descriptor for each box, with values from 0 to 255.
+
+    It holds the square roots of the normalised histograms, so that a dot product of two descriptors measures their
+    similarity (the Bhattacharyya coefficient).
+
+    Args:
+        colours: the RGB values of the objects' pixels.
+        y: the row of each pixel.
+        owners: for each pixel, the index of its object in `boxes`.
+        boxes: the objects' boxes.
+    """
+    red, green, blue = np.sqrt(colours.T / 255)
+    brightness = (red + green + blue) / 3
+    red_green = 0.5 + 2.5 * (red - green)
+    blue_yellow = 0.5 + 2.5 * (blue - (red + green) / 2)
+    channels = np.c_[brightness, red_green, blue_yellow]
+
+    top, bottom = boxes[owners, 1::2].T
+    bands = (NUM_BANDS * (y + 0.5 - top) / (bottom - top)).clip(0, NUM_BANDS - 1).astype(int)
+    histogram_indices = (owners * NUM_BANDS + bands)[:, None] * NUM_CHANNELS + np.arange(NUM_CHANNELS)
+
+    # Each value is shared between its two nearest bins.
+    upper_weights, lower_bins = np.modf(channels.clip(0, 0.999) * (NUM_BINS - 1))
+    bin_indices = (histogram_indices * NUM_BINS + lower_bins.astype(int)).ravel()
+    weights = np.r_[1 - upper_weights.ravel(), upper_weights.ravel()]
+    counts = np.bincount(np.r_[bin_indices, bin_indices + 1], weights, len(boxes) * DESCRIPTOR_LENGTH)
+    histograms = counts.reshape(-1, NUM_BINS)
+    normalised = histograms / (histograms.sum(1, keepdims=True) + 1)
+    return np.asarray(255 * np.sqrt(normalised)).reshape(len(boxes), -1)
