@@ -20,31 +20,36 @@ from gwm.formats.masks import MASK_SCHEMA_VERSION, MaskRow, encode_mask, mask_ta
 from gwm.inputs.checksums import checksum_of_bytes
 from gwm.inputs.sources import find_images
 
-SIZE_PX, NUM_OBJECTS, SHARD_IMAGES = (1080, 1920), 30, 256
+SIZE_PX = 1080, 1920
+NUM_OBJECTS = 30
+IMAGES_PER_SHARD = 256
 CONTENT = b"never decoded"
+"""The bytes of every input file. A COCO export compares them with the manifest, and reads no pixels."""
 
 
 def crowd() -> MaskRow:
-    """The row of an image with its objects."""
-    numbers, ids = np.zeros(SIZE_PX, np.uint8), [*range(1, NUM_OBJECTS + 1)]
+    """Returns the mask row of an image with NUM_OBJECTS discs."""
+    labels = np.zeros(SIZE_PX, np.uint8)
+    ids = list(range(1, NUM_OBJECTS + 1))
     for number in ids:
-        cv2.circle(numbers, (60 * number, 150 + 190 * (number % 5)), 20 + number, number, -1)
+        cv2.circle(labels, (60 * number, 150 + 190 * (number % 5)), 20 + number, number, -1)
     return MaskRow(
         source="",
         height_px=SIZE_PX[0],
         width_px=SIZE_PX[1],
-        mask_rle=encode_mask(numbers > 0),
-        area_fraction=float(np.mean(numbers > 0)),
+        mask_rle=encode_mask(labels > 0),
+        area_fraction=float(np.mean(labels > 0)),
         quality=0.9,
         object_ids=ids,
-        objects_rle=[encode_mask(numbers == number) for number in ids],
+        objects_rle=[encode_mask(labels == number) for number in ids],
         object_confidences=[0.8] * NUM_OBJECTS,
     )
 
 
 def write_masks(folder: Path, num_images: int) -> str:
-    """Writes so many inputs, and their masks with the manifest; returns the output."""
-    (images := folder / "images").mkdir(parents=True)
+    """Writes this many input files, and a dataset of their masks with its manifest; returns the dataset's path."""
+    images = folder / "images"
+    images.mkdir(parents=True)
     for number in range(num_images):
         (images / f"{unit_id(number)}.jpg").write_bytes(CONTENT)
     config = SegmentConfig(images=str(images), output=str(folder / "masks"), write_objects=True)
@@ -55,34 +60,33 @@ def write_masks(folder: Path, num_images: int) -> str:
         schema_version=MASK_SCHEMA_VERSION,
         root=str(images),
     )
-    rows = mask_table([crowd()] * SHARD_IMAGES, source="", segments=False, objects=True, confidences=True)
-    rows, sources, entries = (
-        with_times_and_boxes(rows, (), output),
-        find_images(str(images), frames=False),
-        [],
-    )
-    while some := [*islice(sources, SHARD_IMAGES)]:
-        keys = b"".join(manifest.input_key(each.name, each.size_bytes) for each in some)
-        versions = manifest.input_versions([checksum_of_bytes(CONTENT)] * len(some), some)
+    rows = mask_table([crowd()] * IMAGES_PER_SHARD, source="", segments=False, objects=True, confidences=True)
+    rows = with_times_and_boxes(rows, (), output)
+    sources = find_images(str(images), frames=False)
+    entries = []
+    while batch := [*islice(sources, IMAGES_PER_SHARD)]:
+        keys = b"".join(manifest.input_key(source.name, source.size_bytes) for source in batch)
+        versions = manifest.input_versions([checksum_of_bytes(CONTENT)] * len(batch), batch)
         metadata = {
             **rows.schema.metadata,
-            b"source": some[0].name,
+            b"source": batch[0].name,
             **manifest.shard_metadata(keys, 0, versions),
         }
-        table = rows[: len(some)].set_column(0, "source", pa.array([each.name for each in some]))
-        entry = output.write_shard(unit_id(some[0].name), table.replace_schema_metadata(metadata))
+        table = rows[: len(batch)].set_column(0, "source", pa.array([source.name for source in batch]))
+        entry = output.write_shard(unit_id(batch[0].name), table.replace_schema_metadata(metadata))
         entries.append(replace(entry, versions=versions))
     manifest.write_part(output.url, entries)
     return output.url
 
 
 def coco(folder: Path) -> None:
-    """100,000 images against 10,000. The memory is the peak of the command's own process."""
+    """Compares the export of 100,000 images with that of 10,000. The memory is the peak of the command's process."""
     few, many = (
         ("-m", "gwm", "export", write_masks(folder / str(count), count), folder / "labels.json")
         for count in (10_000, 100_000)
     )
-    (few_s, few_mib), (many_s, many_mib) = measured(*few), measured(*many)
+    few_s, few_mib = measured(*few)
+    many_s, many_mib = measured(*many)
     case = "COCO of 100,000 images against 10,000"
     report(
         "exports", case, "times the time", many_s / few_s, at_most=11, **rounded(few_s=few_s, many_s=many_s)

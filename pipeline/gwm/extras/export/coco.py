@@ -1,4 +1,4 @@
-"""Writes masks as COCO's JSON of annotations, and videos as that of YouTube-VIS."""
+"""Writes the objects of images as a COCO annotation file, and those of videos as a YouTube-VIS one."""
 
 import json
 from collections import Counter
@@ -8,7 +8,7 @@ from functools import partial
 from itertools import chain, groupby
 from shutil import copyfileobj
 from tempfile import TemporaryFile
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
@@ -20,15 +20,27 @@ from gwm.formats.objects import NO_TRACK, ObjectRecord
 from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
-Sightings = dict[int, dict[str, Any]]
-"""By track ID, its `class` and the items that one frame adds to the lists of YouTube-VIS's annotations."""
+"""The category of objects without a class. Other categories have its `supercategory` too."""
+
+Segmentation = dict[str, Any] | list[list[float]]
+"""A mask in COCO's notation: run lengths, or polygons."""
+
+
+class _TrackInFrame(NamedTuple):
+    """What one frame contributes to the YouTube-VIS annotation of a track."""
+
+    class_name: str
+    segmentation: Segmentation
+    bbox: list[float]
+    area_px: int
 
 
 def write_coco(config: ExportConfig) -> Counter[str]:
-    """One JSON file with `images` and `annotations`: one for each object, or for the mask if none were told apart.
+    """Writes one JSON file with `images` and `annotations`, and returns the counts for the summary.
 
-    Ids start at 1, in the order of the shards' names. An empty mask is an image without annotation. Frames of folders
-    are named by their files if `images` is given, and otherwise by their numbers.
+    Each object is an annotation. Without separate objects, an image's whole mask is one, unless it is empty. IDs start
+    at 1, in the order of the shards' names. Frames of folders are named by their files, or by their numbers if the
+    folder cannot be found.
     """
     for category in export_classes(config):
         if category.id == 0:
@@ -37,134 +49,160 @@ def write_coco(config: ExportConfig) -> Counter[str]:
                 "takes for no class: for Datumaro and CVAT, export format=cvat."
             )
     counts: Counter[str] = Counter()
-    convert = partial(_annotations, polygons=config.polygons)
-    with _lists(config, "images") as (images, annotations):
-        for row, name, encoded in converted_images(config, file_names(config), counts, convert):
-            image_id = images.add(_image(row, name))
-            for each in encoded:
-                annotations.add_encoded(b'"image_id": %d, %b' % (image_id, each))
+    convert = partial(_encoded_annotations, polygons=config.polygons)
+    with _open_annotation_file(config, "images") as (images, annotations):
+        for row, name, image_annotations in converted_images(config, file_names(config), counts, convert):
+            image_id = images.add(_image_entry(row, name))
+            for members in image_annotations:
+                annotations.add_encoded(b'"image_id": %d, %b' % (image_id, members))
     return counts
 
 
 def write_youtube_vis(config: ExportConfig) -> Counter[str]:
-    """One JSON file with `videos` and `annotations`: one for each object of a video, with a mask for each frame.
+    """Writes one JSON file with `videos` and `annotations`, and returns the counts for the summary.
 
-    Videos are sorted by name. Only one of them is in memory at a time.
+    Each track is an annotation, with a mask for each frame. Videos are sorted by name, and only one of them is in
+    memory at a time. Raises GwmError for a still image.
     """
     counts: Counter[str] = Counter()
-    convert = partial(_sightings, polygons=config.polygons)
+    convert = partial(_tracks_in_frame, polygons=config.polygons)
     class_ids = {category.name: category.id for category in export_classes(config)}
-    frames = converted_images(config, file_names(config), counts, convert, by_name=True)
-    with _lists(config, "videos") as (videos, annotations):
-        for _, own in groupby(frames, lambda frame: frame[0].source):
-            rows, names, objects = zip(*sorted(own, key=lambda frame: _place(frame[0])), strict=True)
+    frames = converted_images(config, file_names(config), counts, convert, sort_by_source=True)
+    with _open_annotation_file(config, "videos") as (videos, annotations):
+        for _, video_frames in groupby(frames, lambda frame: frame[0].source):
+            in_time_order = sorted(video_frames, key=lambda frame: _frame_index(frame[0]))
+            rows, names, tracks_by_frame = zip(*in_time_order, strict=True)
             size = {"height": rows[0].height_px, "width": rows[0].width_px, "length": len(rows)}
             video_id = videos.add({**size, "file_names": names})
-            for track in _tracks(objects, class_ids):
-                annotations.add({"video_id": video_id, **size, **track})
+            for annotation in _track_annotations(tracks_by_frame, class_ids):
+                annotations.add({"video_id": video_id, **size, **annotation})
     return counts
 
 
-class _List:
-    """A list in a JSON file, written item by item."""
+class _JsonListWriter:
+    """Writes the items of a JSON list one by one, without its brackets, and gives them IDs that count from 1."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self._length = file, 0
+        self._file = file
+        self._num_items = 0
 
-    def add(self, values: dict[str, Any]) -> int:
-        """Writes an item; returns its number, from 1, which is its id."""
-        return self.add_encoded(_members(values))
+    def add(self, item: dict[str, Any]) -> int:
+        """Writes an item with the next `id`, and returns that ID."""
+        return self.add_encoded(_encode_members(item))
 
     def add_encoded(self, members: bytes) -> int:
-        """Writes an item whose `_members` are encoded already; returns its id."""
-        self._length += 1
-        self._file.write(b'%b\n{"id": %d, %b}' % (b"," * (self._length > 1), self._length, members))
-        return self._length
+        """Writes an item that `_encode_members` has encoded, with the next `id`, and returns that ID."""
+        separator = b"," if self._num_items else b""
+        self._num_items += 1
+        self._file.write(b'%b\n{"id": %d, %b}' % (separator, self._num_items, members))
+        return self._num_items
 
 
-def _members(values: dict[str, Any]) -> bytes:
-    """A JSON object without its braces."""
-    return json.dumps(values)[1:-1].encode()
+def _encode_members(item: dict[str, Any]) -> bytes:
+    """Encodes a JSON object without its braces, so that IDs can be put before its members later."""
+    return json.dumps(item)[1:-1].encode()
 
 
 @contextmanager
-def _lists(config: ExportConfig, media: str) -> Iterator[tuple[_List, _List]]:
-    """The two lists of a new JSON file: images or videos, and annotations."""
+def _open_annotation_file(
+    config: ExportConfig, media_key: str
+) -> Iterator[tuple[_JsonListWriter, _JsonListWriter]]:
+    """Starts the output with its categories, yields writers for its two lists, and completes the JSON afterwards.
+
+    The first list is `media_key`, which is "images" or "videos", and the second is "annotations". Neither may fit into
+    memory, so the annotations wait in a temporary file until the first list is complete.
+    """
     categories = [CATEGORY | category._asdict() for category in export_classes(config)]
     with (
         storage.open_write(config.output) as file,
-        TemporaryFile() as annotations,  # in the file they follow all images; neither fits into memory
+        TemporaryFile() as annotations,
     ):
         # Some readers insist on these two keys.
         file.write(b'{"info": {"description": "Masks by gwm"},\n"licenses": [],\n')
-        file.write(b'"categories": ' + json.dumps(categories).encode() + b',\n"' + media.encode() + b'": [')
-        yield _List(file), _List(annotations)
+        file.write(f'"categories": {json.dumps(categories)},\n"{media_key}": ['.encode())
+        yield _JsonListWriter(file), _JsonListWriter(annotations)
         file.write(b'],\n"annotations": [')
         annotations.seek(0)
         copyfileobj(annotations, file)
         file.write(b"]}\n")
 
 
-def _image(row: MaskRow, name: str) -> dict[str, Any]:
-    image = {"file_name": name, "height": row.height_px, "width": row.width_px}
-    return image if row.frame_index is None else image | {"video": row.source, "frame_index": row.frame_index}
+def _image_entry(row: MaskRow, name: str) -> dict[str, Any]:
+    """Returns an item of COCO's `images`, without its ID. That of a frame also names its video and its index."""
+    entry = {"file_name": name, "height": row.height_px, "width": row.width_px}
+    if row.frame_index is not None:
+        entry |= {"video": row.source, "frame_index": row.frame_index}
+    return entry
 
 
-def _annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
-    return [_members(_annotation(row, record, polygons=polygons)) for record in find_objects(row)]
+def _encoded_annotations(row: MaskRow, *, polygons: bool) -> list[bytes]:
+    """Returns the encoded COCO annotation of each object of an image, still without `id` and `image_id`."""
+    return [_encode_members(_annotation(row, record, polygons=polygons)) for record in find_objects(row)]
 
 
-def _annotation(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> dict[str, Any]:
+def _annotation(row: MaskRow, record: ObjectRecord, *, polygons: bool) -> dict[str, Any]:
+    """Returns one object's COCO annotation. Its score is its confidence, or else the quality of the image's mask."""
     annotation = {
-        "category_id": found.category.id if found.category else CATEGORY["id"],
-        "segmentation": _segmentation(found, polygons=polygons),
-        "area": found.area_px,
-        "bbox": _bbox(found),
+        "category_id": record.category.id if record.category else CATEGORY["id"],
+        "segmentation": _segmentation(record, polygons=polygons),
+        "area": record.area_px,
+        "bbox": _bbox(record),
         "iscrowd": 0,
-        "score": row.quality if found.confidence is None else found.confidence,
+        "score": row.quality if record.confidence is None else record.confidence,
     }
-    is_tracked = row.frame_index is not None and found.id not in (None, NO_TRACK)
-    return annotation | {"attributes": {"track_id": found.id}} if is_tracked else annotation
+    is_tracked = row.frame_index is not None and record.id not in (None, NO_TRACK)
+    if is_tracked:
+        annotation["attributes"] = {"track_id": record.id}
+    return annotation
 
 
-def _segmentation(found: ObjectRecord, *, polygons: bool) -> dict[str, Any] | list[list[float]]:
-    """Run lengths, or x and y of all corners in one list for each part."""
+def _segmentation(record: ObjectRecord, *, polygons: bool) -> Segmentation:
+    """Returns an object's mask as run lengths, or with `polygons` as a list x1, y1, x2, y2, ... for each part."""
     if polygons:
-        return [[*chain.from_iterable(outline)] for outline in object_outlines(found)]
-    return {"size": found.size_px, "counts": found.rle.decode("ascii")}
+        return [list(chain.from_iterable(outline)) for outline in object_outlines(record)]
+    return {"size": record.size_px, "counts": record.rle.decode("ascii")}
 
 
-def _bbox(found: ObjectRecord) -> list[float]:
-    return [float(value) for value in found.box.as_xywh()]
+def _bbox(record: ObjectRecord) -> list[float]:
+    """Returns an object's box as left, top, width and height in pixels."""
+    return [float(value) for value in record.box.as_xywh()]
 
 
-def _place(row: MaskRow) -> tuple[str, int]:
+def _frame_index(row: MaskRow) -> int:
+    """Returns a frame's index in its video. Raises GwmError for a still image, which YouTube-VIS cannot hold."""
     if row.frame_index is None:
         raise GwmError(f"format=youtube_vis has videos only, and {row.source} is a single image.")
-    return row.source, row.frame_index
+    return row.frame_index
 
 
-def _sightings(row: MaskRow, *, polygons: bool) -> Sightings:
-    """What a frame shows of each track. A mask whose objects were not told apart is track 1."""
+def _tracks_in_frame(row: MaskRow, *, polygons: bool) -> dict[int, _TrackInFrame]:
+    """Returns a frame's tracked objects by their track IDs. Without separate objects, the whole mask is track 1."""
     return {
-        found.id or 1: {
-            "class": found.track_class,
-            "segmentations": _segmentation(found, polygons=polygons),
-            "bboxes": _bbox(found),
-            "areas": found.area_px,
-        }
-        for found in find_objects(row)
-        if found.id != NO_TRACK
+        record.id or 1: _TrackInFrame(
+            class_name=record.track_class,
+            segmentation=_segmentation(record, polygons=polygons),
+            bbox=_bbox(record),
+            area_px=record.area_px,
+        )
+        for record in find_objects(row)
+        if record.id != NO_TRACK
     }
 
 
-def _tracks(frames: Sequence[Sightings], class_ids: Mapping[str, int]) -> Iterator[dict[str, Any]]:
-    """The annotations of a video's objects, whose lists have an item for each frame: None where one is not visible."""
-    for track_id in sorted(set(chain.from_iterable(frames))):
-        sightings = [frame.get(track_id) for frame in frames]
-        lists = {
-            name: [sighting[name] if sighting else None for sighting in sightings]
-            for name in ("segmentations", "bboxes", "areas")
+def _track_annotations(
+    tracks_by_frame: Sequence[Mapping[int, _TrackInFrame]], class_ids: Mapping[str, int]
+) -> Iterator[dict[str, Any]]:
+    """Yields the YouTube-VIS annotation of each track of a video, by ascending track ID.
+
+    Its lists have an item for each frame, which is None where the object is not visible.
+    """
+    for track_id in sorted(set(chain.from_iterable(tracks_by_frame))):
+        frames = [tracks.get(track_id) for tracks in tracks_by_frame]
+        first_visible = next(frame for frame in frames if frame)
+        yield {
+            "category_id": class_ids.get(first_visible.class_name, CATEGORY["id"]),
+            "iscrowd": 0,
+            "segmentations": [frame.segmentation if frame else None for frame in frames],
+            "bboxes": [frame.bbox if frame else None for frame in frames],
+            "areas": [frame.area_px if frame else None for frame in frames],
         }
-        track_class = next(filter(None, sightings))["class"]
-        yield {"category_id": class_ids.get(track_class, CATEGORY["id"]), "iscrowd": 0, **lists}

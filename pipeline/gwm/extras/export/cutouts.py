@@ -1,9 +1,9 @@
-"""Writes the objects of photographs and videos on a transparent background, or on another one.
+"""Writes cut-outs: the objects of still images and videos on a transparent background, or on another one.
 
-| format      | photographs | videos           |
-|-------------|-------------|------------------|
-| cutouts     | PNG         | MOV, ProRes 4444 |
-| web_cutouts | WebP        | WebM, VP9        |
+| format      | still images | videos           |
+|-------------|--------------|------------------|
+| cutouts     | PNG          | MOV, ProRes 4444 |
+| web_cutouts | WebP         | WebM, VP9        |
 """
 
 from collections import Counter, defaultdict
@@ -16,7 +16,7 @@ import joblib
 from gwm.common.console import Progress, printable, say
 from gwm.common.errors import UnitError
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import each_shard_with_images, inputs_of, mask_dataset, rows_to_export
+from gwm.extras.export.shards import each_shard_with_images, mask_dataset, original_inputs, rows_to_export
 from gwm.extras.export.written import ExportFolder, name_for
 from gwm.extras.render.cutouts import cutout_file, put_before, read_background, read_with_mask
 from gwm.extras.render.video_writer import TRANSPARENT
@@ -29,73 +29,89 @@ from gwm_model.images import Image
 
 
 def write_cutouts(config: ExportConfig) -> Counter[str]:
-    """A file for each photograph and each video. One that is there no more, or was changed, is named and left out."""
+    """Writes a cut-out of each still image and then of each video, and returns the counts for the summary.
+
+    An input that is gone or has changed is reported and left out.
+    """
     folder = ExportFolder(config.output)
-    cutouts = _Cutouts(config, folder)
-    counts = each_shard_with_images(config, cutouts.inputs, cutouts.write_photographs)
-    if cutouts.videos:
-        with Progress("videos", unit="videos", total=len(cutouts.videos)) as progress:
-            for source in sorted(cutouts.videos):
-                num_failed = cutouts.write_video(source)
-                counts = counts + Counter(errors=num_failed) - Counter(images=num_failed)
+    exporter = _CutoutExporter(config, folder)
+    counts = each_shard_with_images(config, exporter.inputs, exporter.process_shard)
+    if exporter.shards_by_video:
+        with Progress("videos", unit="videos", total=len(exporter.shards_by_video)) as progress:
+            for source in sorted(exporter.shards_by_video):
+                num_failed = exporter.write_video(source)
+                counts = _with_failures(counts, num_failed)
                 progress.advance()
     return folder.finish(counts)
 
 
-class _Cutouts:
-    """The cut-outs of a dataset of masks."""
+def _with_failures(counts: Counter[str], num_failed: int) -> Counter[str]:
+    """Returns the counts with this many of their exported `images` counted as `errors` instead."""
+    return counts + Counter(errors=num_failed) - Counter(images=num_failed)
+
+
+class _CutoutExporter:
+    """Writes the cut-outs of one dataset of masks into an export's folder."""
 
     def __init__(self, config: ExportConfig, folder: ExportFolder) -> None:
-        self._config, self._folder, self._naming = config, folder, mask_dataset(config).naming
-        self.inputs = inputs_of(config)
-        self._behind = (
+        self._config = config
+        self._folder = folder
+        self._naming = mask_dataset(config).naming
+        self._is_for_web = config.format == "web_cutouts"
+        self.inputs = original_inputs(config)
+        self._background = (
             None if config.background is None else read_background(config.background, config.decode)
         )
-        self._is_for_web = config.format == "web_cutouts"
-        self.videos: dict[str, list[tuple[int, str]]] = defaultdict(list)
-        """The shards of each video, with the numbers of their first frames."""
+        self.shards_by_video: dict[str, list[tuple[int, str]]] = defaultdict(list)
+        """The first frame's index and the URL of each shard of a video, as far as `process_shard` has seen them."""
 
-    def write_photographs(self, shard: str) -> Counter[str]:
-        """Those of a shard; one with frames is kept for its video."""
+    def process_shard(self, shard: str) -> Counter[str]:
+        """Writes the cut-outs of a shard of still images, or keeps a shard of frames for later; returns its counts."""
         rows, counts = rows_to_export(shard, self._config)
         if rows and rows[0].frame_index is not None:
-            self.videos[rows[0].source].append((rows[0].frame_index, shard))
+            self.shards_by_video[rows[0].source].append((rows[0].frame_index, shard))
             return counts
+        # Images such as a.jpg and a.png compete for one file name. One thread takes them all, so the first always wins.
+        same_stem_groups = namesakes(rows, lambda row: row.source)
         with ThreadPoolExecutor(joblib.cpu_count(only_physical_cores=True)) as threads:
-            num_failed = sum(threads.map(self._write_in_order, namesakes(rows, lambda row: row.source)))
-        return counts + Counter(errors=num_failed) - Counter(images=num_failed)
+            num_failed = sum(threads.map(self._write_stills, same_stem_groups))
+        return _with_failures(counts, num_failed)
 
-    def _write_in_order(self, rows: Iterable[MaskRow]) -> int:
-        """Returns how many failed."""
-        return sum(map(self._write_photograph, rows))
+    def _write_stills(self, rows: Iterable[MaskRow]) -> int:
+        """Writes the cut-outs of still images one after another, and returns how many of them failed."""
+        were_written = [self._write_still(row) for row in rows]
+        return were_written.count(False)
 
-    def _write_photograph(self, row: MaskRow) -> bool:
-        """Returns whether it failed."""
+    def _write_still(self, row: MaskRow) -> bool:
+        """Writes the cut-out of a still image and returns True, or reports why it cannot and returns False."""
         suffix = ".webp" if self._is_for_web else ".png"
         try:
-            original, mask = read_with_mask(row, self.inputs.frame_list([row]).urls[0], self._config.decode)
-            encoded = cutout_file(original, mask, suffix, crop=self._config.crop, background=self._behind)
+            image_url = self.inputs.frame_list([row]).urls[0]
+            original, mask = read_with_mask(row, image_url, self._config.decode)
+            encoded = cutout_file(original, mask, suffix, crop=self._config.crop, background=self._background)
         except UnitError as error:
             say(f"gwm: {printable(row.source)} is left out: {printable(str(error))}.")
-            return True
+            return False
         if self._is_for_web:
             self._folder.write(name_for(row.source, suffix), encoded)
         else:
             self._folder.write_png(row.source, encoded, self._naming)
-        return False
+        return True
 
     def write_video(self, source: str) -> int:
-        """The cut-out of a video; returns how many of its frames are left out."""
-        suffix, limits = ".webm" if self._is_for_web else ".mov", self._config.decode
-        shards = [shard for _, shard in sorted(self.videos[source])]
-        masks = (rows_to_export(shard, self._config)[0] for shard in shards)
-        first = next(masks)
-        video = self.inputs.video(first[0])
+        """Writes the cut-out of a video, and returns the number of failed frames: 0, or all if it cannot be read."""
+        suffix = ".webm" if self._is_for_web else ".mov"
+        limits = self._config.decode
+        shards = [shard for _, shard in sorted(self.shards_by_video[source])]
+        rows_by_shard = (rows_to_export(shard, self._config)[0] for shard in shards)
+        first_rows = next(rows_by_shard)
+        video = self.inputs.video(first_rows[0])
         try:
-            index = sandboxed(limits, probe, video)
-            with self._folder.open(video_url(video, "", self._naming, suffix).removeprefix("/")) as file:
-                renderer = VideoRenderer(file.name, video, index, limits, TRANSPARENT[suffix])
-                for _ in renderer.write(chain([first], masks), self._draw):
+            video_index = sandboxed(limits, probe, video)
+            name = video_url(video, "", self._naming, suffix).removeprefix("/")
+            with self._folder.open(name) as file:
+                renderer = VideoRenderer(file.name, video, video_index, limits, TRANSPARENT[suffix])
+                for _ in renderer.write(chain([first_rows], rows_by_shard), self._cut_out):
                     pass
             for loss in renderer.losses:
                 say(f"gwm: {printable(source)}: {loss}.")
@@ -104,6 +120,7 @@ class _Cutouts:
             return sum(len(rows_to_export(shard, self._config)[0]) for shard in shards)
         return 0
 
-    def _draw(self, image: Image, mask: MaskRow) -> Image:
-        found = cut_out_frame(image, mask)
-        return found if self._behind is None else put_before(found, self._behind)
+    def _cut_out(self, frame: Image, row: MaskRow) -> Image:
+        """Returns a frame's object on the chosen background, or on a transparent one."""
+        cutout = cut_out_frame(frame, row)
+        return cutout if self._background is None else put_before(cutout, self._background)

@@ -7,6 +7,8 @@
 | davis       | JPEGImages/480p/SEQUENCE/FRAME.jpg | Annotations/480p/SEQUENCE/FRAME.png: 0, 255   |
 | youtube_vos | JPEGImages/SEQUENCE/FRAME.jpg      | Annotations/SEQUENCE/FRAME.png: palette, 0, 1 |
 | webdataset  | UNIT.tar: KEY.jpg                  | KEY.mask.png: 0, 255; KEY.json describes it   |
+
+Each public `write_` function returns the counts for the export's summary.
 """
 
 import json
@@ -26,17 +28,17 @@ from gwm.config import ExportConfig
 from gwm.extras.export.objects import cropped_mask
 from gwm.extras.export.shards import (
     FileNames,
-    by_source,
     each_image,
     each_shard,
     each_shard_with_images,
     export_classes,
     folder_of,
-    inputs_of,
     mask_dataset,
     mask_of,
+    original_inputs,
+    read_jpegs,
     rows_to_export,
-    stem_of,
+    safe_stem,
 )
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.manifest import unit_of
@@ -48,131 +50,163 @@ from gwm.media.pictures import encode_mask_png, voc_palette
 from gwm_model.detector.objects import Category
 
 DESCRIPTION = ("source", "frame_index", "height_px", "width_px", "area_fraction", "quality")
+"""The fields of a mask row that go into the KEY.json of a WebDataset sample."""
+
+FramesByLabel = dict[tuple[str, int], list[str]]
+"""For a sequence's name and a label, the names of the frames in which that label appears."""
 
 
 def write_png(config: ExportConfig) -> Counter[str]:
-    """One PNG for each mask, named as in `gwm segment`; a video has a folder of frames."""
+    """Writes each mask as a PNG, named as `gwm segment` names it. The masks of a video go into a folder."""
     dataset = mask_dataset(config)
-    folder, names = ExportFolder(config.output), FileNames(config, dataset)
+    folder = ExportFolder(config.output)
+    names_of = FileNames(config, dataset)
 
-    def write(shard: str) -> Counter[str]:
+    def write_shard(shard: str) -> Counter[str]:
         rows, counts = rows_to_export(shard, config)
-        for row, name in zip(rows, names(rows), strict=True):
+        for row, name in zip(rows, names_of(rows), strict=True):
             png = encode_mask_png(mask_of(row, config.decode))
             if row.frame_index is None:
                 folder.write_png(row.source, png, dataset.naming)
             else:
-                folder.write(f"{safe_key(row.source, is_folder=True)}/{stem_of(name)}.png", png)
+                folder.write(f"{safe_key(row.source, is_folder=True)}/{safe_stem(name)}.png", png)
         return counts
 
-    return folder.finish(each_shard(dataset, write))
+    return folder.finish(each_shard(dataset, write_shard))
 
 
 def write_images(config: ExportConfig) -> Counter[str]:
-    """Each image and frame as an upright JPEG, under the name that it has in COCO's and CVAT's files."""
+    """Writes each image and frame as an upright JPEG, under the name that it has in COCO and CVAT exports."""
     folder = ExportFolder(config.output)
 
-    def write(_: MaskRow, name: str, jpeg: bytes) -> None:
-        folder.write("/".join(map(safe_key, name.split("/"))), jpeg)
+    def write_image(_row: MaskRow, name: str, jpeg: bytes) -> None:
+        safe_name = "/".join(safe_key(part) for part in name.split("/"))
+        folder.write(safe_name, jpeg)
 
-    return folder.finish(each_image(config, write))
+    return folder.finish(each_image(config, write_image))
 
 
 def write_davis(config: ExportConfig) -> Counter[str]:
-    """Frames and masks of videos in the layout of DAVIS 2016."""
+    """Writes the frames and foreground masks of videos in the layout of DAVIS 2016."""
     folder = ExportFolder(config.output)
-    counts, _ = _write_sequences(config, folder, "480p/", lambda numbers: encode_mask_png(numbers > 0))
+    counts, _ = _write_sequences(config, folder, "480p/", lambda labels: encode_mask_png(labels > 0))
     return folder.finish(counts)
 
 
 def write_youtube_vos(config: ExportConfig) -> Counter[str]:
-    """Frames and masks of videos in the layout of YouTube-VOS, with meta.json. Each class is one object."""
+    """Writes the frames and masks of videos in the layout of YouTube-VOS, with meta.json.
+
+    All objects of a class are one object of YouTube-VOS. Without classes, the foreground is its only object.
+    """
     folder = ExportFolder(config.output)
-    counts, seen = _write_sequences(
-        config, folder, "", encode_indexed_png, mask_dataset(config).record.classes
-    )
+    model_classes = mask_dataset(config).record.classes
+    counts, frames_by_label = _write_sequences(config, folder, "", encode_indexed_png, model_classes)
     classes = export_classes(config)
     videos: dict[str, Any] = {}
-    for (sequence, number), frames in sorted(seen.items()):
-        objects = videos.setdefault(sequence, {"objects": {}})["objects"]
-        objects[str(number)] = {"category": classes[number - 1].name, "frames": sorted(frames)}
-    folder.write("meta.json", f"{json.dumps({'videos': videos}, indent=1)}\n".encode())
+    for (sequence, label), frames in sorted(frames_by_label.items()):
+        video = videos.setdefault(sequence, {"objects": {}})
+        video["objects"][str(label)] = {"category": classes[label - 1].name, "frames": sorted(frames)}
+    meta = json.dumps({"videos": videos}, indent=1)
+    folder.write("meta.json", f"{meta}\n".encode())
     return folder.finish(counts)
 
 
 def write_webdataset(config: ExportConfig) -> Counter[str]:
-    """One UNIT.tar for each mask shard."""
-    inputs, folder = inputs_of(config), ExportFolder(config.output)
-    return folder.finish(each_shard_with_images(config, inputs, partial(_write_tar, config, inputs, folder)))
+    """Writes a WebDataset tar file for each shard of masks, with the images, their masks and their descriptions."""
+    inputs = original_inputs(config)
+    folder = ExportFolder(config.output)
+    write_shard = partial(_write_tar, config, inputs, folder)
+    return folder.finish(each_shard_with_images(config, inputs, write_shard))
 
 
 def _write_sequences(
     config: ExportConfig,
     folder: ExportFolder,
-    resolution: str,
-    encode: Callable[[np.ndarray], bytes],
+    subfolder: str,
+    encode_labels: Callable[[np.ndarray], bytes],
     classes: Sequence[Category] = (),
-) -> tuple[Counter[str], dict[tuple[str, int], list[str]]]:
-    """Writes frames and masks by sequence; returns the counts, and by sequence and number the frames that show it.
+) -> tuple[Counter[str], FramesByLabel]:
+    """Writes each video's frames into JPEGImages, and their label maps into Annotations.
 
-    The foreground has the number 1, unless there are `classes`, which are numbered from 1.
+    Raises GwmError for a still image.
+
+    Args:
+        config: the export's options.
+        folder: the export's folder.
+        subfolder: what stands between those two folders and the sequence's name, with its slash; it may be empty.
+        encode_labels: turns a label map [H, W] into a PNG.
+        classes: the classes, whose labels are their positions from 1. Without any, the foreground has the label 1.
+
+    Returns:
+        The counts for the summary, and the frames in which each label appears.
     """
-    sources: dict[str, str] = {}
-    seen = defaultdict[tuple[str, int], list[str]](list)
+    video_by_folder: dict[str, str] = {}
+    frames_by_label: FramesByLabel = defaultdict(list)
 
-    def write(row: MaskRow, name: str, jpeg: bytes) -> None:
+    def write_frame(row: MaskRow, name: str, jpeg: bytes) -> None:
         if row.frame_index is None:
             raise GwmError(f"format={config.format} has videos only, and {row.source} is a single image.")
-        sequence, stem = folder_of(row.source, sequence_name(row.source), sources), stem_of(name)
+        sequence = folder_of(row.source, sequence_name(row.source), video_by_folder)
+        stem = safe_stem(name)
         if classes:
             with readable_mask(row.source):
-                numbers = sandboxed(config.decode, _class_map, row, classes)
+                labels = sandboxed(config.decode, _class_label_map, row, classes)
         else:
-            numbers = mask_of(row, config.decode).astype(np.uint8)
-        folder.write(f"JPEGImages/{resolution}{sequence}/{stem}.jpg", jpeg)
-        folder.write(f"Annotations/{resolution}{sequence}/{stem}.png", encode(numbers))
-        for number in np.unique(numbers[numbers > 0]).tolist():
-            seen[sequence, number].append(stem)
+            labels = mask_of(row, config.decode).astype(np.uint8)
+        folder.write(f"JPEGImages/{subfolder}{sequence}/{stem}.jpg", jpeg)
+        folder.write(f"Annotations/{subfolder}{sequence}/{stem}.png", encode_labels(labels))
+        for label in np.unique(labels[labels > 0]).tolist():
+            frames_by_label[sequence, label].append(stem)
 
-    return each_image(config, write, OBJECT_COLUMNS if classes else ()), seen
+    counts = each_image(config, write_frame, OBJECT_COLUMNS if classes else ())
+    return counts, frames_by_label
 
 
-def _class_map(row: MaskRow, classes: Sequence[Category]) -> UInt8[np.ndarray, "H W"]:
-    """Returns for each pixel of a frame the position of its object's class, from 1; 0 is background."""
-    positions = {category.name: position for position, category in enumerate(classes, 1)}
-    numbers = np.zeros(row.size_px, np.uint8)
+def _class_label_map(row: MaskRow, classes: Sequence[Category]) -> UInt8[np.ndarray, "H W"]:
+    """Labels each pixel of a frame with the position of its object's class, from 1; 0 is background."""
+    label_by_class = {category.name: label for label, category in enumerate(classes, 1)}
+    labels = np.zeros(row.size_px, np.uint8)
     objects = row.objects
-    for record, name in zip(objects, objects.shown_classes(), strict=True):
+    for record, class_name in zip(objects, objects.shown_classes(), strict=True):
         mask, (left, top) = cropped_mask(record)
-        numbers[top : top + len(mask), left : left + mask.shape[1]][mask] = positions[name]
-    return numbers
+        height, width = mask.shape
+        labels_in_box = labels[top : top + height, left : left + width]
+        labels_in_box[mask] = label_by_class[class_name]
+    return labels
 
 
 def _write_tar(config: ExportConfig, inputs: Inputs, folder: ExportFolder, shard: str) -> Counter[str]:
+    """Writes one shard's samples into a tar file that is named after it, unless it has none; returns its counts."""
     unit = unit_of(shard)
     rows, counts = rows_to_export(shard, config)
     if not rows:
         return counts
-    images = (jpeg for run in by_source(rows) for jpeg in inputs.jpegs(run))
     with (
         folder.open(f"{unit}.tar") as file,
         tarfile.open(fileobj=file, mode="w") as archive,
     ):
-        for number, (row, jpeg) in enumerate(zip(rows, images, strict=True)):
-            key = {} if row.key in (None, row.source) else {"key": row.key}
-            description = json.dumps({name: getattr(row, name) for name in DESCRIPTION} | key).encode()
-            mask = encode_mask_png(mask_of(row, config.decode))
-            for suffix, data in {"jpg": jpeg, "mask.png": mask, "json": description}.items():
-                member = tarfile.TarInfo(f"{unit}-{number:05d}.{suffix}")
-                member.size = len(data)
-                archive.addfile(member, BytesIO(data))
+        for position, (row, jpeg) in enumerate(zip(rows, read_jpegs(inputs, rows), strict=True)):
+            mask_png = encode_mask_png(mask_of(row, config.decode))
+            sample = {"jpg": jpeg, "mask.png": mask_png, "json": _sample_description(row)}
+            for suffix, content in sample.items():
+                member = tarfile.TarInfo(f"{unit}-{position:05d}.{suffix}")
+                member.size = len(content)
+                archive.addfile(member, BytesIO(content))
     return counts
 
 
+def _sample_description(row: MaskRow) -> bytes:
+    """Returns the JSON of a WebDataset sample. It has the input's `key` too, if that differs from its `source`."""
+    description = {name: getattr(row, name) for name in DESCRIPTION}
+    if row.key not in (None, row.source):
+        description["key"] = row.key
+    return json.dumps(description).encode()
+
+
 def encode_indexed_png(numbers: UInt8[np.ndarray, "H W"]) -> bytes:
-    """PNG bytes of a picture that holds numbers, shown in the palette of PASCAL VOC and DAVIS; 0 is black."""
-    picture = Image.fromarray(numbers)
-    picture.putpalette(voc_palette().tobytes())
+    """Encodes a label map as a PNG with the palette of Pascal VOC and DAVIS, in which 0 is black."""
+    image = Image.fromarray(numbers)
+    image.putpalette(voc_palette().tobytes())
     encoded = BytesIO()
-    picture.save(encoded, format="PNG")
+    image.save(encoded, format="PNG")
     return encoded.getvalue()

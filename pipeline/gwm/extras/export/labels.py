@@ -7,7 +7,8 @@
 | label_studio | JSON with a task for each image           | a polygon                         |
 | cvat         | XML of "CVAT for images 1.1"              | a mask, or a polygon              |
 
-Label Studio and CVAT also get each object's confidence, if it has one.
+Label Studio and CVAT also get each object's confidence, if it has one. Each `write_` function returns the counts for
+the export's summary.
 """
 
 import hashlib
@@ -38,12 +39,12 @@ from gwm.extras.export.objects import (
     object_outlines,
 )
 from gwm.extras.export.shards import (
-    class_name,
     each_image,
     export_classes,
-    inputs_of,
     mask_dataset,
-    stem_of,
+    original_inputs,
+    safe_stem,
+    single_class_name,
     why_left_out,
 )
 from gwm.extras.export.written import ExportFolder
@@ -64,120 +65,146 @@ val: images
 names:
   0: object
 """
+"""The template of YOLO's data.yaml. An export replaces its `names`."""
 MAX_YOLO_INDEX = 999
-"""YOLO needs a class for every index up to the highest, so classes with higher numbers are numbered anew."""
+"""YOLO needs a class for every index up to the highest, so classes with higher IDs are renumbered."""
 CVAT_BEGIN = """\
 <?xml version="1.0" encoding="utf-8"?>
 <annotations>
 <version>1.1</version>
 <meta><task><labels>{}</labels></task></meta>
 """
+"""The start of a CVAT file, with a place for its labels."""
 CVAT_LABEL = "<label><name>{}</name><attributes>{}</attributes></label>"
+"""The declaration of one label, with places for its name and its attributes."""
 CVAT_CONFIDENCE = (
     "<attribute><name>confidence</name><mutable>False</mutable><input_type>number</input_type>"
     "<default_value>1</default_value><values>0\n1\n0.0001</values></attribute>"
 )
-"""Declares the label's attribute; `values` are its minimum, maximum and step."""
+"""The declaration of a label's attribute `confidence`; `values` are its minimum, maximum and step."""
 NOT_IN_XML = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+"""Matches the characters that XML cannot hold, not even escaped."""
 
 
 def write_yolo(config: ExportConfig) -> Counter[str]:
-    """Folders for training Ultralytics' segmenters or detectors; an image without an object has an empty label."""
+    """Writes a dataset for Ultralytics' segmenters or detectors. An image without objects gets an empty label file.
+
+    All images lie in one folder, unless the export's folder `images` is the input folder, whose subfolders then stay.
+    """
     dataset = mask_dataset(config)
-    folder, known = ExportFolder(config.output), Ledger(rows=dataset.rows())
-    is_beside_inputs = input_root(str(config.images)) == storage.absolute(
-        storage.join(config.output, "images")
-    )
-    indices = _yolo_indices(export_classes(config, only_id=0))
+    folder = ExportFolder(config.output)
+    manifest = Ledger(rows=dataset.rows())
+    images_folder = storage.absolute(storage.join(config.output, "images"))
+    keeps_subfolders = input_root(str(config.images)) == images_folder
+    class_indices = _yolo_class_indices(export_classes(config, single_class_id=0))
+    polygons = config.format == "yolo"
 
-    def write(row: MaskRow, name: str, jpeg: bytes) -> None:
+    def write_image(row: MaskRow, name: str, jpeg: bytes) -> None:
         with readable_mask(row.source):
-            lines = sandboxed(config.decode, _yolo_lines, row, indices, polygons=config.format == "yolo")
-        key = _nested(_yolo_key(row, name)) if is_beside_inputs else _flat(_yolo_key(row, name), known)
+            labels = sandboxed(config.decode, _yolo_label_file, row, class_indices, polygons=polygons)
+        path = _path_without_suffix(row, name)
+        key = _rename_images_folders(path) if keeps_subfolders else _flatten_path(path, manifest)
         folder.write(f"images/{key}.jpg", jpeg)
-        folder.write(f"labels/{key}.txt", lines.encode())
+        folder.write(f"labels/{key}.txt", labels.encode())
 
-    counts = each_image(config, write, object_columns(dataset))
-    names = {index: f"unused-{index}" for index in range(max(indices.values()))}
-    names |= {index: name for name, index in indices.items()}
-    classes = yaml.safe_dump({"names": names})
-    folder.write("data.yaml", DATA_YAML.partition(b"names:")[0] + classes.encode())
+    counts = each_image(config, write_image, object_columns(dataset))
+    folder.write("data.yaml", _yolo_data_yaml(class_indices))
     return folder.finish(counts)
 
 
-def _yolo_indices(classes: Sequence[Category]) -> dict[str, int]:
-    """Returns the index of each class by its name: its number, or its position if any number is too high."""
+def _yolo_class_indices(classes: Sequence[Category]) -> dict[str, int]:
+    """Returns YOLO's index of each class by its name: its ID, or its position if any ID is too high."""
     if any(category.id > MAX_YOLO_INDEX for category in classes):
         return {category.name: position for position, category in enumerate(classes)}
     return {category.name: category.id for category in classes}
 
 
-def _yolo_key(row: MaskRow, name: str) -> str:
-    """An image's path, made safe for file systems, without the suffix."""
+def _yolo_data_yaml(class_indices: Mapping[str, int]) -> bytes:
+    """Returns the content of data.yaml. Each index below the highest that no class has gets a placeholder name."""
+    names = {index: f"unused-{index}" for index in range(max(class_indices.values()))}
+    names |= {index: name for name, index in class_indices.items()}
+    before_names = DATA_YAML.partition(b"names:")[0]
+    return before_names + yaml.safe_dump({"names": names}).encode()
+
+
+def _path_without_suffix(row: MaskRow, name: str) -> str:
+    """Returns the path of an image, or VIDEO/FRAME for a frame of this file name, made safe for file systems."""
     if row.frame_index is None:
         return file_url(row.source, "", ".png").removesuffix(".png").strip("/")
-    return f"{safe_key(row.source)}/{stem_of(name)}"
+    return f"{safe_key(row.source)}/{safe_stem(name)}"
 
 
-def _nested(key: str) -> str:
-    """Renames a path's folders that are called `images`, since Ultralytics puts `labels` in place of the last one."""
-    return re.sub(r"(?<![^/])(images_*)/", r"\1_/", key)
+def _rename_images_folders(path: str) -> str:
+    """Appends an underscore to each folder of a path that is called `images`, or `images_` and so on.
 
-
-def _flat(key: str, inputs: Ledger) -> str:
-    """Joins a path's parts by `__`, since supervision and RF-DETR list only one folder.
-
-    A name that is too long, or that another image could have, begins with a hash of the path.
+    Ultralytics finds an image's labels by replacing the last `images` in its path, which must be the export's own.
     """
-    flat = key.removeprefix(f"{DIGEST_MARK}files/").replace("/", "__")
-    may_clash = re.search(r"__|_/|/_", key) or inputs.knows(flat) or inputs.knows(f"{flat}.jpg")
-    if flat == key or (not may_clash and len(flat.encode()) <= MAX_NAME_BYTES):
+    return re.sub(r"(?<![^/])(images_*)/", r"\1_/", path)
+
+
+def _flatten_path(path: str, manifest: Ledger) -> str:
+    """Joins a path's parts with `__`, since supervision and RF-DETR list only one folder.
+
+    If the result is too long, or if another image could get or have that name, it begins with a hash of the path.
+    `manifest` knows the names of all inputs.
+    """
+    flat = path.removeprefix(f"{DIGEST_MARK}files/").replace("/", "__")
+    if flat == path:
         return flat
-    prefix = f"{hashlib.sha256(key.encode()).hexdigest()[:8]}-"
-    return prefix + flat.encode()[len(prefix) - MAX_NAME_BYTES :].decode(errors="ignore")
+    is_ambiguous = re.search(r"__|_/|/_", path)
+    may_clash = is_ambiguous or manifest.knows(flat) or manifest.knows(f"{flat}.jpg")
+    if not may_clash and len(flat.encode()) <= MAX_NAME_BYTES:
+        return flat
+    prefix = f"{hashlib.sha256(path.encode()).hexdigest()[:8]}-"
+    max_tail_bytes = MAX_NAME_BYTES - len(prefix)
+    return prefix + flat.encode()[-max_tail_bytes:].decode(errors="ignore")
 
 
-def _yolo_lines(row: MaskRow, indices: Mapping[str, int], *, polygons: bool) -> str:
-    """The label file of an image."""
+def _yolo_label_file(row: MaskRow, class_indices: Mapping[str, int], *, polygons: bool) -> str:
+    """Returns the text of an image's label file: a line for each object, with its class index and coordinates."""
     lines = []
-    for found in find_objects(row):
-        index = indices[found.category.name] if found.category else 0
-        lines.append(f"{index} {_shares(row, found, polygons=polygons)}\n")
+    for record in find_objects(row):
+        class_index = class_indices[record.category.name] if record.category else 0
+        lines.append(f"{class_index} {_yolo_coordinates(row, record, polygons=polygons)}\n")
     return "".join(lines)
 
 
-def _shares(row: MaskRow, found: ObjectRecord, *, polygons: bool) -> str:
-    """An object's outline, or else its box's centre and size, as shares of the image's width and height."""
+def _yolo_coordinates(row: MaskRow, record: ObjectRecord, *, polygons: bool) -> str:
+    """Formats an object's outline, or else its box's centre and size, as fractions of the image's width and height."""
     if polygons:
-        pairs = joined(object_outlines(found))
+        pairs = joined(object_outlines(record))
     else:
-        left, top, width, height = found.box.as_xywh()
+        left, top, width, height = record.box.as_xywh()
         pairs = [(left + width / 2, top + height / 2), (width, height)]
-    size = row.width_px or 1, row.height_px or 1
-    return " ".join(f"{value / side:.6g}" for pair in pairs for value, side in zip(pair, size, strict=True))
+    width_px = row.width_px or 1
+    height_px = row.height_px or 1
+    return " ".join(f"{x / width_px:.6g} {y / height_px:.6g}" for x, y in pairs)
 
 
 def write_label_studio(config: ExportConfig) -> Counter[str]:
-    """A JSON list of tasks, whose objects Label Studio shows as predictions.
+    """Writes a JSON list with a task for each image, whose objects Label Studio shows as predictions.
 
-    Images on a disk are named as Label Studio serves them, from the folder in which that of the images lies.
+    Local images get the addresses under which Label Studio serves them, if it serves the input folder's parent.
     """
     counts: Counter[str] = Counter()
-    inputs, label = inputs_of(config), class_name(config)
-    addresses_of = partial(_addresses, inputs, posixpath.dirname(input_root(str(config.images))))
+    inputs = original_inputs(config)
+    served_folder = posixpath.dirname(input_root(str(config.images)))
+    addresses_of = partial(_label_studio_addresses, inputs, served_folder)
+    convert = partial(_label_studio_regions, default_label=single_class_name(config))
     with storage.open_write(config.output) as file:
         file.write(b"[")
-        found = converted_images(config, addresses_of, counts, partial(_polygons, label=label))
-        for number, (row, address, polygons) in enumerate(found):
-            prediction = {"model_version": "gwm", "score": row.quality, "result": polygons}
+        separator = b"\n"
+        for row, address, regions in converted_images(config, addresses_of, counts, convert):
+            prediction = {"model_version": "gwm", "score": row.quality, "result": regions}
             task = {"data": {"image": address}, "predictions": [prediction]}
-            file.write((b",\n" if number else b"\n") + json.dumps(task).encode())
+            file.write(separator + json.dumps(task).encode())
+            separator = b",\n"
         file.write(b"\n]\n")
     return counts
 
 
-def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str]:
-    """Where Label Studio finds the rows' images."""
+def _label_studio_addresses(inputs: Inputs, served_folder: str, rows: Sequence[MaskRow]) -> list[str]:
+    """Returns the address of each row's image. Raises GwmError for video files and archives, which it cannot show."""
     images = inputs.frame_list(rows)
     if images.kind == "video":
         raise GwmError(
@@ -189,118 +216,144 @@ def _addresses(inputs: Inputs, folder: str, rows: Sequence[MaskRow]) -> list[str
             f"format=label_studio needs images that are files of their own, and {rows[0].archive} is an archive: "
             "format=yolo writes them out, with their labels."
         )
+    return [_label_studio_address(url, served_folder) for url in images.urls]
+
+
+def _label_studio_address(marked_url: str, served_folder: str) -> str:
+    """Returns where Label Studio finds an image: in its local files, or at its URL without passwords or signatures."""
+    _, url = split_mark(marked_url)  # the mark only says which hosts gwm may reach
+    if storage.is_local(url):
+        path = storage.path_from(url, served_folder)
+        return f"/data/local-files/?d={quote(path, errors='surrogateescape')}"
+    may_hold_secrets = public_url(url) != url
+    return without_secrets(url) if may_hold_secrets else url
+
+
+def _label_studio_regions(row: MaskRow, *, default_label: str) -> list[dict[str, Any]]:
+    """Returns a polygon region for each object of an image, with IDs that count from 1."""
     return [
-        f"/data/local-files/?d={quote(storage.path_from(url, folder), errors='surrogateescape')}"
-        if storage.is_local(url)
-        else without_secrets(url)
-        if public_url(url) != url
-        else url
-        for _, url in map(split_mark, images.urls)
+        _label_studio_region(row, record, str(position), _label_of(record, default_label))
+        for position, record in enumerate(find_objects(row), 1)
     ]
 
 
-def _polygons(row: MaskRow, *, label: str) -> list[dict[str, Any]]:
-    """The regions of an image's objects."""
-    return [_polygon(row, found, str(position), label) for position, found in enumerate(find_objects(row), 1)]
-
-
-def _polygon(row: MaskRow, found: ObjectRecord, name: str, label: str) -> dict[str, Any]:
-    """A region of Label Studio, whose corners are percentages of the image's width and height."""
-    width, height = row.width_px or 1, row.height_px or 1
-    outline = joined(object_outlines(found))
-    points = [[round(100 * x / width, 4), round(100 * y / height, 4)] for x, y in outline]
-    return {
-        "id": name,
+def _label_studio_region(row: MaskRow, record: ObjectRecord, region_id: str, label: str) -> dict[str, Any]:
+    """Returns an object as a polygon region, whose corners are percentages of the image's width and height."""
+    width_px = row.width_px or 1
+    height_px = row.height_px or 1
+    outline = joined(object_outlines(record))
+    points = [[round(100 * x / width_px, 4), round(100 * y / height_px, 4)] for x, y in outline]
+    region = {
+        "id": region_id,
         "type": "polygonlabels",
         "from_name": "label",
         "to_name": "image",
-        "original_width": width,
-        "original_height": height,
+        "original_width": width_px,
+        "original_height": height_px,
         "image_rotation": 0,
-        "value": {"points": points, "closed": True, "polygonlabels": [_label_of(found, label)]},
-        **({} if found.confidence is None else {"score": found.confidence}),
+        "value": {"points": points, "closed": True, "polygonlabels": [label]},
     }
+    if record.confidence is not None:
+        region["score"] = record.confidence
+    return region
 
 
-def _label_of(found: ObjectRecord, only_class: str) -> str:
-    return found.category.name if found.category else only_class
+def _label_of(record: ObjectRecord, default_label: str) -> str:
+    """Returns the name of an object's class, or the default for a model without classes."""
+    return record.category.name if record.category else default_label
 
 
 class _CvatImage(NamedTuple):
-    """An image of a CVAT export, whose shapes wait in a temporary file."""
+    """An image of a CVAT export, whose shapes wait in a temporary file until all images are known and sorted."""
 
     name: str
     frame_index: int | None
-    """Its number if the export has a single video."""
+    """Its index in its video, if the export has only that video."""
     width_px: int | None
     height_px: int | None
     offset: int
+    """Where its shapes begin in the temporary file."""
     num_bytes: int
 
 
 def write_cvat(config: ExportConfig) -> Counter[str]:
-    """An XML file of "CVAT for images 1.1", whose images are named as in COCO's.
+    """Writes an XML file of "CVAT for images 1.1", whose images are named as in a COCO export.
 
-    If CVAT finds no image of a name, it takes the id as the image's position in the task. So ids follow the sorted
-    names, as CVAT's positions do, and the frames of a single video have their numbers.
+    If CVAT finds no image of a name, it takes the ID as the image's position in the task. So IDs follow the sorted
+    names, as CVAT's positions do. If the export has a single video, the IDs are the indices of its frames.
     """
     counts: Counter[str] = Counter()
-    label, has_confidences = class_name(config), False
-    sources = {e.source for e in mask_dataset(config).table() if not why_left_out(config, e.unit, e.source)}
-    convert = partial(_cvat_shapes, label=label, polygons=config.polygons)
+    entries = mask_dataset(config).table()
+    sources = {entry.source for entry in entries if not why_left_out(config, entry.unit, entry.source)}
+    convert = partial(_cvat_shapes, default_label=single_class_name(config), polygons=config.polygons)
     images = []
-    with storage.open_write(config.output) as file, TemporaryFile() as waiting:
+    has_confidences = False
+    with storage.open_write(config.output) as file, TemporaryFile() as shapes_file:
         for row, name, shapes in converted_images(config, file_names(config), counts, convert):
             frame_index = row.frame_index if sources == {row.source} else None
-            offset = waiting.tell()
-            num_bytes = waiting.write(shapes.encode())
+            offset = shapes_file.tell()
+            num_bytes = shapes_file.write(shapes.encode())
             images.append(_CvatImage(name, frame_index, row.width_px, row.height_px, offset, num_bytes))
             has_confidences |= row.has_confidences
         file.write(_cvat_header(export_classes(config), has_confidences=has_confidences).encode())
         for position, image in enumerate(sorted(images, key=lambda image: image.name)):
             image_id = position if image.frame_index is None else image.frame_index
-            attributes = _attributes(
+            attributes = _xml_attributes(
                 id=image_id, name=image.name, width=image.width_px, height=image.height_px
             )
-            waiting.seek(image.offset)
-            file.write(f"<image {attributes}>\n".encode() + waiting.read(image.num_bytes) + b"</image>\n")
+            shapes_file.seek(image.offset)
+            file.write(f"<image {attributes}>\n".encode() + shapes_file.read(image.num_bytes) + b"</image>\n")
         file.write(b"</annotations>\n")
     return counts
 
 
 def _cvat_header(classes: Sequence[Category], *, has_confidences: bool) -> str:
+    """Returns the start of a CVAT file, which declares a label for each class, and any attribute `confidence`."""
     attributes = CVAT_CONFIDENCE if has_confidences else ""
-    names = (escape(NOT_IN_XML.sub("?", category.name)) for category in classes)
+    names = [escape(NOT_IN_XML.sub("?", category.name)) for category in classes]
     return CVAT_BEGIN.format("".join(CVAT_LABEL.format(name, attributes) for name in names))
 
 
-def _cvat_shapes(row: MaskRow, *, label: str, polygons: bool) -> str:
-    """The XML elements of an image's objects."""
-    tag, shapes = "polygon" if polygons else "mask", []
-    for found in find_objects(row):
-        place: dict[str, object]
-        if polygons:
-            place = {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in joined(object_outlines(found)))}
-        else:
-            place = _cvat_mask(found)
-        shape = _attributes(label=_label_of(found, label), source="auto", occluded=0, **place, z_order=0)
-        inner = (
-            ""
-            if found.confidence is None
-            else f'<attribute name="confidence">{found.confidence:.4f}</attribute>'
-        )
-        shapes.append(f"<{tag} {shape}>{inner}</{tag}>\n")
-    return "".join(shapes)
+def _cvat_shapes(row: MaskRow, *, default_label: str, polygons: bool) -> str:
+    """Returns a line of XML for each object of an image: a `polygon` element, or else a `mask` element."""
+    tag = "polygon" if polygons else "mask"
+    elements = []
+    for record in find_objects(row):
+        geometry = _cvat_polygon(record) if polygons else _cvat_mask(record)
+        label = _label_of(record, default_label)
+        attributes = _xml_attributes(label=label, source="auto", occluded=0, **geometry, z_order=0)
+        content = ""
+        if record.confidence is not None:
+            content = f'<attribute name="confidence">{record.confidence:.4f}</attribute>'
+        elements.append(f"<{tag} {attributes}>{content}</{tag}>\n")
+    return "".join(elements)
 
 
-def _cvat_mask(found: ObjectRecord) -> dict[str, object]:
-    """A mask's box, and its lengths of runs there, row after row; the first is of background, and may be 0."""
-    mask, (left, top) = cropped_mask(found)
-    ends = np.flatnonzero(np.diff(mask.ravel(), prepend=False, append=not mask[-1, -1]))
-    runs = ", ".join(map(str, np.diff(ends, prepend=0)))
-    return {"rle": runs, "left": left, "top": top, "width": mask.shape[1], "height": len(mask)}
+def _cvat_polygon(record: ObjectRecord) -> dict[str, object]:
+    """Returns the attribute of a `polygon` element: the corners of one outline around all parts of the object."""
+    outline = joined(object_outlines(record))
+    return {"points": ";".join(f"{x:.2f},{y:.2f}" for x, y in outline)}
 
 
-def _attributes(**values: object) -> str:
-    """Attributes of an XML element; characters that XML cannot hold become question marks."""
+def _cvat_mask(record: ObjectRecord) -> dict[str, object]:
+    """Returns the attributes of a `mask` element: the mask's bounding box, and its run lengths within that box.
+
+    Runs are counted row after row. The first is of background, and may have the length 0.
+    """
+    mask, (left, top) = cropped_mask(record)
+    height, width = mask.shape
+    # A background pixel before the first, and an opposite one after the last, make every run end at a change.
+    run_ends = np.flatnonzero(np.diff(mask.ravel(), prepend=False, append=not mask[-1, -1]))
+    run_lengths = np.diff(run_ends, prepend=0)
+    return {
+        "rle": ", ".join(map(str, run_lengths)),
+        "left": left,
+        "top": top,
+        "width": width,
+        "height": height,
+    }
+
+
+def _xml_attributes(**values: object) -> str:
+    """Formats the attributes of an XML element. Characters that XML cannot hold become question marks."""
     return " ".join(f"{name}={quoteattr(NOT_IN_XML.sub('?', str(value)))}" for name, value in values.items())

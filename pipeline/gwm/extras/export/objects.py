@@ -1,4 +1,8 @@
-"""Chooses the objects of each image for labelling tools, and gives their cropped masks and their outlines."""
+"""Gives the label formats the objects of each image, with their cropped masks and their outlines.
+
+Masks are stored in COCO's run-length encoding (RLE): the lengths of alternating runs of background and foreground,
+counted down the columns.
+"""
 
 import time
 from collections import Counter
@@ -9,13 +13,7 @@ import cv2
 import numpy as np
 
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import (
-    FileNames,
-    by_source,
-    map_shards,
-    mask_dataset,
-    rows_to_export,
-)
+from gwm.extras.export.shards import FileNames, by_source, map_shards, mask_dataset, rows_to_export
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, readable_mask
 from gwm.formats.objects import OBJECT_COLUMNS, ObjectList, ObjectRecord
@@ -26,15 +24,14 @@ from gwm_model.postprocessing.components import separate_objects, split_componen
 
 T = TypeVar("T")
 Outline = list[tuple[float, float]]
-"""Corners x and y in pixels, of which the first is not repeated; an image's lower right corner is its width, height."""
-TOLERANCE_PX = 0.5
-"""How far an outline may lie from the edge of its pixels: then it has a third of the corners."""
-FINE_PIXELS = 2**22
-"""Masks of fewer pixels keep gaps that are one pixel wide."""
-
-
+"""A polygon's corners as x and y in pixels, without repeating the first. An image spans (0, 0) to (width, height)."""
 NameImages = Callable[[Sequence[MaskRow]], Sequence[str]]
-"""Returns the names of some rows' images; all rows are of one source."""
+"""Takes mask rows of one image or video, and returns the name that the export gives each row's image."""
+
+TOLERANCE_PX = 0.5
+"""How far a simplified outline may lie from the edge of its pixels. It then has a third of the corners."""
+FINE_PIXELS = 2**22
+"""A mask whose box has at most this many pixels is traced at twice its size, which keeps gaps of one pixel open."""
 
 
 def converted_images(
@@ -43,54 +40,61 @@ def converted_images(
     counts: Counter[str],
     convert: Callable[[MaskRow], T],
     *,
-    by_name: bool = False,
+    sort_by_source: bool = False,
 ) -> Iterator[tuple[MaskRow, str, T]]:
-    """Yields each image's row and name, and what `convert` makes of the row; adds to `counts` what was read.
+    """Yields the mask row, the name and `convert(row)` of each image or frame to export.
 
-    Several shards are converted at once, each in a sandbox process. They come in the order of their files, or
-    `by_name` of their inputs, which keeps those of a video together.
+    Several shards are converted at once, each in a sandbox process, so `convert` must be picklable.
+
+    Args:
+        config: the export's options.
+        names_of: gives the images their names.
+        counts: gets the numbers of the images that were read or left out, for the summary.
+        convert: turns a row into what the format stores of it.
+        sort_by_source: whether to order the shards by the names of their inputs, which keeps those of a video
+            together. By default, they come in the order of their files.
     """
-    dataset, limits = mask_dataset(config), config.decode
+    dataset = mask_dataset(config)
 
-    def read(shard: str) -> tuple[Iterator[tuple[MaskRow, str, T]], Counter[str]]:
-        rows, found = rows_to_export(shard, config, object_columns(dataset))
-        names = [name for run in by_source(rows) for name in names_of(run)]
+    def convert_shard(shard: str) -> tuple[Iterator[tuple[MaskRow, str, T]], Counter[str]]:
+        rows, shard_counts = rows_to_export(shard, config, object_columns(dataset))
+        names = [name for source_rows in by_source(rows) for name in names_of(source_rows)]
         with readable_mask(shard):
-            made = sandboxed(limits, _convert_all, convert, rows) if rows else []
-        return zip(rows, names, made, strict=True), found
+            converted = sandboxed(config.decode, _convert_rows, convert, rows) if rows else []
+        return zip(rows, names, converted, strict=True), shard_counts
 
-    shards = [*dataset.shards()]
-    if by_name:
-        sources = {dataset.shard_url(entry.unit): entry.source for entry in dataset.table()}
-        shards.sort(key=lambda shard: sources.get(shard, ""))
-    for images in map_shards(shards, read, counts):
+    shards = list(dataset.shards())
+    if sort_by_source:
+        source_by_shard = {dataset.shard_url(entry.unit): entry.source for entry in dataset.table()}
+        shards.sort(key=lambda shard: source_by_shard.get(shard, ""))
+    for images in map_shards(shards, convert_shard, counts):
         yield from images
 
 
-def _convert_all(convert: Callable[[MaskRow], T], rows: Sequence[MaskRow]) -> list[T]:
-    """Converts rows in the sandbox, whose time limit is for each of them."""
-    made = []
+def _convert_rows(convert: Callable[[MaskRow], T], rows: Sequence[MaskRow]) -> list[T]:
+    """Converts rows inside the sandbox, and extends its time limit after each, so that the limit applies per row."""
+    converted = []
     for row in rows:
-        began = time.monotonic()
+        began_s = time.monotonic()
         with readable_mask(row.source):
-            made.append(convert(row))
-        allow_more_time(time.monotonic() - began)
-    return made
+            converted.append(convert(row))
+        allow_more_time(time.monotonic() - began_s)
+    return converted
 
 
 def file_names(config: ExportConfig) -> NameImages:
-    """Names images as the input did."""
+    """Returns a function that names images by their paths in the input, and a video file's frames by their numbers."""
     return FileNames(config, mask_dataset(config))
 
 
 def object_columns(dataset: Dataset) -> Sequence[str]:
-    """The columns that `rows_to_export` needs for `find_objects`, where objects were told apart."""
+    """Returns the columns with a dataset's separate objects; none if it was made without `write_objects=true`."""
     return OBJECT_COLUMNS if dataset.record.number("write_objects") else ()
 
 
 def find_objects(row: MaskRow) -> list[ObjectRecord]:
-    """The objects that `gwm segment write_objects=true` told apart, or else the mask as one, unless it is empty."""
-    # An instance head finds objects outside the mask too.
+    """Returns a row's separate objects if it stores them, or else its whole mask as one object; never empty ones."""
+    # An instance head, whose objects have confidences, also finds objects where the foreground mask is empty.
     if not (row.area_fraction or row.has_confidences):
         return []
     if row.has_object_ids:
@@ -100,59 +104,82 @@ def find_objects(row: MaskRow) -> list[ObjectRecord]:
     return [record for record in records if not is_empty(record.rle)]
 
 
-def objects_or_components(row: MaskRow, *, as_one: bool = False) -> list[ObjectRecord]:
-    """A row's separate objects, or else its mask's connected components, or all of them `as_one`, but no specks."""
+def objects_or_components(row: MaskRow, *, merge_components: bool = False) -> list[ObjectRecord]:
+    """Returns a row's separate objects if it stores them, or else the connected components of its mask.
+
+    Tiny components are dropped. With `merge_components`, the others are returned as a single object.
+    """
     if row.has_object_ids or not row.area_fraction:
         return find_objects(row)
     mask = decode_mask(row.mask_rle or b"", *row.size_px)
-    parts = [split_components(mask) > 0] if as_one else separate_objects(mask)
-    return [record for record in ObjectList.of_masks(parts) if not is_empty(record.rle)]
+    object_masks = [split_components(mask) > 0] if merge_components else separate_objects(mask)
+    return [record for record in ObjectList.of_masks(object_masks) if not is_empty(record.rle)]
 
 
 def cropped_mask(record: ObjectRecord) -> tuple[Mask, tuple[int, int]]:
-    """Decodes an object's mask only in its tight box; returns that with its left and top, or raises ValueError."""
+    """Decodes an object's mask only within its bounding box; returns that crop, and the box's left and top.
+
+    Raises ValueError if the runs do not fit the image.
+    """
     height_px, width_px = record.size_px
     runs = run_lengths(record.rle)
     if runs.sum() > height_px * width_px or (runs < 0).any():
         raise ValueError(f"its RLE does not fit {width_px} x {height_px} pixels")
-    left, top, width, height = tight_box(record.rle, record.size_px).as_xywh()
-    columns, rows = np.divmod(runs.cumsum(), height_px)
-    ends = ((columns - left) * height + (rows - top).clip(0, height)).clip(0, width * height)
-    values = np.append(np.arange(len(runs)) % 2 == 1, False)
-    pixels = values.repeat(np.diff(ends, prepend=0, append=width * height)).reshape(width, height)
-    return np.ascontiguousarray(pixels.T), (left, top)
+    left, top, box_width, box_height = tight_box(record.rle, record.size_px).as_xywh()
+    box_area = box_width * box_height
+    end_columns, end_rows = np.divmod(runs.cumsum(), height_px)
+    ends_in_box = (end_columns - left) * box_height + (end_rows - top).clip(0, box_height)
+    # One more run of background fills the box after the last stored run.
+    runs_in_box = np.diff(ends_in_box.clip(0, box_area), prepend=0, append=box_area)
+    is_foreground = np.append(np.arange(len(runs)) % 2 == 1, False)
+    columns = is_foreground.repeat(runs_in_box).reshape(box_width, box_height)
+    return np.ascontiguousarray(columns.T), (left, top)
 
 
 def object_outlines(record: ObjectRecord) -> list[Outline]:
-    """The outlines of an object's parts, the largest first."""
-    return outlines_of(*cropped_mask(record))
+    """Returns the outlines of an object's connected parts in the image's pixels, the largest first."""
+    mask, origin = cropped_mask(record)
+    return outlines_of(mask, origin)
 
 
 def joined(outlines: Sequence[Outline]) -> Outline:
-    """One outline around all parts of an object: a line leads to each further part, and back."""
-    whole, *others = outlines
-    for part in others:
-        here, there = np.asarray(whole), np.asarray(part)
-        near = int(np.square(here - there.mean(0)).sum(1).argmin())
-        start = int(np.square(there - here[near]).sum(1).argmin())
-        whole = [*whole[: near + 1], *part[start:], *part[: start + 1], *whole[near:]]
-    return whole
+    """Joins the outlines of an object's parts into one polygon, for formats that allow no more.
+
+    Each further part is attached by a line without width, which leads to it from a nearby corner, and back.
+    """
+    polygon, *parts = outlines
+    for part in parts:
+        polygon_corners = np.asarray(polygon)
+        part_corners = np.asarray(part)
+        departure = _index_of_nearest(polygon_corners, part_corners.mean(0))
+        arrival = _index_of_nearest(part_corners, polygon_corners[departure])
+        around_part = [*part[arrival:], *part[: arrival + 1]]
+        polygon = [*polygon[: departure + 1], *around_part, *polygon[departure:]]
+    return polygon
+
+
+def _index_of_nearest(corners: np.ndarray, point: np.ndarray) -> int:
+    """Returns which of the corners [N, 2] is closest to a point."""
+    return int(np.square(corners - point).sum(1).argmin())
 
 
 def outlines_of(mask: Mask, origin: tuple[int, int] = (0, 0)) -> list[Outline]:
-    """The outer edges of a mask's parts [H, W] whose corner is at `origin`, the largest first; holes are lost.
+    """Traces the outer edges of a mask's connected parts as simplified polygons, the largest first. Holes are lost.
 
     They follow the corners of pixels, not their centres. So a single pixel is a square, and a line has an area.
+    `origin` is the x and y of the mask's upper left corner in the image, and is added to all corners.
     """
     left, top, width, height = cv2.boundingRect(mask.astype(np.uint8))
-    pixels = mask[top : top + height, left : left + width].astype(np.uint8)
-    scale = 2 if pixels.size <= FINE_PIXELS else 1
-    corners = np.pad(pixels, ((0, 1), (0, 1))).repeat(scale, 0).repeat(scale, 1)
-    corners = cv2.dilate(corners, np.ones((2, 2), np.uint8), anchor=(1, 1))  # of a pixel, all four
+    crop = mask[top : top + height, left : left + width].astype(np.uint8)
+    scale = 2 if crop.size <= FINE_PIXELS else 1
+    enlarged = np.pad(crop, ((0, 1), (0, 1))).repeat(scale, 0).repeat(scale, 1)
+    # Growing the mask by one to the right and downwards marks all four corners of each of its pixels.
+    corners = cv2.dilate(enlarged, np.ones((2, 2), np.uint8), anchor=(1, 1))
     contours, _ = cv2.findContours(corners, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
     outlines = []
     for contour in sorted(contours, key=cv2.contourArea, reverse=True):
-        simple = cv2.approxPolyDP(contour, TOLERANCE_PX * scale, closed=True)
-        points = (simple if len(simple) > 2 else contour)[:, 0] / scale + (left, top) + origin
+        simplified = cv2.approxPolyDP(contour, TOLERANCE_PX * scale, closed=True)
+        polygon = simplified if len(simplified) > 2 else contour
+        points = polygon[:, 0] / scale + (left, top) + origin
         outlines.append([(float(x), float(y)) for x, y in points])
     return outlines

@@ -1,6 +1,6 @@
 """Writes prompts for SAM 2 and similar models, which draw a sharp mask of an object at a given place.
 
-A line of JSON for each object of each image or frame, with the arguments of `SAM2VideoPredictor.add_new_points_or_box`:
+Each object of each image or frame is a line of JSON, with the arguments of `SAM2VideoPredictor.add_new_points_or_box`:
 
     {"source": "a.jpg", "frame_index": null, "height_px": 480, "width_px": 640, "object_id": 1, "area_px": 5210,
      "box": [12, 40, 90, 171], "points": [[50, 101], [31, 160], [77, 52]], "labels": [1, 1, 1]}
@@ -12,6 +12,7 @@ that belong to no track have the `object_id` 0. A model with classes adds `class
 
 import json
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -21,43 +22,53 @@ from gwm.extras.export.objects import converted_images, cropped_mask, objects_or
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import ObjectRecord
 from gwm.io import storage
-from gwm_model.postprocessing.components import (
-    GRID,
-    NUM_POINTS,
-    inner_points,
-)
+from gwm_model.postprocessing.components import GRID, NUM_POINTS, inner_points
 
 __all__ = ["GRID", "NUM_POINTS", "write_prompts"]
 
+FOREGROUND = 1
+"""SAM 2's label for a point that lies on the object."""
+
 
 def write_prompts(config: ExportConfig) -> Counter[str]:
-    """One file for all masks; an image without an object has no line."""
+    """Writes one file with a line for each object of all images, and returns the counts for the summary."""
     counts: Counter[str] = Counter()
     with storage.open_write(config.output) as file:
-        for _, _, prompts in converted_images(config, lambda rows: [""] * len(rows), counts, _prompts):
+        for _, _, prompts in converted_images(config, _empty_names, counts, _image_prompts):
             file.writelines(json.dumps(prompt).encode() + b"\n" for prompt in prompts)
             counts["prompts"] += len(prompts)
-    return +counts
+    return +counts  # without zeros
 
 
-def _prompts(row: MaskRow) -> list[dict[str, Any]]:
-    """The lines of an image or frame, one for each of its objects.
+def _empty_names(rows: Sequence[MaskRow]) -> list[str]:
+    """Returns an empty file name for each row, since prompts name their image by `source` and `frame_index`."""
+    return [""] * len(rows)
 
-    Where none were told apart, a frame's mask is one object, because components of two frames cannot be matched.
+
+def _image_prompts(row: MaskRow) -> list[dict[str, Any]]:
+    """Returns a prompt for each object of an image or frame.
+
+    Without separate objects, each connected component of a still image's mask is an object. A frame's mask is then a
+    single object, because the components of two frames cannot be matched.
     """
-    image = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
-    objects = objects_or_components(row, as_one=row.frame_index is not None)
-    return [image | _prompt(record) for record in objects]
+    image_fields = {name: getattr(row, name) for name in ("source", "frame_index", "height_px", "width_px")}
+    objects = objects_or_components(row, merge_components=row.frame_index is not None)
+    return [image_fields | _object_fields(record) for record in objects]
 
 
-def _prompt(found: ObjectRecord) -> dict[str, Any]:
-    mask, origin = cropped_mask(found)
-    return {
-        "object_id": found.id,
-        "area_px": found.area_px,
-        "box": found.box.as_inclusive(),
+def _object_fields(record: ObjectRecord) -> dict[str, Any]:
+    """Returns the fields of a prompt that describe the object, among them its box and points well inside its mask."""
+    mask, origin = cropped_mask(record)
+    fields: dict[str, Any] = {
+        "object_id": record.id,
+        "area_px": record.area_px,
+        "box": record.box.as_inclusive(),
         "points": np.add(inner_points(mask), origin).tolist(),
-        "labels": [1] * NUM_POINTS,
-        **({} if found.confidence is None else {"confidence": found.confidence}),
-        **({"class": found.category.name, "class_id": found.category.id} if found.category else {}),
+        "labels": [FOREGROUND] * NUM_POINTS,
     }
+    if record.confidence is not None:
+        fields["confidence"] = record.confidence
+    if record.category:
+        fields["class"] = record.category.name
+        fields["class_id"] = record.category.id
+    return fields

@@ -1,4 +1,9 @@
-"""Reads the shards of a dataset, their rows and their masks for all formats."""
+"""Reads the shards of a dataset for all export formats, and leaves out the rows that are not to be exported.
+
+A shard is a Parquet file with a row for each image or frame, and is identified by the ID of its unit of work. A row's
+`source` names its image or video. Functions that return a `Counter` return counts for the export's summary. Files that
+may be damaged are decoded in the sandbox, which is a child process with limits on time and memory.
+"""
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -6,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from functools import cached_property
-from itertools import compress, groupby, islice
+from itertools import groupby, islice
 from pathlib import PurePosixPath
 from typing import TypeVar
 
@@ -33,22 +38,27 @@ from gwm_model.detector.objects import Category
 
 T = TypeVar("T")
 
-WRITERS, MOST_WRITERS = 4, 16
-"""A shard for each core is processed at a time, within these limits: one is decoded while another waits for storage."""
+WRITERS = 4
+"""The fewest shards that are processed at a time, so that one is decoded while another waits for storage."""
+MAX_WRITERS = 16
+"""The most shards that are processed at a time. Between these limits, there is one for each core."""
 LEFT_OUT = ("segments_rle", "alpha_png", *OBJECT_SCHEMA.names)
+"""The large columns, which are read only for formats that ask for them."""
 COLUMNS = tuple(name for name in ROW_FIELDS if name not in LEFT_OUT)
-OPTIONAL = ("quality", "object_score", "key", "archive", "position", *LATER_OBJECT_COLUMNS)
+"""The columns that are read for every format."""
+OPTIONAL_FIELDS = ("quality", "object_score", "key", "archive", "position", *LATER_OBJECT_COLUMNS)
 """The fields of mask rows whose columns a shard may lack."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckedExport(ExportConfig):
-    """The config of an export whose inputs were compared with those that its masks or flow were made of."""
+    """The config of an export, together with the changes of the inputs since its masks or flow were made."""
 
     changes: InputChanges
     left_out: tuple[Change, ...]
     """Inputs with these changes are not exported."""
     choice: Choice | None = None
+    """The inputs to export, if the user has listed only some."""
 
     @staticmethod
     def of(
@@ -57,135 +67,181 @@ class CheckedExport(ExportConfig):
         left_out: tuple[Change, ...],
         choice: Choice | None = None,
     ) -> "CheckedExport":
-        """Adds the changes to a config."""
-        options = {each.name: getattr(config, each.name) for each in fields(ExportConfig)}
+        """Returns a copy of a config that also has these fields."""
+        options = {option.name: getattr(config, option.name) for option in fields(ExportConfig)}
         return CheckedExport(**options, changes=changes, left_out=left_out, choice=choice)
 
 
 def why_left_out(config: ExportConfig, unit: str, source: str) -> Change | None:
-    """The change for which an image or video of a shard is not exported, if any."""
+    """Returns the reason for which an image or video of a shard is not exported, or None if it is exported."""
     if not isinstance(config, CheckedExport):
         return None
     if config.choice and unit not in config.choice.units:
         return "unchosen"
-    return change if (change := config.changes.of(unit, source)) in config.left_out else None
+    change = config.changes.of(unit, source)
+    return change if change in config.left_out else None
 
 
-def count_left_out(changes: Iterable[Change | None]) -> Counter[str]:
-    """The summary's counts of images with these changes. It is no error to leave out the second mask of an image."""
-    found = Counter(change for change in changes if change not in (None, "unchosen"))
-    return +Counter(outdated=found.total(), errors=found["replaced"] + found["deleted"])
+def count_left_out(reasons: Iterable[Change | None]) -> Counter[str]:
+    """Counts the `outdated` images and the `errors`, given the result of `why_left_out` for each image.
+
+    Only replaced and deleted inputs are errors. The other outdated images have a second mask, which is exported.
+    """
+    by_reason = Counter(reason for reason in reasons if reason not in (None, "unchosen"))
+    counts = Counter(outdated=by_reason.total(), errors=by_reason["replaced"] + by_reason["deleted"])
+    return +counts  # without zeros
 
 
 def mask_dataset(config: ExportConfig) -> Dataset:
-    """The masks to export; GwmError where there are none."""
+    """Returns the dataset of masks to export. Raises GwmError if `masks=` names none."""
     if isinstance(config, CheckedExport):
         return config.changes.output
     return with_inputs_nearby(Dataset.read(str(config.masks), kind="masks"))
 
 
-def class_name(config: ExportConfig) -> str:
-    """The name of the only class: that of the model's examples, or else "object"."""
+def single_class_name(config: ExportConfig) -> str:
+    """Returns the label for the objects of a model without classes: the class name of its examples, or "object"."""
     return mask_dataset(config).record.class_name or "object"
 
 
-def export_classes(config: ExportConfig, only_id: int = 1) -> Sequence[Category]:
-    """The classes that the model tells apart, or else the only class, with the number that a format gives it."""
-    return mask_dataset(config).record.classes or [Category(only_id, class_name(config))]
+def export_classes(config: ExportConfig, single_class_id: int = 1) -> Sequence[Category]:
+    """Returns the classes that the model tells apart, or else one class with the ID that the format asks for."""
+    return mask_dataset(config).record.classes or [Category(single_class_id, single_class_name(config))]
 
 
-def inputs_of(config: ExportConfig) -> Inputs:
-    """The images and videos of the masks to export."""
-    return Inputs(str(config.images), config.decode, mask_dataset(config).root_for(str(config.images)))
+def original_inputs(config: ExportConfig) -> Inputs:
+    """Returns a reader of the images and videos of which the masks were made."""
+    root = mask_dataset(config).root_for(str(config.images))
+    return Inputs(str(config.images), config.decode, root)
 
 
 def each_shard(dataset: Dataset, write: Callable[[str], Counter[str]]) -> Counter[str]:
-    """Calls `write` with the URL of each shard, a few at a time; returns the sums of its counts."""
+    """Calls `write` with the URL of each shard, in several threads, and returns the sums of the counts it returns."""
     totals: Counter[str] = Counter()
-    deque(map_shards([*dataset.shards()], lambda shard: (None, write(shard)), totals), maxlen=0)
+    for _ in map_shards(list(dataset.shards()), lambda shard: (None, write(shard)), totals):
+        pass
     return totals
 
 
 def map_shards(
-    shards: Sequence[str], read: Callable[[str], tuple[T, Counter[str]]], totals: Counter[str]
+    shards: Sequence[str], process: Callable[[str], tuple[T, Counter[str]]], totals: Counter[str]
 ) -> Iterator[T]:
-    """Yields what `read` makes of each shard, in order, and adds its counts to `totals`. It reads a few ahead."""
-    num_threads = min(MOST_WRITERS, max(WRITERS, joblib.cpu_count()))
+    """Yields the result of `process` for each shard's URL, in order, while threads process the next few shards.
+
+    `process` returns a result and counts. The counts are added to `totals`, and shown with the progress.
+    """
+    num_threads = min(MAX_WRITERS, max(WRITERS, joblib.cpu_count()))
     with (
         Progress("export", unit="shards", total=len(shards)) as progress,
         ThreadPoolExecutor(num_threads) as threads,
     ):
-        futures = (threads.submit(read, shard) for shard in shards)
-        running = deque(islice(futures, num_threads))
+        unstarted = (threads.submit(process, shard) for shard in shards)
+        running = deque(islice(unstarted, num_threads))
         while running:
-            made, counts = running.popleft().result()
-            running.extend(islice(futures, 1))
-            totals.update(+counts)
+            result, counts = running.popleft().result()
+            running.extend(islice(unstarted, 1))
+            totals.update(+counts)  # without zeros
             progress.advance(**totals)
-            yield made
+            yield result
 
 
 def each_shard_with_images(
     config: ExportConfig, inputs: Inputs, write: Callable[[str], Counter[str]]
 ) -> Counter[str]:
-    """`each_shard` of the masks, without videos whose masks an earlier version made of other frames than these."""
-    dataset, outdated, left_out = mask_dataset(config), dict[str, bool](), dict[str, int]()
+    """Calls `write` as `each_shard` does, for a format that pairs the masks with their original images.
+
+    It skips the videos whose frames an earlier version numbered wrongly, since their masks would be paired with other
+    frames. The rows of these videos count as errors.
+    """
+    misnumbered = _misnumbered_shards(config, inputs)
+
+    def write_unless_misnumbered(shard: str) -> Counter[str]:
+        return Counter(errors=misnumbered[shard]) if shard in misnumbered else write(shard)
+
+    return each_shard(mask_dataset(config), write_unless_misnumbered)
+
+
+def _misnumbered_shards(config: ExportConfig, inputs: Inputs) -> dict[str, int]:
+    """Finds the videos whose frames an earlier version numbered wrongly, and names them to the user.
+
+    Returns the number of rows in each of their shards, by its URL. Videos that a rerun has checked are not probed.
+    """
+    dataset = mask_dataset(config)
     checked = checked_urls(dataset.url)
     stacks = unchecked_stacks(dataset)
+    is_misnumbered: dict[str, bool] = {}
+    num_rows_by_shard = {}
     for entry in dataset.entries() if dataset.record.has_old_frames or stacks else ():
         is_unchecked = (
             dataset.record.has_old_frames and checked_url(dataset.url, entry.input_name) not in checked
         )
         if entry.is_video and (is_unchecked or entry.source in stacks):
             shard = dataset.shard_url(entry.unit)
-            if entry.source not in outdated:
-                outdated[entry.source] = _is_outdated(shard, config, inputs)
-            left_out |= {shard: entry.num_rows} if outdated[entry.source] else {}
-    for name in filter(outdated.get, outdated):
+            if entry.source not in is_misnumbered:
+                is_misnumbered[entry.source] = _has_new_frame_numbers(shard, config, inputs)
+            if is_misnumbered[entry.source]:
+                num_rows_by_shard[shard] = entry.num_rows
+    for name in filter(is_misnumbered.get, is_misnumbered):
         say_once(
             f"gwm: {printable(name)} is left out, because an earlier version numbered its frames wrongly: rerun the "
             "gwm segment command that made its masks."
         )
-    return each_shard(
-        dataset, lambda shard: Counter(errors=left_out[shard]) if shard in left_out else write(shard)
-    )
+    return num_rows_by_shard
+
+
+def _has_new_frame_numbers(shard: str, config: ExportConfig, inputs: Inputs) -> bool:
+    """Probes a shard's video, and returns whether gwm now numbers its frames differently than earlier versions did."""
+    rows, _ = rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))
+    with suppress(UnitError):  # an unreadable video is reported when its frames are read
+        return bool(rows) and sandboxed(config.decode, probe, inputs.video(rows[0])).is_revised
+    return False
 
 
 def each_image(
-    config: ExportConfig, write: Callable[[MaskRow, str, bytes], None], more: Sequence[str] = ()
+    config: ExportConfig, write: Callable[[MaskRow, str, bytes], None], extra_columns: Sequence[str] = ()
 ) -> Counter[str]:
-    """Calls `write` with the row, file name and JPEG of each image or frame; `more` is as in `rows_to_export`."""
-    inputs, names = inputs_of(config), FileNames(config, mask_dataset(config))
+    """Calls `write` with the mask row, the file name and the JPEG of each image or frame to export; returns the counts.
+
+    It is called from several threads. The rows have the `extra_columns`, besides the usual `COLUMNS`.
+    """
+    inputs = original_inputs(config)
+    names_of = FileNames(config, mask_dataset(config))
 
     def write_shard(shard: str) -> Counter[str]:
-        rows, counts = rows_to_export(shard, config, more)
-        jpegs = (jpeg for run in by_source(rows) for jpeg in inputs.jpegs(run))
-        for row, name, jpeg in zip(rows, names(rows), jpegs, strict=True):
+        rows, counts = rows_to_export(shard, config, extra_columns)
+        for row, name, jpeg in zip(rows, names_of(rows), read_jpegs(inputs, rows), strict=True):
             write(row, name, jpeg)
         return counts
 
     return each_shard_with_images(config, inputs, write_shard)
 
 
-def _is_outdated(shard: str, config: ExportConfig, inputs: Inputs) -> bool:
-    rows, _ = rows_to_export(shard, replace(config, min_quality=0, min_object_score=None))
-    with suppress(UnitError):  # whoever reads its frames says so
-        return bool(rows) and sandboxed(config.decode, probe, inputs.video(rows[0])).is_revised
-    return False
+def read_jpegs(inputs: Inputs, rows: Sequence[MaskRow]) -> Iterator[bytes]:
+    """Yields the original image or frame of each mask row, as an upright JPEG."""
+    for source_rows in by_source(rows):
+        yield from inputs.jpegs(source_rows)
 
 
 class FileNames:
     """Names images as the input did: the frames of a folder by their files, and those of a video by their numbers."""
 
     def __init__(self, config: ExportConfig, dataset: Dataset) -> None:
-        self._config, self._dataset = config, dataset
+        self._config = config
+        self._dataset = dataset
 
     def __call__(self, rows: Sequence[MaskRow]) -> list[str]:
-        """Paths below the input. A folder that is gone has numbers too."""
-        return [name for run in by_source(rows) for name in self._of_one_source(run)]
+        """Returns the path of each row's image or frame, relative to the input folder."""
+        return [name for source_rows in by_source(rows) for name in self._names_in_one_source(source_rows)]
 
-    def _of_one_source(self, rows: Sequence[MaskRow]) -> list[str]:
-        if rows[0].frame_index is not None and suffix_of(rows[0].source) not in VIDEO_SUFFIXES:
+    def _names_in_one_source(self, rows: Sequence[MaskRow]) -> list[str]:
+        """Returns the paths for the rows of one image or video.
+
+        If a folder of frames is gone, its frames are numbered too. That is an error only if `images=` names its place.
+        """
+        is_folder_of_frames = (
+            rows[0].frame_index is not None and suffix_of(rows[0].source) not in VIDEO_SUFFIXES
+        )
+        if is_folder_of_frames:
             try:
                 return self._inputs.file_names(rows)
             except (GwmError, UnitError):
@@ -195,69 +251,93 @@ class FileNames:
                     "gwm: some folders of frames have moved, so the export numbers their frames instead of naming "
                     "them: give their new path with images=."
                 )
-        return [*map(frame_path, rows)]
+        return [frame_path(row) for row in rows]
 
     @cached_property
     def _inputs(self) -> Inputs:
+        """Opens the inputs at `images=`, or else where the dataset read them."""
         if self._config.images is not None:
             return Inputs(self._config.images, self._config.decode)
         return Inputs(self._dataset.root or self._dataset.record.inputs, self._config.decode, sources=())
 
 
-def stem_of(name: str) -> str:
-    """The name of a frame without its folder and suffix, made safe for file systems."""
+def safe_stem(name: str) -> str:
+    """Returns a file's name without its folder and suffix, made safe for file systems."""
     return safe_key(PurePosixPath(name).stem)
 
 
 def rows_to_export(
     shard: str, config: ExportConfig, more: Sequence[str] = ()
 ) -> tuple[list[MaskRow], Counter[str]]:
-    """The rows of a shard that are current and pass the thresholds, and the numbers kept and left out.
+    """Reads the rows of a shard that are chosen, are up to date, have a mask and pass the config's thresholds.
 
-    Columns with regions and separate objects are read only if `more` names them. Objects below `min_confidence` are
-    removed from their rows.
+    Objects below `min_confidence` are removed from their rows. If `more` asks for objects, a video that is not tracked
+    yet raises NoTracksError.
+
+    Args:
+        shard: the shard's URL.
+        config: the export's options.
+        more: the columns to read besides `COLUMNS`, such as those of separate objects.
+
+    Returns:
+        The rows, and counts: the `images` that are kept, and for each reason those that are left out.
     """
+    unit = unit_of(shard)
     choice = config.choice if isinstance(config, CheckedExport) else None
-    if choice and unit_of(shard) not in choice.units:
+    if choice and unit not in choice.units:
         return [], Counter()
     with_objects = ID_COLUMN in more
     if with_objects:
         more = [*more, *columns_to_read(mask_dataset(config))]
     rows = _read_rows(shard, [*COLUMNS, *more], config.decode)
     if choice:
-        names = FileNames(config, mask_dataset(config))
-        rows = [*compress(rows, map(choice.has, names(rows)))]
-    changes = [why_left_out(config, unit_of(shard), row.source) for row in rows]
-    rows = [row for row, change in zip(rows, changes, strict=True) if not change]
-    found = [row for row in rows if row.mask_rle is not None]
-    if with_objects and (untracked := [row for row in found if not row.has_object_ids]):
-        raise without_tracks(untracked[0].source, config)
-    sharp = [row for row in found if is_sharp_enough(row.quality, config)]
-    kept = [row for row in sharp if shows_object(row.object_score, config)]
-    counts = {"errors": len(rows) - len(found), "low_quality": len(found) - len(sharp)}
-    counts |= {"low_object_score": len(sharp) - len(kept)} if config.min_object_score else {}
+        names = FileNames(config, mask_dataset(config))(rows)
+        rows = [row for row, name in zip(rows, names, strict=True) if choice.includes(name)]
+    reasons = [why_left_out(config, unit, row.source) for row in rows]
+    current = [row for row, reason in zip(rows, reasons, strict=True) if not reason]
+    with_masks = [row for row in current if row.mask_rle is not None]
+    if with_objects and (untracked := [row for row in with_masks if not row.has_object_ids]):
+        raise no_tracks_error(untracked[0].source, config)
+    kept, below_thresholds = _apply_thresholds(with_masks, config)
+    counts = Counter(images=len(kept), errors=len(current) - len(with_masks), **below_thresholds)
+    counts.update(count_left_out(reasons))
+    return kept, counts
+
+
+def _read_rows(shard: str, column_names: Sequence[str], limits: DecodeLimits) -> list[MaskRow]:
+    """Reads these columns of a shard in the sandbox, and returns them as rows."""
+    optional = [name for name in column_names if field_name(name) in OPTIONAL_FIELDS]
+    distinct_names = list(dict.fromkeys(column_names))
+    columns = read_columns(shard, distinct_names, limits, optional=optional)
+    field_names = [field_name(name) for name in columns]
+    values_by_row = zip(*columns.values(), strict=True)
+    return [MaskRow(**dict(zip(field_names, values, strict=True))) for values in values_by_row]
+
+
+def _apply_thresholds(rows: Sequence[MaskRow], config: ExportConfig) -> tuple[list[MaskRow], dict[str, int]]:
+    """Drops the rows below `min_quality` or `min_object_score`, and the objects below `min_confidence`.
+
+    Returns the remaining rows, and how many rows or objects each threshold has dropped.
+    """
+    of_good_quality = [row for row in rows if has_min_quality(row.quality, config)]
+    kept = [row for row in of_good_quality if has_min_object_score(row.object_score, config)]
+    dropped = {"low_quality": len(rows) - len(of_good_quality)}
+    if config.min_object_score:
+        dropped["low_object_score"] = len(of_good_quality) - len(kept)
     if config.min_confidence is not None:
         num_objects = sum(row.num_objects for row in kept)
         kept = [_with_confident_objects(row, config.min_confidence, config) for row in kept]
-        counts["low_confidence"] = num_objects - sum(row.num_objects for row in kept)
-    counted = Counter(images=len(kept), **counts)
-    counted.update(count_left_out(changes))
-    return kept, counted
+        dropped["low_confidence"] = num_objects - sum(row.num_objects for row in kept)
+    return kept, dropped
 
 
-def _read_rows(shard: str, names: Sequence[str], limits: DecodeLimits) -> list[MaskRow]:
-    """Reads these columns of a shard in the sandbox."""
-    optional = [name for name in names if field_name(name) in OPTIONAL]
-    columns = read_columns(shard, list(dict.fromkeys(names)), limits, optional=optional)
-    row_fields = [field_name(name) for name in columns]
-    rows = zip(*columns.values(), strict=True)
-    return [MaskRow(**dict(zip(row_fields, values, strict=True))) for values in rows]
+def _with_confident_objects(row: MaskRow, min_confidence: float, config: ExportConfig) -> MaskRow:
+    """Returns a row without its objects of a lower confidence.
 
-
-def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -> MaskRow:
-    """The row without its objects of a lower confidence; GwmError for a still image that has no confidences."""
+    A video frame without confidences stays as it is. A still image without them raises GwmError.
+    """
     if row.has_confidences:
-        return row.with_confident_objects(lowest)
+        return row.with_confident_objects(min_confidence)
     if row.frame_index is None:
         raise GwmError(
             f"min_confidence needs objects with confidences, and {config.masks} has none: run gwm segment into a new "
@@ -266,8 +346,8 @@ def _with_confident_objects(row: MaskRow, lowest: float, config: ExportConfig) -
     return row
 
 
-def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
-    """Whether a mask has `min_quality`; GwmError if it is too old to say."""
+def has_min_quality(quality: float | None, config: ExportConfig) -> bool:
+    """Returns whether a mask reaches `min_quality`. Raises GwmError if that is set, and the mask has no quality."""
     if config.min_quality and quality is None:
         raise GwmError(
             f"min_quality={config.min_quality:g} needs the column quality, which the earlier version of gwm that made "
@@ -276,8 +356,8 @@ def is_sharp_enough(quality: float | None, config: ExportConfig) -> bool:
     return (quality or 0.0) >= config.min_quality
 
 
-def shows_object(object_score: object, config: ExportConfig) -> bool:
-    """Whether an image has `min_object_score`; GwmError if its mask has no score."""
+def has_min_object_score(object_score: object, config: ExportConfig) -> bool:
+    """Returns whether an image reaches `min_object_score`. Raises GwmError if that is set, and it has no score."""
     if not config.min_object_score:
         return True
     if not isinstance(object_score, float):
@@ -292,27 +372,37 @@ class NoTracksError(GwmError):
     """A video has its masks, but is not tracked yet."""
 
 
-def without_tracks(video: str, config: ExportConfig) -> GwmError:
-    """The error for a video whose masks are there, and whose objects have no numbers yet."""
+def no_tracks_error(video: str, config: ExportConfig) -> GwmError:
+    """Returns the error for a video that has its masks, but whose objects have no track IDs yet."""
     return NoTracksError(
         f"{video} has no tracks yet: rerun the gwm segment command that made {config.masks}."
     )
 
 
 def by_source(rows: Sequence[MaskRow]) -> list[list[MaskRow]]:
-    """Splits the rows wherever their source changes."""
-    return [list(run) for _, run in groupby(rows, key=lambda row: row.source)]
+    """Splits rows into groups of consecutive ones that belong to the same image or video."""
+    return [list(group) for _, group in groupby(rows, key=lambda row: row.source)]
 
 
 def mask_of(row: MaskRow, limits: DecodeLimits) -> Mask:
-    """The row's mask [H, W]; GwmError if its bytes are no mask of its size."""
+    """Decodes a row's mask [H, W] in the sandbox. Raises GwmError if its bytes are no mask of the row's size."""
     with readable_mask(row.source):
         return sandboxed(limits, decode_mask, row.mask_rle, row.height_px, row.width_px)  # type: ignore[arg-type]
 
 
 def folder_of(source: str, name: str, sources: dict[str, str]) -> str:
-    """The name of a source's folder, made safe for file systems; GwmError where one of `sources` has it already."""
+    """Reserves a folder of the export for a video, and returns its name, made safe for file systems.
+
+    Args:
+        source: the video.
+        name: the name that its folder should have.
+        sources: the video of each folder that is reserved so far. This one is added.
+
+    Raises:
+        GwmError: if another video has that folder.
+    """
     folder = safe_key(name, is_folder=True)
-    if sources.setdefault(folder, source) != source:
-        raise GwmError(f"{sources[folder]} and {source} would both be exported to the folder {folder}.")
+    owner = sources.setdefault(folder, source)
+    if owner != source:
+        raise GwmError(f"{owner} and {source} would both be exported to the folder {folder}.")
     return folder

@@ -1,11 +1,11 @@
-"""Rows become CSV, CSV for spreadsheets, Parquet or Arrow."""
+"""Turns rows into CSV, CSV for spreadsheets, Parquet or Arrow."""
 
 import csv
 import io
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -14,56 +14,91 @@ from gwm.config import ExportConfig
 from gwm.io import storage
 
 Row = Mapping[str, Any]
+"""A row's values by the names of their columns."""
 
-TEXT, WHOLE, REAL = pa.string(), pa.int64(), pa.float64()
-ROWS_OF_A_GROUP = 2**16
-FORMULA = re.compile(
+TEXT = pa.string()
+INTEGER = pa.int64()
+FLOAT = pa.float64()
+ROWS_PER_BATCH = 2**16
+"""The most rows in an Arrow batch, and so in a row group of a Parquet file."""
+FORMULA_START = re.compile(
     r"""^(?=[\t\r\n])|(?:^|(?<=[;,\t\r\n]))(?=[\s"\x00\ufeff]*[-=+@\uff0d\uff1d\uff0b\uff20])"""
 )
-"""Where a formula would begin, whichever delimiter a spreadsheet takes; some compute full-width signs too."""
-TIMES = ("start", "end", "length", "clock_start", "clock_end")
+"""Matches each position in a text at which a spreadsheet could begin a formula, whichever delimiter it assumes.
+
+Some spreadsheets also take the full-width forms of - = + @ for the start of one.
+"""
+TIME_COLUMNS = ("start", "end", "length", "clock_start", "clock_end")
+"""The columns whose texts are timecodes or times of day."""
 
 
 class Table(NamedTuple):
-    """Rows that are made while they are read. Only the keys in the schema count, and missing ones are empty."""
+    """A schema, and rows that may be computed while they are read, so that no table needs to fit into memory.
+
+    A row's keys that are not in the schema are ignored, and columns that it lacks are empty.
+    """
 
     schema: pa.Schema
     rows: Iterable[Row]
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Some rows at a time."""
+        """Yields the rows as Arrow batches."""
         remaining = iter(self.rows)
-        while some := [*islice(remaining, ROWS_OF_A_GROUP)]:
-            yield pa.RecordBatch.from_pylist(some, self.schema)
+        while batch := list(islice(remaining, ROWS_PER_BATCH)):
+            yield pa.RecordBatch.from_pylist(batch, self.schema)
 
     def write(self, config: ExportConfig) -> None:
-        """Writes Parquet if the output's name ends so, and else CSV."""
+        """Writes the table to the export's output: as Parquet if its name ends in .parquet, and else as CSV."""
         with storage.open_write(config.output) as file:
             if config.output.lower().endswith(".parquet"):
-                with pq.ParquetWriter(file, self.schema, compression="zstd") as writer:
-                    for batch in self.batches():
-                        writer.write_batch(batch)
-                return
-            text = io.TextIOWrapper(file, "utf-8-sig" if config.spreadsheet else "utf-8", newline="")
-            lines, names = csv.writer(text, delimiter=";" if config.decimal_comma else ","), self.schema.names
-            try:
-                lines.writerow(FORMULA.sub("'", name) for name in names)
-                lines.writerows([_cell(name, row.get(name), config) for name in names] for row in self.rows)
-            finally:
-                text.detach()
+                self._write_parquet(file)
+            else:
+                self._write_csv(file, config)
+
+    def _write_parquet(self, file: BinaryIO) -> None:
+        """Writes the rows as compressed Parquet, batch by batch."""
+        with pq.ParquetWriter(file, self.schema, compression="zstd") as writer:
+            for batch in self.batches():
+                writer.write_batch(batch)
+
+    def _write_csv(self, file: BinaryIO, config: ExportConfig) -> None:
+        """Writes a header and the rows as CSV, in the dialect that `spreadsheet` and `decimal_comma` ask for."""
+        encoding = "utf-8-sig" if config.spreadsheet else "utf-8"
+        text = io.TextIOWrapper(file, encoding, newline="")
+        writer = csv.writer(text, delimiter=";" if config.decimal_comma else ",")
+        columns = self.schema.names
+        try:
+            writer.writerow(_escape_formulas(column) for column in columns)
+            for row in self.rows:
+                writer.writerow([_csv_cell(column, row.get(column), config) for column in columns])
+        finally:
+            text.detach()  # flushes the text, and leaves the file open
 
 
 def count_column(class_name: str, zone: str | None = None) -> str:
-    """Returns the name of the column that counts the objects of a class, everywhere or in a zone."""
+    """Returns the name of the column that counts the objects of a class, in the whole frame or in a zone."""
     return f"objects_{class_name}" if zone is None else f"in_{zone}_{class_name}"
 
 
-def _cell(column: str, value: object, config: ExportConfig) -> object:
+def _csv_cell(column: str, value: object, config: ExportConfig) -> object:
+    """Formats a value for CSV: it applies `decimal_comma` and `spreadsheet`, and escapes formulas in texts."""
     if isinstance(value, float) and config.decimal_comma:
         return str(value).replace(".", ",")
     if not isinstance(value, str):
         return value
-    # With a fraction, spreadsheets hide the hours; with an offset, they take the time for text.
-    if config.spreadsheet and column in TIMES:
-        value = re.sub(r"(:\d\d:\d\d).*", r"\1", value).replace("T", " ")
-    return FORMULA.sub("'", value)
+    if config.spreadsheet and column in TIME_COLUMNS:
+        value = _time_for_spreadsheets(value)
+    return _escape_formulas(value)
+
+
+def _time_for_spreadsheets(time: str) -> str:
+    """Cuts a time off after its whole seconds, and puts a space between any date and the time.
+
+    With a fraction of a second, spreadsheets hide the hours. With a UTC offset, they take the time for text.
+    """
+    return re.sub(r"(:\d\d:\d\d).*", r"\1", time).replace("T", " ")
+
+
+def _escape_formulas(text: str) -> str:
+    """Inserts an apostrophe wherever a spreadsheet could begin a formula, so that no name is ever evaluated."""
+    return FORMULA_START.sub("'", text)

@@ -1,249 +1,350 @@
-"""Tables of when and where something was: videos, events, tracks and objects."""
+"""Builds the tables that say when and where objects appear in videos: `videos`, `events`, `tracks` and `objects`.
+
+An event is a span of time in which a video shows an object. A track is one object throughout a video. A zone is a
+region of the frame that the user has named. Times are seconds from a video's start, as a player shows them.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
+from typing import NamedTuple
 
 import pyarrow as pa
 
 from gwm.common.console import Progress, printable, say, say_once
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.shards import CheckedExport, NoTracksError, is_sharp_enough, mask_dataset, why_left_out
-from gwm.extras.export.tables import REAL, TEXT, WHOLE, Row, Table, count_column
-from gwm.extras.export.track_rows import BOX, count_tracks, track_rows, track_sums, zones_at
+from gwm.extras.export.shards import CheckedExport, NoTracksError, has_min_quality, mask_dataset, why_left_out
+from gwm.extras.export.tables import FLOAT, INTEGER, TEXT, Row, Table, count_column
+from gwm.extras.export.track_rows import (
+    BOX_COLUMNS,
+    TrackSums,
+    count_tracks,
+    track_rows,
+    track_sums,
+    zones_at,
+)
 from gwm.extras.recordings.events import Activity, activity_of, find_events, timecode
 from gwm.extras.recordings.status import Statuses, untrusted_in_words
 from gwm.extras.recordings.time_of_day import StartTime, start_times
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.extras.recordings.zones import Zones
+from gwm.formats.manifest import ShardEntry
 from gwm.media.images import Mask
 from gwm.roi import RegionsOfInterest
 
-SPAN = {"start": TEXT, "end": TEXT, "start_s": REAL, "end_s": REAL, "duration_s": REAL}
-FRAMES = {"first_frame": WHOLE, "last_frame": WHOLE}
-CLOCK = {"clock_start": TEXT, "clock_end": TEXT, "clock_source": TEXT}
+SPAN_COLUMNS = {"start": TEXT, "end": TEXT, "start_s": FLOAT, "end_s": FLOAT, "duration_s": FLOAT}
+"""A span of time within a video, as timecodes and in seconds."""
+FRAME_COLUMNS = {"first_frame": INTEGER, "last_frame": INTEGER}
+"""The same span as frame indices."""
+CLOCK_COLUMNS = {"clock_start": TEXT, "clock_end": TEXT, "clock_source": TEXT}
+"""The same span as dates and times of day, and from where the video's start time is known."""
 
 
-class Recordings:
-    """The videos of an export with their events and statuses. It says which are not to be trusted."""
+class ExportedVideos:
+    """The videos of an export, with their masks, start times, events and statuses."""
 
     def __init__(self, config: ExportConfig, counts: Counter[str]) -> None:
-        self.config, self.counts, output = config, counts, mask_dataset(config)
-        self.class_names = [category.name for category in output.record.classes]
-        self._roi = RegionsOfInterest.of(output) if config.zones else RegionsOfInterest({})
-        entries = [each for each in output.entries() if not why_left_out(config, each.unit, each.source)]
-        shards = shards_by_video(entries)
-        known = Statuses(output, entries, config.changes.videos if isinstance(config, CheckedExport) else ())
-        if not shards and not (known.names and config.format == "videos"):
-            untrusted = untrusted_in_words(known.incomplete)
+        """Reads all videos' masks to find their events, and warns of videos whose results are not to be trusted.
+
+        `counts` gets the numbers for the export's summary. Raises GwmError if no video has masks, unless the table
+        `videos` can still list some.
+        """
+        self.config = config
+        self.counts = counts
+        dataset = mask_dataset(config)
+        self.class_names = [category.name for category in dataset.record.classes]
+        self._roi = RegionsOfInterest.of(dataset) if config.zones else RegionsOfInterest({})
+        entries = [entry for entry in dataset.entries() if not why_left_out(config, entry.unit, entry.source)]
+        entries_by_video = shards_by_video(entries)
+        current_inputs = config.changes.videos if isinstance(config, CheckedExport) else ()
+        all_videos = Statuses(dataset, entries, current_inputs)
+        if not entries_by_video and not (all_videos.names and config.format == "videos"):
+            warning = untrusted_in_words(all_videos.incomplete)
             raise GwmError(
                 f"format={config.format} needs masks of videos, and {config.masks} has none"
-                + (f"; {untrusted}" if untrusted else ".")
+                + (f"; {warning}" if warning else ".")
             )
-        self._zones = Zones.read(config.zones, config.decode, known.names) if config.zones else None
-        self.videos, self.activities = dict[str, VideoMasks](), dict[str, Activity]()
-        is_kept = partial(is_sharp_enough, config=config)
-        with Progress("events", unit="videos", total=len(shards)) as progress:
-            for name, own in shards.items():
-                self.videos[name] = video = VideoMasks(output, own, config.decode, config.images)
-                self._say_unwatched(video, zones := self.zones_of(video))
-                self.activities[name] = activity_of(video, config.events, config.decode, zones, is_kept)
-                counts.update(videos=1, errors=sum(entry.num_errors for entry in own))
+        self._zones = Zones.read(config.zones, config.decode, all_videos.names) if config.zones else None
+        self.masks: dict[str, VideoMasks] = {}
+        """The masks of each video that has any, by its name."""
+        self.activities: dict[str, Activity] = {}
+        """What each of these videos shows by itself, before events are joined across consecutive files."""
+        with Progress("events", unit="videos", total=len(entries_by_video)) as progress:
+            for name, video_entries in entries_by_video.items():
+                self._read_video(name, video_entries)
                 progress.advance()
-        self.starts = start_times([*self.videos.values()], config.clock)
-        self.events = find_events(self.activities, self.starts, config.events)
+        self.start_times = start_times(list(self.masks.values()), config.clock)
+        self.events = find_events(self.activities, self.start_times, config.events)
         self.statuses = {
-            name: known.of(name, self.activities.get(name), has_events=bool(self.events.get(name)))
-            for name in known.names
+            name: all_videos.of(name, self.activities.get(name), has_events=bool(self.events.get(name)))
+            for name in all_videos.names
         }
+        """The status of every video, also of those without masks."""
         counts.update(status.word for status in self.statuses.values() if status.reason)
-        if untrusted := untrusted_in_words(self.statuses):
-            say(f"gwm: {untrusted}")
+        if warning := untrusted_in_words(self.statuses):
+            say(f"gwm: {warning}")
 
     def __iter__(self) -> Iterator[VideoMasks]:
-        """The videos that have masks, while progress is shown."""
-        with Progress("export", unit="videos", total=len(self.videos)) as progress:
-            for video in self.videos.values():
+        """Yields the masks of each video that has any, and shows the progress."""
+        with Progress("export", unit="videos", total=len(self.masks)) as progress:
+            for video in self.masks.values():
                 yield video
                 progress.advance(**self.counts)
 
     def zones_of(self, video: VideoMasks) -> Mapping[str, Mask]:
-        """A video's zones by their names."""
+        """Returns the mask of each of a video's zones, by the zone's name."""
         return self._zones.masks(video.name, video.size_px) if self._zones else {}
 
     def zone_names(self) -> list[str]:
-        """The sorted names of the zones of all videos."""
-        return sorted({zone for video in self.videos.values() for zone in self.zones_of(video)})
+        """Returns the sorted names of the zones of all videos."""
+        return sorted({zone for video in self.masks.values() for zone in self.zones_of(video)})
 
-    def _say_unwatched(self, video: VideoMasks, zones: Mapping[str, Mask]) -> None:
-        if zones and (watched := self._roi.watched(video.name, video.size_px)) is not None:
-            for name in (name for name, zone in zones.items() if not (zone & watched).any()):
+    def _read_video(self, name: str, entries: list[ShardEntry]) -> None:
+        """Adds a video to `masks` and `activities`, and counts it and its failed frames. `entries` are its shards."""
+        config = self.config
+        video = VideoMasks(mask_dataset(config), entries, config.decode, config.images)
+        self.masks[name] = video
+        zones = self.zones_of(video)
+        self._warn_of_excluded_zones(video, zones)
+        is_good_enough = partial(has_min_quality, config=config)
+        self.activities[name] = activity_of(video, config.events, config.decode, zones, is_good_enough)
+        self.counts.update(videos=1, errors=sum(entry.num_errors for entry in entries))
+
+    def _warn_of_excluded_zones(self, video: VideoMasks, zones: Mapping[str, Mask]) -> None:
+        """Warns of each zone that lies wholly outside the region of interest in which the video was segmented."""
+        if not zones:
+            return
+        region_of_interest = self._roi.watched(video.name, video.size_px)
+        if region_of_interest is None:
+            return
+        for name, zone in zones.items():
+            if not (zone & region_of_interest).any():
                 say_once(
                     f"gwm: the zone {printable(name)} lies in an area that decode.roi or decode.ignore of gwm segment "
                     "excludes, so nothing is found in it."
                 )
 
 
-def videos_table(recordings: Recordings) -> Table:
-    """A row for each video, also for one without masks."""
-
-    def rows() -> Iterator[Row]:
-        for name, status in recordings.statuses.items():
-            row: Row = {"video": name, "status": status.word, "reason": status.reason or None}
-            if activity := recordings.activities.get(name):
-                row = {
-                    **row,
-                    **_times(0.0, activity.length_s, recordings.starts[name]),
-                    "length": timecode(activity.length_s),
-                    "length_s": round(activity.length_s, 3),
-                    "events": len(events := recordings.events[name]),
-                    "events_s": round(sum((each.end_s - each.start_s for each in events), 0.0), 3),
-                    "frames": recordings.videos[name].num_frames,
-                    "marked_frames": activity.num_marked,
-                    **_tracks_by_class(recordings, recordings.videos[name]),
-                }
-            yield row
-
-    columns = {"video": TEXT, "status": TEXT, "length": TEXT, "length_s": REAL, "events": WHOLE}
-    columns |= {"events_s": REAL, "frames": WHOLE, "marked_frames": WHOLE, **CLOCK, "reason": TEXT}
-    for zone in (None, *recordings.zone_names()):
-        columns |= {count_column(name, zone): WHOLE for name in recordings.class_names}
-    return Table(pa.schema(columns), rows())
+def videos_table(videos: ExportedVideos) -> Table:
+    """Returns a table with a row for each video, also for one without masks."""
+    columns = {
+        "video": TEXT,
+        "status": TEXT,
+        "length": TEXT,
+        "length_s": FLOAT,
+        "events": INTEGER,
+        "events_s": FLOAT,
+        "frames": INTEGER,
+        "marked_frames": INTEGER,
+        **CLOCK_COLUMNS,
+        "reason": TEXT,
+    }
+    for zone in (None, *videos.zone_names()):
+        columns |= {count_column(name, zone): INTEGER for name in videos.class_names}
+    return Table(pa.schema(columns), (_video_row(videos, name) for name in videos.statuses))
 
 
-def _tracks_by_class(recordings: Recordings, video: VideoMasks) -> Row:
-    """The columns that count a video's tracks of each class; none without classes, or until it is tracked."""
-    if not recordings.class_names:
+def _video_row(videos: ExportedVideos, name: str) -> Row:
+    """Returns a video's row. Without masks, it has only a status. `marked_frames` are those with a non-empty mask."""
+    status = videos.statuses[name]
+    row = {"video": name, "status": status.word, "reason": status.reason or None}
+    activity = videos.activities.get(name)
+    if activity is None:
+        return row
+    events = videos.events[name]
+    return {
+        **row,
+        **_time_values(0.0, activity.length_s, videos.start_times[name]),
+        "length": timecode(activity.length_s),
+        "length_s": round(activity.length_s, 3),
+        "events": len(events),
+        "events_s": round(sum((event.end_s - event.start_s for event in events), 0.0), 3),
+        "frames": videos.masks[name].num_frames,
+        "marked_frames": activity.num_marked,
+        **_track_counts(videos, videos.masks[name]),
+    }
+
+
+def _track_counts(videos: ExportedVideos, video: VideoMasks) -> Row:
+    """Counts a video's tracks of each class, in the whole frame and in each zone; returns the numbers by column.
+
+    The result is empty if the model has no classes. So it is if the video is not tracked yet, which is reported.
+    """
+    if not videos.class_names:
         return {}
-    zones = recordings.zones_of(video)
+    zones = videos.zones_of(video)
     try:
-        found = count_tracks(video, recordings.config, zones)
+        num_tracks = count_tracks(video, videos.config, zones)
     except NoTracksError as error:
         say(f"gwm: {printable(str(error))}")
         return {}
     return {
-        count_column(name, zone): found[name, zone]
+        count_column(class_name, zone): num_tracks[class_name, zone]
         for zone in (None, *zones)
-        for name in recordings.class_names
+        for class_name in videos.class_names
     }
 
 
-def events_table(recordings: Recordings) -> Table:
-    """A row for each event in each video."""
-    recordings.counts["events"] = sum(map(len, recordings.events.values()))
+def events_table(videos: ExportedVideos) -> Table:
+    """Returns a table with a row for each event in each video.
+
+    `event` counts from 1 within a video. `event_id` counts through all videos, and the parts of an event that continues
+    in the next file share it.
+    """
+    videos.counts["events"] = sum(len(events) for events in videos.events.values())
     rows = (
         {
             **asdict(event),
-            **_times(event.start_s, event.end_s, recordings.starts[name]),
+            **_time_values(event.start_s, event.end_s, videos.start_times[name]),
             "video": name,
-            "event": number,
+            "event": position,
             "clearest_s": round(event.clearest_s, 3),
             "zone": event.zone or None,
             "event_id": event.number,
         }
-        for name, events in recordings.events.items()
-        for number, event in enumerate(events, 1)
+        for name, events in videos.events.items()
+        for position, event in enumerate(events, 1)
     )
-    columns = {"video": TEXT, "event": WHOLE, **SPAN, **FRAMES, "clearest_frame": WHOLE, "clearest_s": REAL}
-    columns |= CLOCK | ({"zone": TEXT} if recordings.config.zones else {}) | {"event_id": WHOLE}
+    columns = {
+        "video": TEXT,
+        "event": INTEGER,
+        **SPAN_COLUMNS,
+        **FRAME_COLUMNS,
+        "clearest_frame": INTEGER,
+        "clearest_s": FLOAT,
+        **CLOCK_COLUMNS,
+    }
+    if videos.config.zones:
+        columns["zone"] = TEXT
+    columns["event_id"] = INTEGER
     return Table(pa.schema(columns), rows)
 
 
-def tracks_table(recordings: Recordings) -> Table:
-    """A row for each object in each frame."""
-    config, counts = recordings.config, recordings.counts
-    counts["rows"] = 0
+def tracks_table(videos: ExportedVideos) -> Table:
+    """Returns a table with a row for each tracked object in each frame: its box, centre of mass, area and zones."""
+    config = videos.config
+    videos.counts["rows"] = 0
 
     def rows() -> Iterator[Row]:
-        for video in recordings:
-            zones = recordings.zones_of(video)
-            for row in track_rows(video, config, counts, hidden=config.hidden):
+        for video in videos:
+            zones = videos.zones_of(video)
+            for row in track_rows(video, config, videos.counts, with_hidden=config.hidden):
                 yield {**row, "zone": "|".join(zones_at(row, zones)) or None}
 
-    columns = {"video": TEXT, "frame_index": WHOLE, "time_s": REAL, "object_id": WHOLE}
-    if recordings.class_names:
+    columns = {"video": TEXT, "frame_index": INTEGER, "time_s": FLOAT, "object_id": INTEGER}
+    if videos.class_names:
         columns["class"] = TEXT
-    columns |= dict.fromkeys(BOX, WHOLE) | {"x": REAL, "y": REAL, "area_px": WHOLE}
-    columns |= ({"hidden": pa.bool_()} if config.hidden else {}) | ({"zone": TEXT} if config.zones else {})
+    columns |= dict.fromkeys(BOX_COLUMNS, INTEGER)
+    columns |= {"x": FLOAT, "y": FLOAT, "area_px": INTEGER}
+    if config.hidden:
+        columns["hidden"] = pa.bool_()
+    if config.zones:
+        columns["zone"] = TEXT
     return Table(pa.schema(columns), rows())
 
 
-def objects_table(recordings: Recordings) -> Table:
-    """A row for each object."""
-    config, counts, scale = recordings.config, recordings.counts, recordings.config.metres_per_px or 1.0
-    path, speed, area = (
-        ("path_m", "speed_m_per_s", "area_m2")
-        if config.metres_per_px
-        else ("path_px", "speed_px_per_s", "area_px")
-    )
-    counts["objects"] = 0
+class _LengthUnit(NamedTuple):
+    """The unit of length in the table `objects`, and the names of the columns that depend on it."""
+
+    per_px: float
+    """The length of a pixel in this unit."""
+    path_column: str
+    speed_column: str
+    area_column: str
+
+
+def objects_table(videos: ExportedVideos) -> Table:
+    """Returns a table with a row for each track: its times, path length, mean speed and area, and visits to zones."""
+    config = videos.config
+    if config.metres_per_px:
+        unit = _LengthUnit(config.metres_per_px, "path_m", "speed_m_per_s", "area_m2")
+    else:
+        unit = _LengthUnit(1.0, "path_px", "speed_px_per_s", "area_px")
+    videos.counts["objects"] = 0
 
     def rows() -> Iterator[Row]:
-        for video in recordings:
-            zones = recordings.zones_of(video)
-            for number, sums in track_sums(track_rows(video, config, counts), zones).items():
-                first_s, last_s = sums.first["time_s"], sums.last["time_s"]
-                counts["objects"] += 1
+        for video in videos:
+            zones = videos.zones_of(video)
+            sums_by_track = track_sums(track_rows(video, config, videos.counts), zones)
+            for sums in sums_by_track.values():
+                videos.counts["objects"] += 1
                 yield {
-                    "video": video.name,
-                    "object_id": number,
-                    "class": sums.first["class"],
-                    **_times(first_s, last_s + sums.last["duration_s"], recordings.starts[video.name]),
-                    "first_frame": sums.first["frame_index"],
-                    "last_frame": sums.last["frame_index"],
-                    "seen_s": round(sums.seen_s, 3),
-                    path: _rounded(scale * sums.path_px),
-                    speed: _rounded(scale * sums.path_px / (last_s - first_s)) if last_s > first_s else None,
-                    area: _rounded(scale * scale * sums.area_px / sums.num_seen),
-                    **{f"entries_{zone}": sums.entries[zone] for zone in zones},
-                    **{f"seconds_{zone}": round(sums.seconds[zone], 3) for zone in zones},
+                    **_object_row(sums, videos.start_times[video.name], unit),
+                    **{f"entries_{zone}": sums.zone_entries[zone] for zone in zones},
+                    **{f"seconds_{zone}": round(sums.zone_seconds[zone], 3) for zone in zones},
                 }
 
-    columns = {"video": TEXT, "object_id": WHOLE}
-    if recordings.class_names:
+    columns = {"video": TEXT, "object_id": INTEGER}
+    if videos.class_names:
         columns["class"] = TEXT
-    columns |= SPAN | FRAMES
-    columns |= dict.fromkeys(("seen_s", path, speed, area), REAL) | CLOCK
-    for zone in recordings.zone_names():
-        columns |= {f"entries_{zone}": WHOLE, f"seconds_{zone}": REAL}
+    columns |= SPAN_COLUMNS | FRAME_COLUMNS
+    columns |= dict.fromkeys(("seen_s", unit.path_column, unit.speed_column, unit.area_column), FLOAT)
+    columns |= CLOCK_COLUMNS
+    for zone in videos.zone_names():
+        columns |= {f"entries_{zone}": INTEGER, f"seconds_{zone}": FLOAT}
     return Table(pa.schema(columns), rows())
 
 
-def _rounded(value: float) -> float:
+def _object_row(sums: TrackSums, video_start: StartTime, unit: _LengthUnit) -> Row:
+    """Returns a track's row without the columns of zones. An object that is visible in only one frame has no speed."""
+    first_s = sums.first["time_s"]
+    last_s = sums.last["time_s"]
+    path = unit.per_px * sums.path_px
+    mean_area = unit.per_px * unit.per_px * sums.total_area_px / sums.num_frames
+    return {
+        "video": sums.first["video"],
+        "object_id": sums.first["object_id"],
+        "class": sums.first["class"],
+        **_time_values(first_s, last_s + sums.last["duration_s"], video_start),
+        "first_frame": sums.first["frame_index"],
+        "last_frame": sums.last["frame_index"],
+        "seen_s": round(sums.visible_s, 3),
+        unit.path_column: _round_to_six_digits(path),
+        unit.speed_column: _round_to_six_digits(path / (last_s - first_s)) if last_s > first_s else None,
+        unit.area_column: _round_to_six_digits(mean_area),
+    }
+
+
+def _round_to_six_digits(value: float) -> float:
+    """Rounds to six significant digits, which suits lengths in any unit."""
     return float(f"{value:.6g}")
 
 
-def _times(start_s: float, end_s: float, start: StartTime) -> Row:
-    """The columns of SPAN and CLOCK."""
+def _time_values(start_s: float, end_s: float, video_start: StartTime) -> Row:
+    """Returns the values of SPAN_COLUMNS and CLOCK_COLUMNS for a span of time in a video."""
     return {
         "start": timecode(start_s),
         "end": timecode(end_s),
         "start_s": round(start_s, 3),
         "end_s": round(end_s, 3),
         "duration_s": round(end_s - start_s, 3),
-        "clock_start": start.time_of_day(start_s),
-        "clock_end": start.time_of_day(end_s),
-        "clock_source": start.source or None,
+        "clock_start": video_start.time_of_day(start_s),
+        "clock_end": video_start.time_of_day(end_s),
+        "clock_source": video_start.source or None,
     }
 
 
-TABLES: Mapping[str, Callable[[Recordings], Table]] = {
+TABLES: Mapping[str, Callable[[ExportedVideos], Table]] = {
     "videos": videos_table,
     "events": events_table,
     "tracks": tracks_table,
     "objects": objects_table,
 }
+"""The function that builds each table, by the name of its format."""
 
 
 def write_table(config: ExportConfig) -> Counter[str]:
-    """Writes the one of TABLES that `format` names."""
-    TABLES[config.format](recordings := Recordings(config, Counter())).write(config)
-    return recordings.counts
+    """Writes the table that `format` names as CSV or Parquet, and returns the counts for the summary."""
+    videos = ExportedVideos(config, Counter())
+    table = TABLES[config.format](videos)
+    table.write(config)
+    return videos.counts
 
 
 def arrow_table(config: ExportConfig) -> pa.Table:
-    """The one of TABLES that `format` names, in memory."""
-    table = TABLES[config.format](Recordings(config, Counter()))
-    return pa.Table.from_batches([*table.batches()], table.schema)
+    """Returns the table that `format` names in memory, and writes nothing."""
+    videos = ExportedVideos(config, Counter())
+    table = TABLES[config.format](videos)
+    return pa.Table.from_batches(list(table.batches()), table.schema)

@@ -1,4 +1,4 @@
-"""Inputs change after their masks or flow were made: no export and no evaluation passes an old result for a new one."""
+"""When inputs change after their masks or flow were made, no export or evaluation takes old results for current."""
 
 import json
 import shutil
@@ -28,13 +28,13 @@ from tests.pipeline.extras.export.test_export import exported
 
 pytestmark = pytest.mark.usefixtures("without_ray")
 
-OF_TRACKS = {*TABLES, "mot", "cvat_mot"}
-OF_VIDEOS = OF_TRACKS | {"davis", "youtube_vos", "youtube_vis"}
+TRACK_FORMATS = {*TABLES, "mot", "cvat_mot"}
+VIDEO_FORMATS = TRACK_FORMATS | {"davis", "youtube_vos", "youtube_vis"}
 SUFFIXES = {"image": ".bmp", "tar": ".tar", "frames": "", "video": ".mp4"}
 
 
 @dataclass
-class Inputs:
+class TwoInputs:
     """The two inputs `cat` and `dog` of one kind, named by their folder or by a list."""
 
     folder: Path
@@ -48,7 +48,7 @@ class Inputs:
 
     @property
     def spec(self) -> str:
-        """As a command names them now."""
+        """Returns the folder, or writes a list of the inputs that exist now and returns its path."""
         if not self.is_listed:
             return str(self.folder)
         paths = (path for name in ("cat", "dog", "elk") for path in self.folder.rglob(self.path(name).name))
@@ -57,14 +57,14 @@ class Inputs:
 
     @property
     def num_images(self) -> int:
-        """Of one input."""
+        """Returns the number of images or frames in one input."""
         return 3 if self.kind in ("frames", "video") else 1
 
     def path(self, name: str) -> Path:
         return self.folder / f"{name}{SUFFIXES[self.kind]}"
 
     def put(self, name: str, seed: int) -> None:
-        """Except for a video, another seed gives as many bytes."""
+        """Writes an input. Except for a video, every seed gives a file of the same size."""
         path, frames = self.path(name), moving_texture(3, 48, 64, seed)
         if self.kind == "video":
             write_video(path, frames)
@@ -106,7 +106,7 @@ class Inputs:
         for is_listed in (False, True)
     ],
 )
-def test_an_export_leaves_out_or_names_what_is_out_of_date(
+def test_an_export_leaves_out_or_reports_outdated_results(
     kind: str,
     is_listed: bool,
     change: str,
@@ -115,10 +115,10 @@ def test_an_export_leaves_out_or_names_what_is_out_of_date(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    inputs = TwoInputs(tmp_path / "inputs", kind, is_listed)
     formats = [*MASK_FORMATS, *FLOW_FORMATS]
     unfit = {"label_studio"} if kind in ("tar", "video") else set()
-    unfit |= set() if inputs.num_images > 1 else {*OF_VIDEOS, *FLOW_FORMATS}
+    unfit |= set() if inputs.num_images > 1 else {*VIDEO_FORMATS, *FLOW_FORMATS}
     for step in (change, None) if change == "moved and rerun" else (change,):
         segment_stages.run(segment_stages.config(images=inputs.spec))
         if inputs.num_images > 1:
@@ -131,9 +131,9 @@ def test_an_export_leaves_out_or_names_what_is_out_of_date(
         capsys.readouterr()
         summary = exported(name, tmp_path / f"as-{name}", **{source: str(tmp_path / source)})
         said = [line for line in capsys.readouterr().err.splitlines() if "rerun" in line or "elk" in line]
-        is_left_out = name not in OF_TRACKS if change == "replaced" else name in WITH_IMAGES
+        is_left_out = name not in TRACK_FORMATS if change == "replaced" else name in WITH_IMAGES
         is_left_out &= change in ("replaced", "deleted", "moved")
-        found = summary["videos"] * 3 if name in OF_TRACKS else summary.get("images") or summary["frames"]
+        found = summary["videos"] * 3 if name in TRACK_FORMATS else summary.get("images") or summary["frames"]
         assert found == (2 - is_left_out) * inputs.num_images, name
         assert summary.get("errors", 0) == is_left_out * inputs.num_images, name
         if change == "touched":
@@ -145,7 +145,7 @@ def test_an_export_leaves_out_or_names_what_is_out_of_date(
 def test_if_all_inputs_were_moved_an_export_is_refused_and_the_advice_helps(
     segment_stages: Any, tmp_path: Path
 ) -> None:
-    inputs = Inputs(tmp_path / "inputs", "image", is_listed=False)
+    inputs = TwoInputs(tmp_path / "inputs", "image", is_listed=False)
     segment_stages.run(config := segment_stages.config(images=inputs.spec))
     for name in ("cat", "dog"):
         inputs.path(name).rename(inputs.folder / "sorted" / f"{name}.bmp")
@@ -159,7 +159,7 @@ def test_if_all_inputs_were_moved_an_export_is_refused_and_the_advice_helps(
 def test_inputs_of_another_run_into_the_output_are_not_taken_for_deleted(
     segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    inputs = Inputs(tmp_path / "inputs", "image", is_listed=False)
+    inputs = TwoInputs(tmp_path / "inputs", "image", is_listed=False)
     for name in ("cat", "dog"):
         segment_stages.run(config := segment_stages.config(images=str(inputs.folder / f"{name[0]}*.bmp")))
     assert exported("yolo", tmp_path / "yolo", masks=config.output)["images"] == 2
@@ -172,10 +172,10 @@ def test_inputs_of_another_run_into_the_output_are_not_taken_for_deleted(
     ("rows", "cause", "count"),
     [("cat.bmp,1\n", "taken off the list", 1), ("cat.bmp,1\ndog.bmp,3\n", "given another key", 2)],
 )
-def test_a_corrected_list_is_named_and_the_advice_helps(
+def test_an_edited_list_is_reported_and_the_advice_helps(
     rows: str, cause: str, count: int, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    listed = Inputs(tmp_path / "inputs", "image", is_listed=False).folder / "list.csv"
+    listed = TwoInputs(tmp_path / "inputs", "image", is_listed=False).folder / "list.csv"
     listed.write_text("path,key\ncat.bmp,1\ndog.bmp,2\n")
     segment(config := segment_stages.config(images=str(listed)))
     listed.write_text(f"path,key\n{rows}")
@@ -199,7 +199,7 @@ def test_a_corrected_list_is_named_and_the_advice_helps(
 def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_once(
     truth: str, stages: Any, segment_stages: Any, tmp_path: Path
 ) -> None:
-    inputs = Inputs(
+    inputs = TwoInputs(
         tmp_path / "inputs", "image" if truth in ("masks", "boxes") else "frames", is_listed=False
     )
     data, mask = tmp_path / "truth", np.full((48, 64), 255, np.uint8)
@@ -245,7 +245,7 @@ def test_evaluate_refuses_the_masks_of_replaced_inputs_and_counts_moved_ones_onc
 
 
 @pytest.mark.parametrize("corrected", ["truth/masks", "predictions"])
-def test_corrected_masks_are_scored_anew(corrected: str, tmp_path: Path) -> None:
+def test_corrected_masks_are_scored_again(corrected: str, tmp_path: Path) -> None:
     mask = np.tri(8, dtype=np.uint8) * 255
     for folder in ("truth/images", "truth/masks", "predictions"):
         (tmp_path / folder).mkdir(parents=True)
@@ -276,11 +276,11 @@ def names_in_coco(masks: str, **values: Any) -> list[str]:
 @pytest.mark.parametrize(
     "folder", ["cat", *(pytest.param(each, marks=pytest.mark.slow) for each in ("", "cat/*.bmp"))]
 )
-def test_a_folder_that_is_read_in_another_way_has_each_image_once(
+def test_a_folder_that_is_read_as_frames_and_then_as_stills_has_each_image_once(
     folder: str, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     spec, count = (
-        str(Inputs(tmp_path / "inputs", "frames", is_listed=False).folder / folder),
+        str(TwoInputs(tmp_path / "inputs", "frames", is_listed=False).folder / folder),
         3 if folder else 6,
     )
     for frames in (True, False, True):
@@ -297,7 +297,7 @@ def test_a_frame_that_is_also_a_still_image_is_exported_once(
     order: int, segment_stages: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A run that names only some frames must not remove the video's masks."""
-    inputs = Inputs(tmp_path / "inputs", "frames", is_listed=False)
+    inputs = TwoInputs(tmp_path / "inputs", "frames", is_listed=False)
     for pattern, frames in [("", None), ("*/1.bmp", False)][::order]:
         segment(config := segment_stages.config(images=str(inputs.folder / pattern), frames=frames))
     assert names_in_coco(config.output) == [f"{name}/{n}.bmp" for name in ("cat", "dog") for n in range(3)]
@@ -306,7 +306,7 @@ def test_a_frame_that_is_also_a_still_image_is_exported_once(
 
 @pytest.mark.parametrize("is_listed", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["image", "tar", "frames"])
-def test_an_edit_between_the_samples_of_a_checksum_is_named(
+def test_an_edit_between_the_samples_of_a_checksum_is_reported(
     kind: str,
     is_listed: bool,
     segment_stages: Any,
@@ -324,7 +324,7 @@ def test_an_edit_between_the_samples_of_a_checksum_is_named(
     )
     for name, value in limits.items():
         monkeypatch.setattr(checksums, name, value)
-    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    inputs = TwoInputs(tmp_path / "inputs", kind, is_listed)
     config, dog = segment_stages.config(images=inputs.spec), inputs.path("dog")
     assert not warnings(segment, config) + warnings(names_in_coco, config.output)
     with (dog / "1.bmp" if kind == "frames" else dog).open("r+b") as file:
@@ -359,7 +359,7 @@ def test_a_list_chooses_what_is_exported(
     tmp_path: Path,
     capsys: Any,
 ) -> None:
-    inputs = Inputs(tmp_path / "inputs", kind, is_listed)
+    inputs = TwoInputs(tmp_path / "inputs", kind, is_listed)
     segment_stages.run(config := segment_stages.config(images=inputs.spec))
     inputs.put("cat", 3)
     (few := tmp_path / "masks/few.txt").write_text(f"{line.format(tmp_path)}\nelk.jpg\n")

@@ -39,17 +39,17 @@ FRAMES = [f"{5 * number:05d}" for number in range(9)]
 
 
 def exported(format: str, output: Path | str, **values: Any) -> dict[str, Any]:  # noqa: A002
-    """The summary of an export."""
+    """Runs an export, and returns its summary."""
     return export(ExportConfig(format=format, output=str(output), **values))
 
 
 def decoded(row: MaskRow) -> np.ndarray:
-    """The row's mask [H, W]."""
+    """Decodes a row's mask [H, W]."""
     return decode_mask(row.mask_rle or b"", row.height_px or 0, row.width_px or 0)
 
 
 def stem_of(source: str, frame: int) -> str:
-    """What the input calls a frame."""
+    """Returns the file name that a frame has in the input, without its suffix."""
     return FRAMES[frame] if source.endswith("horse") else f"{frame:05d}"
 
 
@@ -66,7 +66,7 @@ class Masks:
 
 @pytest.fixture(scope="module")
 def inputs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """videos/: a video of 10 frames and 9 JPEG frames; photos/: a JPEG, one to be turned, a PNG, and no image."""
+    """Writes videos/ (10 frames in a file, 9 in a folder) and photos/ (a JPEG, a rotated one, a PNG, a broken file)."""
     folder = tmp_path_factory.mktemp("inputs")
     (folder / "videos/clips").mkdir(parents=True)
     (folder / "videos/horse").mkdir()
@@ -97,7 +97,7 @@ def video_masks(inputs: Path, tiny_model: str, tmp_path_factory: pytest.TempPath
     return Masks(inputs / "videos", tmp_path_factory.mktemp("masks"), tiny_model)
 
 
-def test_pngs_are_found_again_as_predictions(masks: Masks, tmp_path: Path) -> None:
+def test_evaluation_reads_exported_pngs_as_predictions(masks: Masks, tmp_path: Path) -> None:
     assert exported("png", tmp_path, masks=masks.url)["images"] == 22
     assert {path.name for path in (tmp_path / "photos").iterdir()} == {"a.png", "b.png.png", "turned.png"}
     found = find_predictions(str(tmp_path), LIMITS)
@@ -134,7 +134,7 @@ def test_pycocotools_reads_the_same_masks(masks: Masks, tmp_path: Path) -> None:
 
 
 def written_masks(output: Path, table: pa.Table) -> str:
-    """A dataset of one shard."""
+    """Writes a table as a dataset of one shard, and returns its path."""
     config = SegmentConfig(images="i", model="m", output=str(output))
     dataset = Dataset.open(
         config.output, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
@@ -155,7 +155,7 @@ def test_an_empty_mask_is_an_image_without_annotation(tmp_path: Path) -> None:
 def test_every_format_leaves_out_masks_of_a_low_quality_and_counts_them(
     video_masks: Masks, tmp_path: Path
 ) -> None:
-    """Of nine frames, with qualities from 0.1 to 0.9."""
+    """The masks are nine frames with qualities from 0.1 to 0.9."""
     rows = [replace(video_masks.rows["horse", n], quality=(n + 1) / 10) for n in range(9)]
     masks = written_masks(tmp_path / "masks", mask_table(rows, source="horse", segments=False))
     tables = {"videos", "events", "tracks", "objects", "mot", "cvat_mot"}  # these count rows, and no images
@@ -222,7 +222,7 @@ def test_a_youtube_vos_folder_numbers_objects_and_lists_their_frames(
 
 
 @pytest.mark.parametrize(("name", "suffix"), [("flo", "flo"), ("kitti", "png")])
-def test_exported_flow_comes_back_as_equal_shards(
+def test_importing_exported_flow_gives_equal_shards(
     stages: Any, rendered_flow: str, tmp_path: Path, name: str, suffix: str
 ) -> None:
     summary = exported(name, tmp_path / "files", flow=rendered_flow)
@@ -239,13 +239,13 @@ def test_exported_flow_comes_back_as_equal_shards(
 
 
 def flow_table(url: str) -> pa.Table:
-    """All rows of a flow dataset, by video and frame."""
+    """Reads all rows of a flow dataset, sorted by video and frame."""
     tables = [pq.read_table(shard).replace_schema_metadata() for shard in Dataset(url=url).shards()]
     return pa.concat_tables(tables).sort_by([("video", "ascending"), ("frame_index", "ascending")])
 
 
 @pytest.mark.slow  # as export.md, which a test runs
-def test_a_model_becomes_files_that_run_alone(tiny_model: str, tmp_path: Path) -> None:
+def test_torch_and_onnx_runtime_reproduce_an_exported_model(tiny_model: str, tmp_path: Path) -> None:
     images = torch.randint(0, 256, (2, 3, 32, 48), dtype=torch.uint8)
     with torch.no_grad():
         expected = load_segmenter(tiny_model)(images).softmax(1)
@@ -258,7 +258,7 @@ def test_a_model_becomes_files_that_run_alone(tiny_model: str, tmp_path: Path) -
     assert np.abs(regions - expected.numpy()).max() <= 1e-5
 
 
-def test_a_bucket_in_and_a_bucket_out(s3: Any, inputs: Path, tiny_model: str) -> None:
+def test_exports_read_from_and_write_to_a_bucket(s3: Any, inputs: Path, tiny_model: str) -> None:
     for path in (inputs / "videos/horse").iterdir():
         storage.write_bytes(f"{s3.url}/videos/horse/{path.name}", path.read_bytes())
     masks = Masks(f"{s3.url}/videos", f"{s3.url}/masks", tiny_model)
@@ -277,7 +277,9 @@ def test_a_bucket_in_and_a_bucket_out(s3: Any, inputs: Path, tiny_model: str) ->
         ({"format": "onnx", "model": "/none"}, r"There is no folder /none"),
     ],
 )
-def test_what_is_missing_or_too_much_is_one_sentence(values: Any, said: str, tmp_path: Path) -> None:
+def test_a_missing_or_wrong_source_or_format_gets_a_clear_error(
+    values: Any, said: str, tmp_path: Path
+) -> None:
     with pytest.raises(GwmError, match=said):
         export(ExportConfig(output=str(tmp_path / "out"), **values))
     assert not (tmp_path / "out").exists()

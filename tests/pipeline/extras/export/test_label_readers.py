@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.xdist_gro
 GUIDE = Path(__file__).parents[4] / "infra" / "guides" / "export.md"
 NAMES = ("a.jpg", 'Kühe & <"Kälber"> 100%.jpg', "images/a.jpg", "cam/1/a.png")
 AREAS = [120, 200]
-"""Pixels of the two objects of each photograph."""
+"""The areas of the two objects of each still image, in pixels."""
 
 BEGIN = """
 import json, os
@@ -110,7 +110,7 @@ for name in os.environ["DATUMARO_FORMATS"].split():
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Photographs, an empty one and a folder of frames in all formats, and a video in all but Label Studio's."""
+    """Exports images, an empty one and a folder of frames in all formats, and a video in all but Label Studio's."""
     folder, both = tmp_path_factory.mktemp("labels"), {1: drawn(NEAR), 2: drawn(FAR)}
     rows = [*(row_of(name, both) for name in NAMES), row_of("empty.jpg", {}), row_of("walk", both, 0)]
     masks = Masks(folder / "made", rows)

@@ -77,7 +77,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Api]:
 
 @pytest.fixture
 def tasks(segment_stages: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The export of three images of the output `masks`, which has the OBJECTS."""
+    """Writes the output `masks` with the OBJECTS, and returns the exported tasks of three of its images."""
     monkeypatch.chdir(tmp_path)
     for seed, name in enumerate(OBJECTS):
         Path("photos", name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Objects as annotations of COCO, YouTube-VIS, YOLO, Label Studio and CVAT, read back with what their formats say."""
+"""Objects are exported to COCO, YouTube-VIS, YOLO, Label Studio and CVAT, and read back as these formats specify."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -33,7 +33,7 @@ NEAR, FAR = (5, 5, 20, 10), (40, 20, 8, 15)
 
 
 def drawn(*boxes: tuple[int, int, int, int]) -> np.ndarray:
-    """A mask of boxes, each x, y, width and height."""
+    """Returns a mask with these boxes filled. Each is x, y, width and height."""
     mask = np.zeros(SIZE, bool)
     for x, y, width, height in boxes:
         mask[y : y + height, x : x + width] = True
@@ -41,7 +41,7 @@ def drawn(*boxes: tuple[int, int, int, int]) -> np.ndarray:
 
 
 def row_of(source: str, objects: Mapping[int, np.ndarray] | np.ndarray, frame: int | None = None) -> MaskRow:
-    """A mask with its objects by their numbers, or one whose objects were not told apart."""
+    """Returns a mask row, from the masks of separate objects by their IDs, or from one foreground mask."""
     is_whole = isinstance(objects, np.ndarray)
     mask = objects if is_whole else np.logical_or.reduce([drawn(), *objects.values()])
     return MaskRow(
@@ -58,7 +58,7 @@ def row_of(source: str, objects: Mapping[int, np.ndarray] | np.ndarray, frame: i
 
 
 class Masks:
-    """Masks as `gwm segment` writes them, a shard for each list of rows, and the photographs of the first one."""
+    """A dataset as `gwm segment` writes it, with a shard for each list of rows, and the first shard's image files."""
 
     def __init__(self, folder: Path, *shards: Sequence[MaskRow], **recorded: Any) -> None:
         self.folder, self.images = folder, folder / "my photos"
@@ -88,7 +88,7 @@ class Masks:
             path.write_bytes(cv2.imencode(path.suffix, np.full((*SIZE, 3), 90, np.uint8))[1].tobytes())
 
     def exported(self, format: str, **values: Any) -> Path:  # noqa: A002
-        """What an export has written, twice the same."""
+        """Exports twice, checks that a single output file has the same bytes both times, and returns the path."""
         for name in ("first", "second"):
             output = self.folder / format / name
             export(ExportConfig(format=format, masks=f"{self.folder}/masks", output=str(output), **values))
@@ -98,7 +98,7 @@ class Masks:
 
 
 def filled(outline: Outline) -> np.ndarray:
-    """The pixels that an outline encloses, as pycocotools draws it."""
+    """Returns the pixels that an outline encloses, as pycocotools draws it."""
     return coco.decode(coco.merge(coco.frPyObjects([np.ravel(outline).tolist()], *SIZE))) > 0
 
 
@@ -114,7 +114,7 @@ SHAPES = {
 
 @pytest.mark.parametrize("name", SHAPES)
 def test_an_outline_encloses_the_pixels_of_its_shape(name: str) -> None:
-    """Exactly, unless it has inner corners, which are cut a little."""
+    """The match is exact, unless the shape has inner corners, which are cut a little."""
     (outline,) = outlines_of(SHAPES[name])
     assert len(outline) >= 4
     share = 0.1 if name in ("hook", "comb") else 0
@@ -167,7 +167,7 @@ def test_without_objects_coco_has_an_annotation_for_each_mask(tmp_path: Path) ->
 
 
 def test_youtube_vis_follows_each_object_through_its_video(tmp_path: Path) -> None:
-    """Of two videos, whose units lie in shards in any order."""
+    """There are two videos, whose shards are in no particular order."""
     near, far = drawn(NEAR), drawn(FAR)
     late = [row_of("walk", {2: far}, 2), row_of("walk", {}, 3)]
     early = [row_of("walk", {1: near}, 0), row_of("walk", {1: near, 2: far}, 1)]
@@ -188,14 +188,14 @@ def test_youtube_vis_follows_each_object_through_its_video(tmp_path: Path) -> No
                 assert np.array_equal(coco.decode(rle), mask)
 
 
-def test_youtube_vis_has_no_photographs(tmp_path: Path) -> None:
+def test_youtube_vis_refuses_still_images(tmp_path: Path) -> None:
     masks = Masks(tmp_path, [row_of("a.jpg", drawn(NEAR))])
     with pytest.raises(GwmError, match=r"format=youtube_vis has videos only, and a\.jpg is a single image"):
         masks.exported("youtube_vis")
 
 
 def test_yolo_finds_the_label_of_each_image(tmp_path: Path) -> None:
-    """Also where names differ only in their suffix, or have a folder `images`, and where there is no object."""
+    """This includes names that differ only in their suffix, paths with a folder `images`, and empty images."""
     names = ["a.jpg", "a.png", "images/a.jpg", "images_/a.jpg", ODD_NAME]
     rows = [row_of(name, {1: drawn(NEAR), 2: drawn(FAR, (0, 0, 2, 2))}) for name in names]
     masks = Masks(tmp_path, [*rows, row_of("empty.jpg", {}), row_of("walk", {1: drawn(NEAR)}, 0)])
@@ -253,7 +253,7 @@ def test_cvat_gets_the_exact_mask_of_each_object(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["coco", "cvat", "label_studio"])
-def test_a_damaged_mask_is_one_sentence(tmp_path: Path, name: str) -> None:
+def test_a_damaged_mask_gets_a_clear_error(tmp_path: Path, name: str) -> None:
     too_large = encode_mask(np.ones((90, 90), bool))
     row = replace(row_of("a.jpg", {1: drawn(NEAR)}), objects_rle=[too_large])
     masks = Masks(tmp_path, [row])

@@ -35,7 +35,7 @@ print(json.dumps(scores))
 
 
 def write_crowd():
-    """Truth with ignored boxes, and a result with noise, misses and changes of numbers."""
+    """Writes ground truth with ignored boxes, and a result with noise, misses and identity switches."""
     random, kinds = np.random.default_rng(0), [(1, 1)] * 5 + [(0, 7), (0, 3)]
     truth = np.array(
         [[t, n, 9 * n + t * (n % 3), 5, 20, 40, *kinds[n], 1] for t in range(1, 51) for n in range(7)]
@@ -48,7 +48,7 @@ def write_crowd():
         np.savetxt(name, rows, "%g", ",")
 
 
-def test_their_own_tools_read_mot_files_and_score_them_alike():
+def test_trackeval_and_datumaro_read_mot_files_and_the_scores_agree():
     python = dataset_tools()
     install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps"]
     subprocess.run(

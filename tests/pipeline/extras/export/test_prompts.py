@@ -24,7 +24,7 @@ SIZE = 60, 80
 
 
 def drawn(*boxes: tuple[int, int, int, int]) -> np.ndarray:
-    """A mask of boxes, each x, y, width and height."""
+    """Returns a mask with these boxes filled. Each is x, y, width and height."""
     mask = np.zeros(SIZE, bool)
     for x, y, width, height in boxes:
         mask[y : y + height, x : x + width] = True
@@ -32,14 +32,14 @@ def drawn(*boxes: tuple[int, int, int, int]) -> np.ndarray:
 
 
 def row_of(source: str, mask: np.ndarray, frame: int | None = None, **values: Any) -> MaskRow:
-    """A mask as `gwm segment` writes it."""
+    """Returns a mask row as `gwm segment` writes it."""
     height_px, width_px = mask.shape
     place = {"source": source, "frame_index": frame, "height_px": height_px, "width_px": width_px}
     return MaskRow(**place, mask_rle=encode_mask(mask), area_fraction=float(mask.mean()), **values)
 
 
 def prompts_of(rows: Sequence[MaskRow], folder: Path, *, write_objects: bool = False) -> list[dict[str, Any]]:
-    """What an export of these rows writes."""
+    """Exports these rows as prompts, and returns the parsed lines."""
     config = SegmentConfig(images="i", model="m", output=str(folder / "masks"), write_objects=write_objects)
     dataset = Dataset.open(
         config.output, kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION
@@ -80,8 +80,7 @@ def test_points_lie_well_inside_and_apart_and_boxes_are_tight(tmp_path: Path) ->
     assert np.linalg.norm(others - first, axis=1).min() > 25
 
 
-def test_what_counts_as_an_object(tmp_path: Path) -> None:
-    """Parts of a photograph, the whole mask of a video, and what has a number where objects were numbered."""
+def test_an_object_is_a_stills_component_a_frames_whole_mask_or_a_stored_object(tmp_path: Path) -> None:
     small, large, speck = (5, 5, 9, 9), (30, 20, 30, 30), (70, 2, 1, 1)
     both, nothing = drawn(small, large, speck), np.zeros(SIZE, bool)
     rows = [row_of("a.jpg", both), row_of("v.mp4", both, 3), row_of("b.jpg", nothing)]
@@ -102,7 +101,7 @@ def test_what_counts_as_an_object(tmp_path: Path) -> None:
 
 
 class VideoPredictor:
-    """Takes what SAM 2's does, and remembers which frame and box each object had."""
+    """A stand-in with the methods of SAM 2's video predictor, which records each object's frame and box."""
 
     from_pretrained = classmethod(lambda cls, name: cls())
 
@@ -126,7 +125,7 @@ class VideoPredictor:
 
 @pytest.fixture
 def guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The guide's lines of Python, in a folder of their own."""
+    """Returns the guide's Python script, and prepares a temporary folder to run it in."""
     module = ModuleType("sam2.sam2_video_predictor")
     vars(module)["SAM2VideoPredictor"] = VideoPredictor
     monkeypatch.setitem(sys.modules, "sam2", ModuleType("sam2"))
