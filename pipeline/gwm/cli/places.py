@@ -4,7 +4,8 @@ import os
 import posixpath
 import re
 from collections.abc import Mapping, Sequence
-from glob import glob
+from contextlib import suppress
+from glob import escape, glob
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,9 @@ from gwm.cli.schema import PLACES
 from gwm.common.errors import GwmError
 from gwm.common.load_config import TO_BE_GIVEN
 from gwm.formats.dataset import kind_of
+from gwm.formats.record import read_record
+from gwm.inputs.kinds import is_web
+from gwm.inputs.patterns import is_literal_folder
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import PREFIX, is_named, is_registered
 
@@ -75,8 +79,44 @@ def beside(source: str, ending: str) -> str:
     The output of a glob pattern is named after its folder. For READ_ONLY protocols, it is in the current folder.
     """
     source = config_paths.listed_places(source)[0]
-    while set("*?[{").intersection(posixpath.basename(source)):
-        source = posixpath.dirname(source) or "."
+    literal = source
+    while _looks_like_pattern(literal) and not _is_literal(literal):
+        literal = posixpath.dirname(literal) or "."
+    output = _with_ending(literal, ending)
+    if _looks_like_pattern(literal) and not storage.exists(output):
+        return _begun_further_up(source, ending) or output
+    return output
+
+
+def _looks_like_pattern(path: str) -> bool:
+    """Whether the last name of a path has a character of patterns."""
+    return not set("*?[{").isdisjoint(posixpath.basename(path))
+
+
+def _is_literal(path: str) -> bool:
+    """Whether a path that looks like a pattern is the name of a file or folder."""
+    if is_web(path) or "*" in posixpath.basename(path):
+        return False
+    with suppress(GwmError):  # the machine that submits a job may have no access to the bucket
+        return is_literal_folder(path) if storage.is_folder(path) else storage.exists(path)
+    return False
+
+
+def _begun_further_up(source: str, ending: str) -> str | None:
+    """Returns an existing output such as `photos-masks` of `photos/trip [1]`, as released versions named it."""
+    folder = source
+    while _looks_like_pattern(folder):
+        folder = posixpath.dirname(folder) or "."
+    with suppress(GwmError):
+        output = _with_ending(folder, ending)
+        record = read_record(output) or read_record(storage.join(output, "model"))
+        if record is not None and (not record.inputs or record.is_made_of(source)):
+            return output
+    return None
+
+
+def _with_ending(source: str, ending: str) -> str:
+    """Returns the name of an output beside a file or folder."""
     protocol, is_remote, rest = source.partition("://")
     if is_registered(source):
         source = re.sub(r"\W", "-", source.removeprefix(PREFIX))
@@ -105,10 +145,13 @@ def _with_whole_lists(words: Sequence[str]) -> list[str]:
 def _as_typed(places: list[str]) -> list[str]:
     """Undoes shell globbing: returns the positional arguments with `photos/*.jpg` in place of the files it matched."""
     for files, rest in ((places, []), (places[:-1], places[-1:])):
-        patterns = {posixpath.join(posixpath.dirname(file), f"*{Path(file).suffix}") for file in files}
-        is_one = len(files) > 1 and len(patterns) == 1 and all(Path(file).is_file() for file in files)
-        if is_one and {*glob(*patterns)} == {*files}:  # noqa: PTH207  Path.glob also finds hidden files
-            return [*patterns, *rest]
+        if len(files) < 2 or not all(Path(file).is_file() for file in files):
+            continue
+        folder = posixpath.dirname(files[0])
+        pattern = f"*{Path(files[0]).suffix}"
+        matched = glob(posixpath.join(escape(folder), pattern))  # noqa: PTH207  Path.glob also finds hidden files
+        if {*matched} == {*files}:
+            return [posixpath.join(folder, pattern), *rest]
     return places
 
 

@@ -5,11 +5,14 @@ from collections.abc import Callable, Iterator
 from functools import cache
 
 from gwm.common.errors import GwmError
+from gwm.inputs.kinds import is_web
 from gwm.io import storage
 
 BRACES = re.compile(r"\{(?:(\d{1,18})\.\.(\d{1,18})(?:\.\.([1-9]\d{0,17}))?|([^{},]*(?:,[^{},]*)+))\}")
 WILDCARD = re.compile(r"[*?\[]")
 MAX_EXPANDED = 1_000_000
+IN_DEFAULT_OUTPUT = re.compile(r"-(flow|model|detector|masks|objects)/")
+"""Matches the path of a file in an output that gwm has named after its input."""
 
 
 def has_glob(text: str) -> bool:
@@ -18,10 +21,27 @@ def has_glob(text: str) -> bool:
 
 
 def split_glob(spec: str) -> tuple[str, str]:
-    """The folder before the first wildcard or brace, and the pattern below it."""
-    before = spec[: len(literal_start(spec))].rpartition("/")
-    folder = before[0] or ("/" if spec.startswith("/") else ".")
-    return storage.absolute(folder), spec[len(before[0]) + len(before[1]) :]
+    """Returns the folder before the first wildcard or brace, and the pattern below it.
+
+    The name of an existing folder, such as `trips [2026]`, is taken literally, and so belongs to the folder.
+    """
+    end = len(literal_start(spec))
+    while not is_web(spec) and (slash := spec.find("/", end)) >= 0 and is_literal_folder(spec[:slash]):
+        end = slash + len(literal_start(spec[slash:]))
+    folder, separator, _ = spec[:end].rpartition("/")
+    return storage.absolute(folder or separator or "."), spec[len(folder) + len(separator) :]
+
+
+def is_literal_folder(path: str) -> bool:
+    """Whether a path with wildcards or braces names an existing folder, and so is no pattern.
+
+    A folder with nothing but default outputs does not count. That of `cams/*/day.mp4` is `cams/*/day.mp4-masks`, and
+    its folder `*` must not change what the pattern means in a rerun.
+    """
+    if not storage.is_folder(path):
+        return False
+    folder = storage.absolute(path)
+    return not all(IN_DEFAULT_OUTPUT.search(url, len(folder)) for url in storage.list_files(folder))
 
 
 def literal_start(pattern: str) -> str:
@@ -61,8 +81,23 @@ def _expanded(pattern: str) -> Iterator[str]:
 
 @cache
 def matcher(pattern: str) -> Callable[[str], object]:
-    """A function that tells whether a path below the pattern's folder matches it."""
+    """Returns a function that tells whether a path below the pattern's folder matches it.
+
+    A name with brackets or braces also matches itself, so that `*/trips [2026]/*.mp4` finds that folder's videos.
+    """
     texts = expand_braces(pattern)
     plain = {text for text in texts if not WILDCARD.search(text)}
     globs = [storage.glob_matcher(text) for text in texts if text not in plain]
-    return lambda path: path in plain or any(matches(path) for matches in globs)
+    names = {name for text in {pattern, *texts} - plain for name in text.split("/")}
+    special_names = {name for name in names if "[" in name or BRACES.search(name)}
+
+    def matches(path: str) -> bool:
+        if path in plain or any(matches_glob(path) for matches_glob in globs):
+            return True
+        for name in special_names.intersection(path.split("/")):
+            stand_in = name.encode(errors="replace").hex()
+            if matcher(pattern.replace(name, stand_in))(path.replace(name, stand_in)):
+                return True
+        return False
+
+    return matches

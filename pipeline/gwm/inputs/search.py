@@ -84,7 +84,9 @@ def searched_by(spec: str) -> tuple[str, str] | None:
     ):
         return None
     if has_glob(spec) and not storage.exists(spec):
-        return split_glob(spec)
+        folder, pattern = split_glob(spec)
+        if has_glob(pattern):
+            return folder, pattern
     if storage.is_folder(spec):
         return storage.absolute(spec), EVERYTHING
     if storage.is_local(spec) or storage.exists(spec):
