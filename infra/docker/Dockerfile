@@ -55,6 +55,8 @@ WORKDIR /home/ray
 ENV HF_HOME=/opt/weights/huggingface \
     TORCH_HOME=/opt/weights/torch
 RUN install --directory --owner ray --group ray /opt/weights
+# compose.yaml mounts MLflow's volume here. A new volume belongs to the owner of this folder, and without it to root.
+RUN install --directory --owner ray --group ray /home/ray/mlflow
 # Where a Ray node runs in the container, it must be well; a container of one command has none.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=60s \
     CMD ! pgrep -x raylet > /dev/null || wget -qO /dev/null http://127.0.0.1:52365/api/local_raylet_healthz

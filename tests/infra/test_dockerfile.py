@@ -62,6 +62,17 @@ def test_both_images_download_the_weights_to_where_the_manifests_expect_them() -
     assert f"mountPath: {folder}," in (PROJECT / "infra/kuberay/cluster.yaml").read_text()
 
 
+def test_the_user_of_the_image_owns_the_folders_on_which_compose_mounts_volumes() -> None:
+    """Docker gives a new volume the owner of the image's folder, and root if the image has none."""
+    services = yaml.safe_load((DOCKER / "compose.yaml").read_text())["services"]
+    of_gwm = [service for service in services.values() if service["image"].startswith("gwm:")]
+    mounted = {volume.split(":")[1] for service in of_gwm for volume in service.get("volumes", ())}
+    runtime_stage = DOCKERFILE.partition(" AS runtime\n")[2].partition("\nFROM ")[0]
+    owned = re.findall(r"^RUN install --directory --owner ray --group ray (\S+)$", runtime_stage, re.MULTILINE)
+    assert mounted == {"/home/ray/mlflow"}
+    assert mounted <= {*owned}
+
+
 def write_wheel(folder: Path, name: str, version: str, needs: str = "") -> None:
     info = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
