@@ -68,7 +68,9 @@ def test_the_user_of_the_image_owns_the_folders_on_which_compose_mounts_volumes(
     of_gwm = [service for service in services.values() if service["image"].startswith("gwm:")]
     mounted = {volume.split(":")[1] for service in of_gwm for volume in service.get("volumes", ())}
     runtime_stage = DOCKERFILE.partition(" AS runtime\n")[2].partition("\nFROM ")[0]
-    owned = re.findall(r"^RUN install --directory --owner ray --group ray (\S+)$", runtime_stage, re.MULTILINE)
+    owned = re.findall(
+        r"^RUN install --directory --owner ray --group ray (\S+)$", runtime_stage, re.MULTILINE
+    )
     assert mounted == {"/home/ray/mlflow"}
     assert mounted <= {*owned}
 

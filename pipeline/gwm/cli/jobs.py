@@ -32,6 +32,7 @@ from gwm.common.load_config import as_yaml
 from gwm.config import SegmentConfig
 from gwm.io import config_paths, storage
 from gwm.tracking.mlflow_logger import SQLITE
+from gwm.tracking.mlflow_run import EXPERIMENT_ID_VARIABLE, EXPERIMENT_NAME_VARIABLE
 from gwm.tracking.registered_model import is_named
 from gwm_model.errors import first_line
 
@@ -61,13 +62,13 @@ def submit(
 ) -> int:
     """Submits a command as a job, unless an identical one is running. Returns its exit code with `wait`, else 0.
 
-    `env` names the environment variables that are passed on to the job.
+    `env` names the environment variables that are passed on to the job, beside those of MLflow's experiment.
     """
     if command not in RESULTS:
         raise GwmError(f"'{command}' cannot be submitted: choose {', '.join(RESULTS)}.")
     config = read_command_line(command, path, words, is_here=False)
     _refuse_relative_places(config)
-    variables = _variables(env)
+    variables = _experiment_variables() | _variables(env)
     database = SQLITE.match(config.tracking.uri or variables.get("MLFLOW_TRACKING_URI", ""))
     if database and not Path(database[1]).is_absolute():
         raise GwmError(f"{database[0]} would be deleted with Ray's folder: use sqlite:////ABSOLUTE/PATH.")
@@ -248,6 +249,12 @@ def _refuse_relative_places(config: Any) -> None:
                 f"{name}={value} is a path on this machine: a cluster needs a URL, or an absolute path that all of "
                 "its machines share."
             )
+
+
+def _experiment_variables() -> dict[str, str]:
+    """Returns the environment variables that choose MLflow's experiment, as far as they are set."""
+    names = (EXPERIMENT_NAME_VARIABLE, EXPERIMENT_ID_VARIABLE)
+    return {name: os.environ[name] for name in names if os.environ.get(name)}
 
 
 def _variables(names: Sequence[str]) -> dict[str, str]:

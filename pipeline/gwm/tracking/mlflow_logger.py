@@ -23,6 +23,8 @@ from gwm.formats.shard_index import ShardIndex
 from gwm.io import storage
 from gwm.tracking.mlflow_models import FOLDER, SegmenterFiles, find_logged_model, log_segmenter
 from gwm.tracking.mlflow_run import (
+    EXPERIMENT_ID_VARIABLE,
+    EXPERIMENT_NAME_VARIABLE,
     METRICS_IN_BATCH,
     DatasetUse,
     MetricValue,
@@ -106,11 +108,13 @@ class MlflowLogger:
         except Exception as error:
             say(f"gwm: not tracked: MLflow cannot be imported ({type(error).__name__}: {error}).")
             return MlflowLogger(None)
+        experiment, experiment_id = _chosen_experiment(config)
         return MlflowLogger(
             RunDescription(
                 uri=uri,
                 artifacts=artifact_location(uri, output),
-                experiment=config.experiment,
+                experiment=experiment,
+                experiment_id=experiment_id,
                 command=job.command,
                 output=output,
                 fingerprint=job.fingerprint,
@@ -306,6 +310,21 @@ class MlflowLogger:
                 return True
         self._is_out = True
         return False
+
+
+def _chosen_experiment(config: TrackingConfig) -> tuple[str | None, str | None]:
+    """Returns the experiment's name and ID, as far as `tracking.experiment` or else MLflow's variables give them."""
+    if config.experiment:
+        return config.experiment, None
+    name = os.environ.get(EXPERIMENT_NAME_VARIABLE) or None
+    experiment_id = os.environ.get(EXPERIMENT_ID_VARIABLE) or None
+    if experiment_id and not tracking_uri(config):
+        say_once(
+            f"gwm: {EXPERIMENT_ID_VARIABLE} is ignored, as the run goes to the output's own {OWN_STORE}: name the "
+            "server of that experiment with tracking.uri=."
+        )
+        return name, None
+    return name, experiment_id
 
 
 def artifact_location(uri: str, output: str) -> str | None:

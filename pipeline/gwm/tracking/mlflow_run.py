@@ -22,6 +22,11 @@ LONGEST_PARAM = 6000
 LONGEST_TAG = 5000
 METRICS_IN_BATCH = 1000
 PARAMS_IN_BATCH = 100
+DEFAULT_EXPERIMENT = "gwm"
+EXPERIMENT_NAME_VARIABLE = "MLFLOW_EXPERIMENT_NAME"
+EXPERIMENT_ID_VARIABLE = "MLFLOW_EXPERIMENT_ID"
+UNKNOWN_ID_ERRORS = ("RESOURCE_DOES_NOT_EXIST", "INVALID_PARAMETER_VALUE")
+"""MLflow's error codes for an ID that no experiment has, and for one that is no number."""
 ARTIFACT_COLUMNS = (
     ("experiments", "artifact_location"),
     ("runs", "artifact_uri"),
@@ -48,13 +53,15 @@ class RunDescription:
     uri: str
     artifacts: str | None
     """Where artifacts go; None leaves it to the server."""
-    experiment: str
+    experiment: str | None
+    """The experiment's name. It may be None if its ID is given."""
     command: str
     output: str
     fingerprint: str
     version: str
     params: dict[str, str]
     part: str | None = None
+    experiment_id: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,7 +213,7 @@ class MlflowRun:
         self.client.set_terminated(self.run_id, status)
 
     def _attach(self, description: RunDescription) -> str:
-        experiment_id = self._experiment(description.experiment, description.artifacts)
+        experiment_id = self._experiment_id(description)
         run = self._find(experiment_id, description)
         if run is None:
             name = f"{description.command} {PurePosixPath(description.output).name} {description.part or ''}"
@@ -221,22 +228,47 @@ class MlflowRun:
         )
         return str(run.info.run_id)
 
-    def _experiment(self, name: str, artifacts: str | None) -> str:
-        found = self.client.get_experiment_by_name(name)
-        if found is None:
-            try:
-                return str(self.client.create_experiment(name, artifact_location=artifacts))
-            except Exception:
-                # Another command created it at the same moment.
-                found = self.client.get_experiment_by_name(name)
-                if found is None:
-                    raise
+    def _experiment_id(self, description: RunDescription) -> str:
+        """Returns the ID of the run's experiment. Raises GwmError if that experiment cannot take the run."""
+        if description.experiment_id and not description.experiment:
+            found = self._experiment_with_id(description.experiment_id)
+        else:
+            name = description.experiment or DEFAULT_EXPERIMENT
+            found = self.client.get_experiment_by_name(name)
+            if found is None:
+                return self._create_experiment(name, description.artifacts)
+            if description.experiment_id not in (None, found.experiment_id):
+                raise GwmError(
+                    f"{EXPERIMENT_NAME_VARIABLE}={name} is its experiment {found.experiment_id}, but "
+                    f"{EXPERIMENT_ID_VARIABLE} is {description.experiment_id}: unset one of them"
+                )
         if found.lifecycle_stage == "deleted":
             raise GwmError(
-                f"its experiment {name} is deleted: restore it in MLflow, or name another one with "
+                f"its experiment {found.name} is deleted: restore it in MLflow, or name another one with "
                 "tracking.experiment=NAME"
             )
         return str(found.experiment_id)
+
+    def _experiment_with_id(self, experiment_id: str) -> Any:
+        try:
+            return self.client.get_experiment(experiment_id)
+        except Exception as error:
+            if getattr(error, "error_code", None) not in UNKNOWN_ID_ERRORS:
+                raise
+            raise GwmError(
+                f"it has no experiment with {EXPERIMENT_ID_VARIABLE}={experiment_id}: correct that variable, or name "
+                "an experiment with tracking.experiment=NAME"
+            ) from error
+
+    def _create_experiment(self, name: str, artifacts: str | None) -> str:
+        try:
+            return str(self.client.create_experiment(name, artifact_location=artifacts))
+        except Exception:
+            # Another command created it at the same moment.
+            found = self.client.get_experiment_by_name(name)
+            if found is None:
+                raise
+            return str(found.experiment_id)
 
     def _find(self, experiment_id: str, description: RunDescription) -> Any:
         wanted = _tags(description)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import fsspec
 import pytest
@@ -158,6 +159,17 @@ def test_what_can_be_refused_here_is_not_sent(
         monkeypatch.delenv(name, raising=False)
     assert cli.main(["submit", *words]) == 1
     assert said in capfd.readouterr().err
+
+
+def test_a_job_gets_the_variables_of_mlflows_experiment(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Mock(**{"list_jobs.return_value": []})
+    monkeypatch.setattr("gwm.cli.jobs.job_client", lambda _: client)
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "harbour")
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", "7")
+    assert cli.main(["submit", *PLACES, "--address", "http://127.0.0.1:1"]) == 0
+    variables = client.submit_job.call_args.kwargs["runtime_env"]["env_vars"]
+    assert (variables["MLFLOW_EXPERIMENT_NAME"], variables["MLFLOW_EXPERIMENT_ID"]) == ("harbour", "7")
+    assert "MLFLOW_TRACKING_URI" not in variables
 
 
 def test_a_name_says_what_is_computed_and_where() -> None:

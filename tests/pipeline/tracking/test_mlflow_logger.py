@@ -32,7 +32,7 @@ def start(
     videos: str = "in",
     made_by: str = "this",
     part: str | None = None,
-    experiment: str = "gwm",
+    experiment: Any = None,
 ) -> MlflowLogger:
     tracking = TrackingConfig(uri=uri, experiment=experiment, system_metrics="http" in (uri or ""))
     config = PrepareConfig(videos=videos, output=output, tracking=tracking, part=part)
@@ -175,3 +175,78 @@ def test_a_deleted_experiment_is_named_and_both_remedies_help(
     for name in ("deleted", "another"):
         assert start(output, mlflow_server, experiment=name).finish("FINISHED") == 0
         assert len(client.search_runs([client.get_experiment_by_name(name).experiment_id])) == 1
+
+
+@pytest.fixture(scope="module")
+def experiment_ids(mlflow_server: str) -> dict[str, str]:
+    client = MlflowClient(tracking_uri=mlflow_server)
+    ids = {name: client.create_experiment(name) for name in ("harbour", "airport", "closed")}
+    client.delete_experiment(ids["closed"])
+    return ids
+
+
+@pytest.mark.parametrize(
+    ("option", "name", "with_id_of", "expected"),
+    [
+        (None, "", "", "gwm"),
+        (None, "station", "", "station"),
+        (None, "", "harbour", "harbour"),
+        (None, "harbour", "harbour", "harbour"),
+        ("gwm", "harbour", "airport", "gwm"),
+    ],
+)
+def test_mlflows_variables_choose_the_experiment_unless_the_option_does(
+    option: str | None,
+    name: str,
+    with_id_of: str,
+    expected: str,
+    experiment_ids: dict[str, str],
+    mlflow_server: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", name)
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", experiment_ids.get(with_id_of, ""))
+    for status in ("KILLED", "FINISHED"):
+        assert start(str(tmp_path), mlflow_server, experiment=option).finish(status) == 0
+    client = MlflowClient(tracking_uri=mlflow_server)
+    experiment = client.get_experiment_by_name(expected)
+    (run,) = client.search_runs([experiment.experiment_id], f"tags.`gwm.output` = '{tmp_path}'")
+    assert run.info.status == "FINISHED"
+
+
+@pytest.mark.parametrize(
+    ("name", "with_id_of", "said"),
+    [
+        ("harbour", "airport", "MLFLOW_EXPERIMENT_NAME=harbour is its experiment "),
+        ("", "closed", "its experiment closed is deleted"),
+        ("", "987654", "it has no experiment with MLFLOW_EXPERIMENT_ID=987654"),
+        ("", "no-number", "it has no experiment with MLFLOW_EXPERIMENT_ID=no-number"),
+    ],
+)
+def test_variables_that_name_no_usable_experiment_are_named(
+    name: str,
+    with_id_of: str,
+    said: str,
+    experiment_ids: dict[str, str],
+    mlflow_server: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", name)
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", experiment_ids.get(with_id_of, with_id_of))
+    start(str(tmp_path), mlflow_server).finish("FINISHED")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("gwm: not tracked: ")
+    assert said in line
+
+
+@pytest.mark.slow
+def test_the_id_of_an_experiment_means_nothing_in_the_store_of_an_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", "7")
+    assert start(str(tmp_path)).finish("FINISHED") == 0
+    assert len(runs(f"sqlite:///{tmp_path}/mlflow.db", str(tmp_path))) == 1
+    assert "MLFLOW_EXPERIMENT_ID is ignored" in capsys.readouterr().err
