@@ -1,22 +1,18 @@
-"""Reads foreground masks from annotation files: COCO JSON, LabelMe JSON and YOLO polygons.
+"""Draws the foreground masks of annotation files: COCO JSON, LabelMe JSON and YOLO polygons.
 
 `truth/` reads the same files as objects, but fills LabelMe's shapes differently and drops its points and lines. Outputs
 store these masks or their digest, so a rerun must draw the same pixels.
 """
 
-import base64
 import io
 import json
 import math
 import posixpath
 import re
-import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Hashable, Mapping, Sequence
 from functools import cache
 from typing import Any, Literal, NamedTuple
-from urllib.parse import unquote
 
 import numpy as np
 import PIL.Image
@@ -24,24 +20,31 @@ import PIL.ImageDraw
 from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
+from gwm.formats.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
+from gwm.formats.label_files.entries import LabelError, errors_of, label_name, parse_json
+from gwm.formats.label_files.entries import text_of as text_of
+from gwm.formats.label_files.labelme import (
+    BACKGROUND_LABEL,
+    IGNORE_LABEL,
+    LabelMeFile,
+    LabelMeShape,
+    is_labelme,
+)
+from gwm.formats.label_files.yolo import is_yolo, parse_yolo
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.io import storage
 from gwm.media.images import Mask, Size
-from gwm_model.errors import first_line
 
 MOST_EXAMPLES = 200
 """The maximum number of example masks. More would take gigabytes and barely improve a linear probe."""
-UPLOADED = re.compile(r"(?<![^/])[0-9a-f]{8}(-|__)(?=[^/]+$)")
-"""Matches the prefix that Label Studio adds to the name of an uploaded file."""
 ANNOTATED = re.compile(rb'"(?:annotations|shapes)"\s*:\s*\[')
 """Matches the key that identifies a JSON file as COCO or LabelMe annotations."""
-YOLO_LINE = re.compile(r"\d+(?:\.0*)?(?:\s+[-+.\deE]+){4,}")
-"""Matches a line of a YOLO label file: a class, then a box or the vertices of a polygon."""
 YOLO_SIZE_PX = (1024, 1024)
 """The size at which YOLO polygons are rasterised. Their coordinates are normalised, so any size works."""
-FARTHEST_PX = 1e6
-LINE_WIDTH_PX, POINT_RADIUS_PX = 10, 5
-"""The sizes at which LabelMe's own export draws lines and points."""
+LINE_WIDTH_PX = 10
+"""The width with which LabelMe's own export draws lines."""
+POINT_RADIUS_PX = 5
+"""The radius with which LabelMe's own export draws points."""
 ONLY_A_BOX = "has a box without a mask: draw polygons or masks"
 
 Fit = Literal["same", "label_studio", "stretch", "corner"]
@@ -79,136 +82,119 @@ def read_annotations(url: str, folder: str | None = None) -> list[ExampleMask]:
     content = storage.read_bytes(url)
     path = posixpath.basename(url) if folder is None else storage.relative(url, folder)
     with errors_of(url):
-        masks = _parse_annotations(content, path, may_be_other_file=folder is not None)
+        masks = _masks_in(content, path, may_be_other_file=folder is not None)
     root = folder or posixpath.dirname(url)
     return [mask._replace(image_url=storage.follow(root, mask.path)) for mask in masks]
 
 
-def _parse_annotations(content: bytes, path: str, *, may_be_other_file: bool) -> list[ExampleMask]:
+def _masks_in(content: bytes, path: str, *, may_be_other_file: bool) -> list[ExampleMask]:
     if path.lower().endswith(".txt"):
-        return [*_from_yolo(text_of(content), path)]
+        text = text_of(content)
+        return [_from_yolo(text, path)] if is_yolo(text) else []
     if may_be_other_file and not ANNOTATED.search(content):
         return []
-    parsed = json.loads(content.decode(json.detect_encoding(content), "replace"))
-    if "shapes" in parsed:
-        return [_from_labelme(parsed, path)]
-    return [] if may_be_other_file and "images" not in parsed else _from_coco(parsed, path)
+    parsed = _json_in(content)
+    if is_labelme(parsed):
+        labelme_file = LabelMeFile(parsed)
+        return [_from_labelme(labelme_file, labelme_file.shapes, path)]
+    if may_be_other_file and "images" not in parsed:
+        return []
+    coco_file = CocoFile(parsed)
+    return _from_coco(coco_file, coco_file.annotations, path)
+
+
+def _json_in(content: bytes) -> Any:
+    """Parses JSON. Bytes that are not Unicode are replaced, as they are in the names of stored digests."""
+    return parse_json(content.decode(json.detect_encoding(content), "replace"))
 
 
 def read_by_label(url: str) -> dict[str, list[ExampleMask]]:
     """Returns a JSON file's masks by LabelMe label or COCO category. Raises UnitError if it cannot be read."""
-    content, path = storage.read_bytes(url), posixpath.basename(url)
+    content = storage.read_bytes(url)
+    path = posixpath.basename(url)
     with errors_of(url):
-        parsed, masks = json.loads(content), {}
-        if "shapes" in parsed:
-            shapes = [(label_name(shape.get("label")), shape) for shape in parsed["shapes"]]
-            for label in dict(shapes):
-                if label not in ("__ignore__", "_background_"):
-                    own = [shape for name, shape in shapes if name in (label, "_background_")]
-                    masks[label] = [_from_labelme(parsed | {"shapes": own}, path)]
-            return masks
-        names = {each["id"]: label_name(each["name"]) for each in parsed.get("categories", ())}
-        shapes = [(names.get(each.get("category_id"), ""), each) for each in parsed["annotations"]]
-        for label in dict(shapes):
-            own = [shape for name, shape in shapes if name == label]
-            masks[label] = _from_coco(parsed | {"annotations": own}, path)
-        return masks
+        parsed = _json_in(content)
+        if is_labelme(parsed):
+            return _labelme_by_label(LabelMeFile(parsed), path)
+        return _coco_by_category(CocoFile(parsed), path)
 
 
-def text_of(content: bytes) -> str:
-    """Decodes a text file by its byte order mark, as UTF-8, by its XML declaration, or else as Windows saves it."""
-    declared = re.findall(rb"\A<\?xml[^>]* encoding=.([\w-]+)", content)
-    for encoding in (json.detect_encoding(content), *map(bytes.decode, declared)):
-        with suppress(ValueError, LookupError):
-            return content.decode(encoding)
-    return content.decode("cp1252", "replace")
-
-
-def coco_name(image: Mapping[str, Any], content: Mapping[str, Any]) -> tuple[str, Fit]:
-    """Returns the path of an image in a COCO file, and whether Label Studio has written it."""
-    name = str(image["file_name"]).replace("\\", "/")
-    local = unquote(name.partition("?d=")[2])  # Label Studio's address of a local file
-    by_label_studio = local or UPLOADED.search(name) or "Label Studio" in str(content.get("info"))
-    return local or name, "label_studio" if by_label_studio else "same"
-
-
-def older_entries(content: Mapping[str, Any]) -> set[str]:
-    """Returns the IDs of repeated images in Label Studio's COCO: it lists one for each annotation, the newest first."""
-    newest = dict[str, str]()
-    older = set[str]()
-    for image in content["images"]:
-        path, fit = coco_name(image, content)
-        image_id = str(image["id"])
-        if fit == "label_studio" and newest.setdefault(path, image_id) != image_id:
-            older.add(image_id)
-    return older
-
-
-def label_name(value: object) -> str:
-    """Returns a name as text, in one Unicode form and without spaces around it."""
-    return "" if value is None else unicodedata.normalize("NFC", str(value).strip())
-
-
-@contextmanager
-def errors_of(url: str, formats: str = "COCO, LabelMe or YOLO") -> Iterator[None]:
-    """Turns the errors of parsing a damaged file into UnitError."""
-    try:
-        yield
-    except (
-        ValueError,
-        LookupError,
-        TypeError,
-        AttributeError,
-        OverflowError,
-        RecursionError,
-        OSError,
-        SyntaxError,
-    ) as error:
-        reason = f"it lacks {error}" if isinstance(error, KeyError) else first_line(error)
-        raise UnitError(f"{url} is not a readable {formats} file: {reason}") from error
-
-
-def _from_coco(content: Mapping[str, Any], path: str) -> list[ExampleMask]:
-    """Returns one mask per image: the union of its annotations of all categories."""
-    by_image = defaultdict[object, list[Any]](list)
-    for annotation in content["annotations"]:
-        if annotation.get("segmentation") or annotation.get("bbox") != []:  # or else it is a point or a line
-            by_image[annotation["image_id"]].append(annotation.get("segmentation"))
-    if (count := sum(image["id"] in by_image for image in content["images"])) > MOST_EXAMPLES:
-        raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
-    older = older_entries(content)
-    masks = []
-    for image in content["images"]:
-        name, fit = coco_name(image, content)
-        mask = _of_image(image, by_image[image["id"]], _beside(path, name), fit)
-        masks.append(mask._replace(is_used=False) if str(image["id"]) in older else mask)
+def _labelme_by_label(file: LabelMeFile, path: str) -> dict[str, list[ExampleMask]]:
+    masks = {}
+    for label in dict.fromkeys(label_name(shape.label) for shape in file.shapes):
+        if label not in (IGNORE_LABEL, BACKGROUND_LABEL):
+            shapes = [shape for shape in file.shapes if label_name(shape.label) in (label, BACKGROUND_LABEL)]
+            masks[label] = [_from_labelme(file, shapes, path)]
     return masks
 
 
-def _of_image(image: Mapping[str, Any], shapes: Sequence[Any], name: str, fit: Fit) -> ExampleMask:
-    if not all(shapes):
-        raise UnitError(f"{name} {ONLY_A_BOX}")
-    polygons = [part for shape in shapes if isinstance(shape, list) for part in shape if len(part) >= 6]
+def _coco_by_category(file: CocoFile, path: str) -> dict[str, list[ExampleMask]]:
+    names = {category.id: category.name for category in file.categories}
+    by_name = defaultdict[str, list[CocoAnnotation]](list)
+    for annotation in file.annotations:
+        by_name[names.get(annotation.category_id, "")].append(annotation)
+    return {name: _from_coco(file, annotations, path) for name, annotations in by_name.items()}
+
+
+def _from_coco(file: CocoFile, annotations: Sequence[CocoAnnotation], path: str) -> list[ExampleMask]:
+    """Returns one mask per image of a file: the union of those of these annotations that belong to it."""
+    by_image = defaultdict[Hashable, list[CocoAnnotation]](list)
+    for annotation in annotations:
+        if not annotation.is_point_or_line:
+            by_image[annotation.image_id].append(annotation)
+    if (count := sum(image.id in by_image for image in file.images)) > MOST_EXAMPLES:
+        raise UnitError(f"{path} has {count:,} masks, and gwm takes up to {MOST_EXAMPLES}: choose some")
+    older = file.older_image_ids()
+    masks = []
+    for image in file.images:
+        name, fit = file.path_and_fit(image)
+        shapes = [_segmentation_of(annotation, name, path) for annotation in by_image[image.id]]
+        mask = _of_image(image, shapes, _beside(path, name), fit)
+        masks.append(mask._replace(is_used=False) if str(image.id) in older else mask)
+    return masks
+
+
+def _segmentation_of(annotation: CocoAnnotation, image_name: str, path: str) -> Polygons | Runs:
+    shape = annotation.segmentation()
+    if shape is None:
+        raise UnitError(f"in {annotation.title} of {path}, {image_name} {ONLY_A_BOX}")
+    return shape
+
+
+def _of_image(image: CocoImage, shapes: Sequence[Polygons | Runs], name: str, fit: Fit) -> ExampleMask:
+    polygons = [part for shape in shapes if isinstance(shape, list) for part in shape]
     runs = [shape for shape in shapes if not isinstance(shape, list)]
-    size = int(image.get("height") or 0), int(image.get("width") or 0)
-    if runs and (not all(size) or (not polygons and tuple(runs[0]["size"]) == size[::-1])):
-        size = int(runs[0]["size"][0]), int(runs[0]["size"][1])
-    elif not all(size):
-        size, fit = _extent([np.reshape(part, (-1, 2)) for part in polygons]), "corner"
+    size = image.size_px
+    if runs and (size is None or (not polygons and tuple(runs[0]["size"]) == size[::-1])):
+        size = runs[0]["size"][0], runs[0]["size"][1]
+    elif size is None:
+        size, fit = _extent([points_of(part) for part in polygons]), "corner"
     if not polygons and not runs:  # outlines of two points are slips of the hand
         return ExampleMask(name, size, _nothing(size), is_annotation=True, fit=fit, is_used=not shapes)
     mask = _filled(polygons, size)
     for shape in runs:
-        mask |= mask_of_runs(shape, size, name)
+        mask |= mask_of_runs(shape, size, image.title)
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit)
 
 
-def mask_of_runs(shape: Mapping[str, Any], size: Size, name: str) -> Mask:
-    """Decodes COCO's run lengths. Raises UnitError if they are of another size."""
-    if tuple(shape["size"]) != size:
-        raise UnitError(f"{name} has a mask of another size than its own")
-    counts = (coco.frPyObjects(shape, *size) if isinstance(shape["counts"], list) else shape)["counts"]
-    return decode_mask(counts, *size)
+def points_of(polygon: Sequence[float]) -> np.ndarray:
+    """Returns a polygon's corners [N, 2]. Raises LabelError if its last corner lacks y."""
+    if len(polygon) % 2:
+        raise LabelError(
+            f"the polygon that begins at {polygon[0]:g}, {polygon[1]:g} needs x and y of each corner, but has an odd "
+            "count of numbers"
+        )
+    return np.reshape(polygon, (-1, 2))
+
+
+def mask_of_runs(runs: Mapping[str, Any], size: Size, owner: str) -> Mask:
+    """Decodes the run lengths of an image or object, which messages call `owner`. LabelError for another size."""
+    height_px, width_px = runs["size"]
+    if (height_px, width_px) != size:
+        raise LabelError(
+            f"{owner} has a mask of {width_px} x {height_px} pixels, but the image has {size[1]} x {size[0]}"
+        )
+    return decode_mask(runs["counts"], *size)
 
 
 def mask_of_png(png: bytes, corner: Sequence[float], size: Size) -> Mask:
@@ -218,37 +204,36 @@ def mask_of_png(png: bytes, corner: Sequence[float], size: Size) -> Mask:
     return np.array(canvas, np.uint8) > 0
 
 
-def _from_labelme(content: Mapping[str, Any], path: str) -> ExampleMask:
-    """Draws the shapes of all labels into one mask, in order, as LabelMe's own export does."""
-    shapes = [shape for shape in content["shapes"] if shape.get("label") != "__ignore__"]
-    size = int(content.get("imageHeight") or 0), int(content.get("imageWidth") or 0)
+def _from_labelme(file: LabelMeFile, shapes: Sequence[LabelMeShape], path: str) -> ExampleMask:
+    """Draws these shapes of a file into one mask, in order, as LabelMe's own export does."""
+    drawn = [shape for shape in shapes if shape.label != IGNORE_LABEL]
+    size = file.size_px
     fit: Fit = "same"
-    if not all(size):  # a circle reaches twice as far as its points, at most
-        size, fit = _extent([2 * np.array(shape["points"]) + LINE_WIDTH_PX for shape in shapes]), "corner"
+    if size is None:  # a circle reaches twice as far as its points, at most
+        size, fit = _extent([2 * np.array(shape.points()) + LINE_WIDTH_PX for shape in drawn]), "corner"
     canvas = PIL.Image.new("1", size[::-1])
-    for shape in shapes:
-        _draw(PIL.ImageDraw.Draw(canvas), shape, colour=int(shape.get("label") != "_background_"))
+    for shape in drawn:
+        _draw(PIL.ImageDraw.Draw(canvas), shape, colour=int(shape.label != BACKGROUND_LABEL))
     mask = np.array(canvas)
-    name = _beside(path, str(content.get("imagePath") or "").replace("\\", "/"))
+    name = _beside(path, file.image_path.replace("\\", "/"))
     own, suffix = posixpath.splitext(path)[0], posixpath.splitext(name)[1]
     if posixpath.basename(name) != posixpath.basename(own) + suffix:  # both files were renamed
         name = own
-    is_used = bool(mask.any() or not content["shapes"])
+    is_used = bool(mask.any() or not shapes)
     return ExampleMask(name, size, encode_mask(mask), is_annotation=True, fit=fit, is_used=is_used)
 
 
-def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) -> None:
-    points = [(float(x), float(y)) for x, y in shape["points"]]
-    check_finite(points)
-    match shape.get("shape_type") or "polygon":
+def _draw(draw: PIL.ImageDraw.ImageDraw, shape: LabelMeShape, colour: int) -> None:
+    points = shape.points()
+    match shape.kind:
         case "mask":
-            _draw_png(draw, base64.b64decode(shape["mask"]), np.min(points, axis=0), colour)
+            _draw_png(draw, shape.png(), np.min(points, axis=0), colour)
         case "rectangle":
             draw.rectangle([*np.min(points, axis=0), *np.max(points, axis=0)], colour)
         case "circle":
             (x, y), radius = points[0], math.dist(*points)
             draw.ellipse((x - radius, y - radius, x + radius, y + radius), colour)
-        case "line" | "linestrip":
+        case "line" | "linestrip" if points:
             draw.line(points, colour, LINE_WIDTH_PX, "curve")
         case "point" | "points":
             for point in points:
@@ -258,33 +243,27 @@ def _draw(draw: PIL.ImageDraw.ImageDraw, shape: Mapping[str, Any], colour: int) 
 
 
 def _draw_png(draw: PIL.ImageDraw.ImageDraw, png: bytes, corner: Sequence[float], colour: int) -> None:
-    with PIL.Image.open(io.BytesIO(png)) as picture:
-        inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
-    draw.bitmap((int(corner[0]), int(corner[1])), PIL.Image.fromarray(inside), colour)
+    left, top = int(corner[0]), int(corner[1])
+    try:
+        with PIL.Image.open(io.BytesIO(png)) as picture:
+            inside = np.atleast_3d(np.asarray(picture))[..., 0] > 0
+    except (OSError, SyntaxError, ValueError, PIL.Image.DecompressionBombError) as error:
+        raise LabelError(f"the shape at {left}, {top} has a damaged PNG in 'mask'") from error
+    draw.bitmap((left, top), PIL.Image.fromarray(inside), colour)
 
 
-def _from_yolo(text: str, path: str) -> Iterator[ExampleMask]:
-    """Yields the union of the polygons, if the text is a YOLO label file. `labels/a.txt` belongs to `images/a`."""
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    if not all(map(YOLO_LINE.fullmatch, lines)):
-        return
-    outlines = [np.array(line.split()[1:], np.float64) for line in lines]
-    if any(len(outline) < 6 for outline in outlines):
-        raise UnitError(f"{path} {ONLY_A_BOX}")
-    if any(np.abs(outline).max() > 2 for outline in outlines):
-        raise ValueError("its corners are not fractions of the image's sides")
-    # An odd last number is a confidence.
-    polygons = [(each[: len(each) // 2 * 2] * YOLO_SIZE_PX[0]).tolist() for each in outlines]
+def _from_yolo(text: str, path: str) -> ExampleMask:
+    """Returns the union of a YOLO label file's polygons. `labels/a.txt` belongs to `images/a`."""
+    lines = parse_yolo(text)
+    for line in lines:
+        if len(line.points) < 3:
+            raise UnitError(f"{line.title} of {path} {ONLY_A_BOX}")
+        if np.abs(line.values).max() > 2:
+            raise line.not_fractions()
+    polygons = [(line.points.ravel() * YOLO_SIZE_PX[0]).tolist() for line in lines]
     rle = encode_mask(_filled(polygons, YOLO_SIZE_PX)) if polygons else _nothing(YOLO_SIZE_PX)
     name = re.sub(r"(?<![^/])labels/", "images/", posixpath.splitext(path)[0])
-    yield ExampleMask(name, YOLO_SIZE_PX, rle, is_annotation=True, fit="stretch")
-
-
-def check_finite(corners: Any) -> None:
-    """Raises ValueError for a coordinate that no image can have."""
-    values = np.asarray(corners, np.float64)
-    if len(wrong := values[~(np.abs(values) < FARTHEST_PX)]):
-        raise ValueError(f"a corner is at {wrong[0]:g}, which is not a position in an image")
+    return ExampleMask(name, YOLO_SIZE_PX, rle, is_annotation=True, fit="stretch")
 
 
 def _beside(path: str, name: str) -> str:
@@ -300,7 +279,6 @@ def _extent(outlines: Sequence[Any]) -> Size:
 def _filled(polygons: Sequence[Sequence[float]], size: Size) -> Mask:
     if not polygons:
         return np.zeros(size, np.bool_)
-    check_finite(np.concatenate(polygons))
     return decode_mask(coco.merge(coco.frPyObjects(polygons, *size))["counts"], *size)
 
 

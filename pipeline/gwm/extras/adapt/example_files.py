@@ -14,7 +14,8 @@ from pycocotools import mask as coco
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
 from gwm.config import AdaptConfig, DecodeLimits, SegmentConfig
-from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, errors_of, read_annotations
+from gwm.formats.annotations import MOST_EXAMPLES, YOLO_SIZE_PX, ExampleMask, read_annotations
+from gwm.formats.label_files.entries import errors_of
 from gwm.formats.mask_files import read_mask_file
 from gwm.formats.masks import encode_mask
 from gwm.formats.record import read_record
@@ -132,6 +133,8 @@ def read_example_masks(spec: str, limits: DecodeLimits) -> list[ExampleMask]:
         raise GwmError(f"examples={spec}: there is no such folder or file.")
     url = storage.absolute(spec)
     is_folder = storage.is_folder(url)
+    if not is_folder and suffix_of(url) in (".yaml", ".yml", ".data"):
+        raise GwmError(f"examples={spec} describes a dataset: to use its outlines as masks, name its folder.")
     with as_gwm_error(UnitError, "examples"):
         masks = _of_folder(url, limits) if is_folder else sandboxed(limits, read_annotations, url)
         masks = _with_copies(masks, url if is_folder else posixpath.dirname(url))

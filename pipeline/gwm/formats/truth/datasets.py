@@ -11,11 +11,11 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import numpy as np
-import yaml
 
 from gwm.common.console import say_once
 from gwm.common.errors import GwmError, UnitError, as_gwm_error
-from gwm.formats.annotations import YOLO_LINE, label_name, text_of
+from gwm.formats.label_files.entries import errors_of, label_name, text_of
+from gwm.formats.label_files.yolo import YOLO_LINE, parse_data_yaml, parse_obj_data
 from gwm.formats.truth.classes import ids_by_name
 from gwm.formats.truth.files import COCO, FORMATS, LABELME, VOC, YOLO, read_label_file, read_yolo_file
 from gwm.formats.truth.objects import ImageObjects, ObjectTruth, TrueObject
@@ -395,7 +395,7 @@ def _yaml_files_with_classes(folder: str) -> list[str]:
     described = []
     for url in sorted(storage.list_folder(folder)):
         if suffix_of(url) in (".yaml", ".yml") and not SIDE_FILES.search(posixpath.basename(url)):
-            with suppress(GwmError):
+            with suppress(GwmError, UnitError):
                 if _description(url).keys() & {"names", "nc"}:
                     described.append(url)
     return described
@@ -412,19 +412,10 @@ def _marked(files: Iterable[str], kind: str, *, or_empty: bool = False) -> Itera
 
 
 def _description(file: str) -> dict[str, Any]:
-    """Reads YOLO's data.yaml, or Darknet's obj.data. All values are text, since a class may be called `no`."""
+    """Reads YOLO's data.yaml, or Darknet's obj.data. Raises UnitError if it is damaged."""
     text = text_of(storage.read_bytes(file))
-    if suffix_of(file) == ".data":
-        return dict(re.findall(r"(?m)^(\w+) *= *(.*\S)", text))
-    with as_gwm_error(
-        (yaml.YAMLError, ValueError, TypeError, RecursionError), f"{file} is not YOLO's data.yaml"
-    ):
-        content = dict(yaml.load(text, yaml.BaseLoader))  # noqa: S506  it builds only text, lists and mappings
-    return {key: value for key, value in content.items() if value not in ("null", "~") and _is_flat(value)}
-
-
-def _is_flat(value: Any) -> bool:
-    return all(isinstance(each, str) for each in (value.values() if isinstance(value, dict) else value))
+    with errors_of(file, "YOLO"):
+        return parse_obj_data(text) if suffix_of(file) == ".data" else parse_data_yaml(text)
 
 
 def _files_by_stem(folder: str) -> dict[str, list[str]]:

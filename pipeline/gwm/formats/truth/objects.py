@@ -12,7 +12,9 @@ from pycocotools import mask as coco
 
 from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
-from gwm.formats.annotations import Fit, label_name, mask_of_png, mask_of_runs
+from gwm.formats.annotations import Fit, mask_of_png, mask_of_runs, points_of
+from gwm.formats.label_files.entries import label_name
+from gwm.formats.label_files.labelme import IGNORE_LABEL as IGNORE_LABEL
 from gwm.formats.masks import encode_mask
 from gwm.formats.truth.classes import class_key, common_spellings, with_missing_ids
 from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
@@ -23,8 +25,6 @@ from gwm_model.originals import TURNED
 
 MAX_CLASSES = 200
 """The most classes that a model tells apart."""
-IGNORE_LABEL = "__ignore__"
-"""LabelMe's name for a region in which objects of any class are neither right nor wrong."""
 CLASSES_NAMED = 20
 CROPPED_PIXELS = 2**19
 """The cropped masks of one image have at most this many pixels together."""
@@ -225,7 +225,7 @@ def _moved(found: TrueObject, stated: Size, size: Size, orientation: int) -> Tru
     """Turns an object by an EXIF orientation, and stretches it from the stated size to that of the image."""
 
     def moved(polygon: Sequence[float]) -> list[float]:
-        shares = np.reshape(polygon, (-1, 2)) / stated[::-1]
+        shares = points_of(polygon) / stated[::-1]
         if orientation in TURNED:
             shares = np.where(
                 (orientation in (6, 7), orientation in (7, 8)), 1 - shares[:, ::-1], shares[:, ::-1]
@@ -242,7 +242,7 @@ def _moved(found: TrueObject, stated: Size, size: Size, orientation: int) -> Tru
 
 
 def object_runs(found: TrueObject, size: Size) -> dict[str, Any]:
-    """Returns an object's mask, or else its box, as COCO's run lengths. UnitError or ValueError if it is damaged."""
+    """Returns an object's mask, or else its box, as COCO's run lengths. LabelError if it is damaged."""
     if isinstance(found.shape, Mapping | bytes):
         return {"size": [*size], "counts": encode_mask(object_mask(found, size))}
     return dict(coco.merge(coco.frPyObjects(found.shape or [corners_of(found.box)], *size)))
@@ -253,7 +253,7 @@ def object_mask(found: TrueObject, size: Size) -> Mask:
     if isinstance(found.shape, bytes):
         return mask_of_png(found.shape, found.box[:2], size)
     runs = found.shape if isinstance(found.shape, Mapping) else object_runs(found, size)
-    return mask_of_runs(runs, size, "an object")
+    return mask_of_runs(runs, size, f"the object at {found.box[0]:.0f}, {found.box[1]:.0f}")
 
 
 def cropped_objects(image: ImageObjects, size: Size) -> tuple[np.ndarray, list[Mask | None]]:
@@ -269,8 +269,7 @@ def cropped_objects(image: ImageObjects, size: Size) -> tuple[np.ndarray, list[M
         small, mask = downscaled_size(bottom - top, right - left, side_px), None
         if isinstance(each.shape, list):
             parts = (
-                (np.reshape(part, (-1, 2)) - first) / (right - left, bottom - top) * small[::-1]
-                for part in each.shape
+                (points_of(part) - first) / (right - left, bottom - top) * small[::-1] for part in each.shape
             )
             mask = object_mask(each._replace(shape=[part.ravel().tolist() for part in parts]), small)
         elif each.shape:

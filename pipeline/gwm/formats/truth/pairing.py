@@ -15,7 +15,8 @@ from urllib.parse import unquote
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError
 from gwm.config import DecodeLimits
-from gwm.formats.annotations import UPLOADED, label_name
+from gwm.formats.label_files.coco import UPLOADED
+from gwm.formats.label_files.entries import label_name
 from gwm.formats.names import safe_key
 from gwm.formats.truth.frame_numbers import check_frame_number
 from gwm.formats.truth.pictures import SAME_PICTURE, SAME_VIEW, Picture, bare_name, likeness

@@ -273,8 +273,12 @@ def test_files_as_windows_saves_them(layout: str, encoding: str, tmp_path: Path)
     [
         ("labels/a.txt", "0 0,5 0,5 0,1 0,1", "line 1 .* as it has commas"),
         ("labels/a.txt", "0 50 50 10 10", "not fractions"),
-        ("a.xml", "<annotation><object>", "no element found"),
-        ("a.xml", "<annotation><object><bndbox><ymin/></bndbox></object></annotation>", "it lacks 'xmin'"),
+        ("a.xml", "<annotation><object>", "XML is damaged or cut off in line 1, column 21"),
+        (
+            "a.xml",
+            "<annotation><object><bndbox><ymin/></bndbox></object></annotation>",
+            "object 1 lacks 'xmin'",
+        ),
         ("a.xml", '<!DOCTYPE a [<!ENTITY b "c">]><annotation></annotation>', "entities"),
         ("annotations.xml", "<annotations></annotations>", "export COCO instead"),
         (
