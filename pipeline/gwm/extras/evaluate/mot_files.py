@@ -2,7 +2,6 @@
 
 import posixpath
 from collections.abc import Collection
-from contextlib import suppress
 
 import numpy as np
 from scipy.optimize import linear_sum_assignment
@@ -10,10 +9,13 @@ from scipy.optimize import linear_sum_assignment
 from gwm.common.console import printable, say
 from gwm.common.errors import GwmError
 from gwm.extras.evaluate.track_metrics import Rows, overlaps
+from gwm.formats.label_files.entries import LabelError, shown, text_of
 from gwm.io import storage
 
 DISTRACTORS = (2, 7, 8, 12)
 """MOT17's classes of riders, people who never move, dummies and reflections."""
+COLUMNS = ("frame", "number", "left", "top", "width", "height")
+"""The columns with which each line begins."""
 LARGEST = 1e12
 NO_TRACK = -1
 """The ID that CVAT, X-AnyLabeling and detectors give to a box that belongs to no track."""
@@ -107,24 +109,42 @@ def parse_mot(content: bytes, name: str) -> np.ndarray:
     """The columns of `Rows`, then the flag and the class; GwmError names a line that is none of MOTChallenge."""
     rows = list[list[float]]()
     seen = set[tuple[float, float]]()
-    for number, line in enumerate(content.decode("utf-8-sig", "replace").splitlines(), 1):
+    for number, line in enumerate(text_of(content).splitlines(), 1):
         if not line.strip():
             continue
-        values = []
-        with suppress(ValueError):
-            values = [*map(float, line.replace(",", " ").replace(";", " ").split())]
-        if len(values) < 6 or not all(abs(each) < LARGEST for each in values[:6]) or min(values[4:6]) < 0:
+        try:
+            values = _parse_line(line)
+        except LabelError as error:
             raise GwmError(
-                f"Line {number} of {printable(name)} is not frame, number, left, top, width, height."
-            )
+                printable(f"Line {number} of {name} is not {', '.join(COLUMNS)}, as {error}.")
+            ) from error
         frame, track, left, top, width, height, flag, *_ = *values, 1.0
         if track != NO_TRACK and (frame, track) in seen:
-            raise GwmError(f"{printable(name)} has object {track:g} twice in frame {frame:g}.")
+            raise GwmError(
+                f"{printable(name)} has object {track:g} twice in frame {frame:g}, again in line {number}."
+            )
         # Of ten columns, the last three are a place in the world.
         kind = values[7] if len(values) == 9 else 1.0
         seen.add((frame, track))
         rows.append([frame, track, left, top, left + width, top + height, flag, kind])
     return np.reshape(rows, (-1, 8))
+
+
+def _parse_line(line: str) -> list[float]:
+    """Returns the numbers of a line. Raises LabelError with a clause that says what is wrong with it."""
+    values = []
+    for word in line.replace(",", " ").replace(";", " ").split():
+        try:
+            values.append(float(word))
+        except ValueError as error:
+            raise LabelError(f"it has {shown(word)} instead of a number") from error
+    if len(values) < len(COLUMNS):
+        raise LabelError(f"it has only {len(values)} of these {len(COLUMNS)} numbers")
+    for column, value in zip(COLUMNS, values, strict=False):
+        is_negative_side = column in ("width", "height") and value < 0
+        if is_negative_side or not abs(value) < LARGEST:
+            raise LabelError(f"its {column} is {value:g}")
+    return values
 
 
 def counted(truth: np.ndarray, found: np.ndarray) -> tuple[Rows, Rows]:
