@@ -29,7 +29,7 @@ Segmentation = dict[str, Any] | list[list[float]]
 class _TrackInFrame(NamedTuple):
     """What one frame contributes to the YouTube-VIS annotation of a track."""
 
-    class_name: str
+    class_name: str | None
     segmentation: Segmentation
     bbox: list[float]
     area_px: int
@@ -66,7 +66,7 @@ def write_youtube_vis(config: ExportConfig) -> Counter[str]:
     """
     counts: Counter[str] = Counter()
     convert = partial(_tracks_in_frame, polygons=config.polygons)
-    class_ids = {category.name: category.id for category in export_classes(config)}
+    class_ids: dict[str | None, int] = {category.name: category.id for category in export_classes(config)}
     frames = converted_images(config, file_names(config), counts, convert, sort_by_source=True)
     with _open_annotation_file(config, "videos") as (videos, annotations):
         for _, video_frames in groupby(frames, lambda frame: frame[0].source):
@@ -190,7 +190,7 @@ def _tracks_in_frame(row: MaskRow, *, polygons: bool) -> dict[int, _TrackInFrame
 
 
 def _track_annotations(
-    tracks_by_frame: Sequence[Mapping[int, _TrackInFrame]], class_ids: Mapping[str, int]
+    tracks_by_frame: Sequence[Mapping[int, _TrackInFrame]], class_ids: Mapping[str | None, int]
 ) -> Iterator[dict[str, Any]]:
     """Yields the YouTube-VIS annotation of each track of a video, by ascending track ID.
 

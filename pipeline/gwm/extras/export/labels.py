@@ -124,7 +124,8 @@ def _yolo_data_yaml(class_indices: Mapping[str, int]) -> bytes:
     names = {index: f"unused-{index}" for index in range(max(class_indices.values()))}
     names |= {index: name for name, index in class_indices.items()}
     before_names = DATA_YAML.partition(b"names:")[0]
-    return before_names + yaml.safe_dump({"names": names}).encode()
+    names_yaml: str = yaml.safe_dump({"names": names})
+    return before_names + names_yaml.encode()
 
 
 def _path_without_suffix(row: MaskRow, name: str) -> str:
