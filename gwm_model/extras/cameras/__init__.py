@@ -1,1 +1,1 @@
-"""Fixed cameras: a student that the labeller teaches directly. Begin with `teaching.py`."""
+"""Per-camera networks ("students"), each trained in seconds for one static camera. Begin with `training.py`."""

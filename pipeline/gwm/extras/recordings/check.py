@@ -24,7 +24,7 @@ from gwm.extras.recordings import scenery
 from gwm.extras.recordings.changes import BLOCK_FRAMES, SIZE_PX, blocks_of, most_changed
 from gwm.extras.recordings.events import activity_of
 from gwm.extras.recordings.status import incomplete_videos
-from gwm.extras.recordings.students.records import known_agreement, way_of
+from gwm.extras.recordings.students.records import pseudo_label_agreement, segmentation_method
 from gwm.extras.recordings.videos import VideoMasks, shards_by_video
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
@@ -171,9 +171,9 @@ class CheckVideo(Stage[ToCheck, Checked]):
         numbers, left = table[:, 0].astype(int), video.num_frames
         if numbers[-1] >= len(frames):
             raise UnitError("it has fewer frames than masks")
-        has_background = way_of(unit.students) != "full"  # a student compares frames with one
+        has_background = segmentation_method(unit.students) != "full"  # a student compares frames with one
         doubt = self._doubt(video, frames, table) if has_event and has_background else ""
-        if has_event and (known := known_agreement(unit.students)) is not None:
+        if has_event and (known := pseudo_label_agreement(unit.students)) is not None:
             yield Checked(num_frames=left, video=video.name, agreement=known, doubt=doubt)
             return
         if has_event:

@@ -1,4 +1,4 @@
-"""A student learns from a few frames, and is used only where it agrees with its teacher."""
+"""A per-camera network (the student) is trained on a few frames, and is used only where it agrees with its teacher."""
 
 import cv2
 import numpy as np
@@ -11,17 +11,18 @@ from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.postprocessing.components import iou
 from tests.pretended_gpu import pretended_gpu
 
-SIDE, SECTION = 32, 16
+SIDE = 32
+SECTION = 16
 
 
 @pytest.fixture(autouse=True)
 def _short_training(monkeypatch):
-    monkeypatch.setattr(distillation, "FEWEST_TAUGHT", 8)
-    monkeypatch.setattr(distillation, "FEWEST_STEPS", 40)
+    monkeypatch.setattr(distillation, "NUM_TRAINING_FRAMES", 8)
+    monkeypatch.setattr(distillation, "MIN_STEPS", 40)
 
 
 def video(views, gains):
-    """Frames of a red square that jumps about before the scenery of each view, and its masks."""
+    """Returns frames of a red square that jumps about in front of the scenery of each view, and its masks."""
     random, frames, masks = np.random.default_rng(0), [], []
     for view, gain in zip(views, gains, strict=True):
         frame = cv2.resize(np.random.default_rng(view).integers(0, 200, (4, 4, 3), np.uint8), (SIDE, SIDE))
@@ -42,9 +43,9 @@ def distilled(frames, masks, device="cpu"):
 @pytest.mark.slow
 def test_one_student_serves_two_views_while_it_gets_dark():
     frames, masks = video([1] * 24 + [2] * 24, np.linspace(1, 0.3, 48))
-    made = distilled(frames, masks)
-    assert [*made.agreements] == [0, 1, 2]
-    student = Student.of(made.student.state_dict())
+    result = distilled(frames, masks)
+    assert [*result.agreements] == [0, 1, 2]
+    student = Student.from_state_dict(result.student.state_dict())
     assert len(student.backgrounds) == 2
     assert np.mean([*map(iou, np.stack(student.probability(frames)) > 0.5, np.stack(masks) > 0)]) > 0.85
 
@@ -54,7 +55,7 @@ def test_one_student_serves_two_views_while_it_gets_dark():
 def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
     student = distilled(*video([1] * SECTION, [1.0] * SECTION)).student
     scenery = np.tile(student.backgrounds.numpy(), (1, 1, 4, 6))
-    student = Student.of(student.state_dict() | {"backgrounds": torch.from_numpy(scenery)})
+    student = Student.from_state_dict(student.state_dict() | {"backgrounds": torch.from_numpy(scenery)})
     frames, shapes = np.repeat(scenery, 12, 0), []
     for number, frame in enumerate(frames[2:10]):  # it comes, moves, rests and goes
         frame[:, 60:68, 40 + 3 * min(number, 5) :][..., :8] = np.reshape([255, 40, 40], (3, 1, 1))
@@ -68,7 +69,7 @@ def test_computing_only_what_changes_gives_the_masks_of_whole_frames(gain):
 
 
 @pytest.mark.slow
-def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
+def test_a_section_in_which_the_student_fails_validation_is_left_to_the_teacher():
     frames, masks = video([1] * 48, [1.0] * 48)
     for number in range(16, 32):  # something that the frames do not show
         masks[number] = np.maximum(
@@ -77,17 +78,17 @@ def test_a_section_in_which_the_student_stays_behind_is_left_to_the_teacher():
     assert [*distilled(frames, masks).agreements] == [0, 2]
 
 
-def test_a_moving_camera_asks_nothing_of_the_teacher():
-    made = distilled(video(range(32), [1.0] * 32)[0], [])
-    assert (made.student, made.agreements) == (None, {})
+def test_a_moving_camera_gets_no_student_and_needs_no_labels():
+    result = distilled(video(range(32), [1.0] * 32)[0], [])
+    assert (result.student, result.agreements) == (None, {})
 
 
 @pytest.mark.slow
-def test_a_student_learns_and_predicts_on_a_gpu(monkeypatch):
-    monkeypatch.setattr(distillation, "FEWEST_STEPS", 4)
-    monkeypatch.setattr(distillation, "STEPS_A_FRAME", 0)
-    monkeypatch.setattr(distillation, "GOOD", -1.0)
-    monkeypatch.setattr(distillation, "USABLE", -1.0)
+def test_a_student_trains_and_predicts_on_a_gpu(monkeypatch):
+    monkeypatch.setattr(distillation, "MIN_STEPS", 4)
+    monkeypatch.setattr(distillation, "STEPS_PER_FRAME", 0)
+    monkeypatch.setattr(distillation, "RETRAIN_BELOW", -1.0)
+    monkeypatch.setattr(distillation, "MIN_AGREEMENT", -1.0)
     frames, masks = video([1] * SECTION, [1.0] * SECTION)
     (expected,) = distilled(frames, masks).student.predict(frames[:1])
     with pretended_gpu():

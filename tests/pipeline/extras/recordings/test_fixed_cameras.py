@@ -1,4 +1,4 @@
-"""The direct way, with the real labeller and backbone: clips of a fixed camera teach their own student."""
+"""Tests per-camera networks (students) that are trained on pseudo-labels, with the real labeller and backbone."""
 
 import gc
 import json
@@ -24,14 +24,14 @@ from gwm.common.errors import DONE, GwmError
 from gwm.extras.adapt import plan, steps
 from gwm.extras.demo.scenes import write_video
 from gwm.extras.recordings import check
-from gwm.extras.recordings.students.predictors import student_columns
+from gwm.extras.recordings.students.predictors import mask_columns_of_student
 from gwm.extras.recordings.students.stages import Segment
 from gwm.extras.render import video_writer
 from gwm.formats.masks import decode_mask, encode_mask
 from gwm.formats.model import fresh_segmenter
 from gwm.resume.verify import verify
 from gwm_model.config import SegmenterConfig
-from gwm_model.extras.cameras import quick_model, teacher, teaching
+from gwm_model.extras.cameras import fallback_model, teacher, teaching
 from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import InputSize, encode_image
 from gwm_model.networks.segmenter import Segmenter
@@ -45,7 +45,7 @@ COMMAND = sys.executable, "-m", "gwm", "segment", "videos", "masks", "report.num
 
 @pytest.fixture
 def clips(tmp_path, monkeypatch, dinov2_weights):
-    """Two of one view, each too short by itself."""
+    """Writes two clips of one view, each too short for a student of its own."""
     monkeypatch.chdir(tmp_path)
     Path("videos").mkdir()
     for name, visit in (("a", range(10, 50)), ("b", range(0))):
@@ -54,27 +54,27 @@ def clips(tmp_path, monkeypatch, dinov2_weights):
 
 @pytest.fixture
 def small(clips, without_ray, monkeypatch):
-    """Small inputs and few steps; the full method ends the command."""
+    """Sets small inputs and few steps, and makes the full training end the command with an error."""
     monkeypatch.setattr(Segmenter, "inputs", lambda *_: InputSize((84, 126), 14))
     monkeypatch.setattr(teacher, "LABELLER_PX", SIZE)
-    monkeypatch.setattr(teacher, "MOST_ENLARGED", 1.0)
-    monkeypatch.setattr(teaching, "TAUGHT", 8)
-    monkeypatch.setattr(teaching, "STEPS", 60)
+    monkeypatch.setattr(teacher, "MAX_UPSCALING", 1.0)
+    monkeypatch.setattr(teaching, "NUM_TRAINING_FRAMES", 8)
+    monkeypatch.setattr(teaching, "FIRST_STEPS", 60)
     monkeypatch.setattr(teaching, "FURTHER_STEPS", 20)
-    monkeypatch.setattr(teaching, "SEARCHED", 4)
-    monkeypatch.setattr(quick_model, "STEPS", 12)
+    monkeypatch.setattr(teaching, "UNCERTAINTY_CANDIDATES", 4)
+    monkeypatch.setattr(fallback_model, "STEPS_FOR_ONE_CAMERA", 12)
     monkeypatch.setattr(plan, "load_estimator", Mock())
     monkeypatch.setattr(steps, "learn_from_motion", Mock(side_effect=GwmError("By the full method.")))
 
 
 @pytest.fixture
-def hasty(small, monkeypatch):
-    """For tests that do not look at the quality of masks: hardly any training, and no check against the motion."""
+def barely_trained(small, monkeypatch):
+    """Skips most training and the check against motion, for tests that ignore the quality of masks."""
     monkeypatch.setattr(check, "agreements", lambda *_: [0.9])
-    monkeypatch.setattr(teaching, "STEPS", 4)
+    monkeypatch.setattr(teaching, "FIRST_STEPS", 4)
     monkeypatch.setattr(teaching, "FURTHER_STEPS", 4)
-    monkeypatch.setattr(teaching, "GOOD", -1.0)
-    monkeypatch.setattr(teaching, "USABLE", -1.0)
+    monkeypatch.setattr(teaching, "RETRAIN_BELOW", -1.0)
+    monkeypatch.setattr(teaching, "MIN_AGREEMENT", -1.0)
 
 
 def segment(*options, output="masks"):
@@ -124,7 +124,7 @@ def test_clips_share_a_student_with_later_ones_until_the_last_is_pruned(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 def test_an_interruption_and_more_threads_change_no_byte(monkeypatch):
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 1)
     assert segment(output="whole") == DONE
@@ -143,7 +143,7 @@ def test_an_interruption_and_more_threads_change_no_byte(monkeypatch):
     assert result() == result("whole")
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 def test_the_small_overlay_needs_no_second_decoding_and_grows_on_request(monkeypatch):
     def shown():
         with av.open("masks/a.mp4") as container:
@@ -163,17 +163,17 @@ def test_the_small_overlay_needs_no_second_decoding_and_grows_on_request(monkeyp
     assert not [*Path("masks/overlays").iterdir()]
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 @pytest.mark.parametrize(
     "cause", ["fewer than 100", "no fixed view", "check has failed", "lacked memory", "fast_path=false"]
 )
-def test_what_cannot_teach_itself_takes_the_full_method(cause, monkeypatch, capsys):
+def test_a_clip_without_a_student_needs_the_full_training(cause, monkeypatch, capsys):
     Path("videos/b.mp4").unlink()
     frames = footage(60 if "fewer" in cause else 110)[0]
     write_video(
         Path("videos/a.mp4"), np.stack([np.roll(f, n * ("view" in cause), 1) for n, f in enumerate(frames)])
     )
-    monkeypatch.setattr(teaching, "USABLE", 0.9)  # which so few steps do not reach
+    monkeypatch.setattr(teaching, "MIN_AGREEMENT", 0.9)  # which so few steps do not reach
     if "memory" in cause:
         monkeypatch.setattr(teaching, "teach", Mock(side_effect=torch.OutOfMemoryError))
     assert segment(*[cause] * ("=" in cause)) == 1
@@ -183,7 +183,7 @@ def test_what_cannot_teach_itself_takes_the_full_method(cause, monkeypatch, caps
     assert not students()
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
     teach, errors = teaching.teach, [torch.OutOfMemoryError("out of memory")]
 
@@ -201,7 +201,7 @@ def test_a_student_that_runs_out_of_memory_once_is_trained_again(monkeypatch):
     }
 
 
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 @pytest.mark.parametrize(
     "error",
     [
@@ -221,7 +221,7 @@ def test_a_rerun_trains_the_student_that_a_failed_device_could_not(error, monkey
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
-def test_that_nothing_moves_is_a_result_and_a_later_visitor_is_found():
+def test_a_still_scene_gets_a_student_that_finds_a_later_object():
     shutil.copy("videos/b.mp4", "videos/a.mp4")
     assert segment() == DONE
     assert not masks_of("a.mp4").any()
@@ -231,7 +231,7 @@ def test_that_nothing_moves_is_a_result_and_a_later_visitor_is_found():
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("hasty")
+@pytest.mark.usefixtures("barely_trained")
 def test_on_a_gpu_frames_pass_the_backbone_in_batches():
     frames, sizes = footage(60)[0], []
     pictures = [[encode_image(frames[n]), encode_image(frames[n + 1])] for n in range(0, 60, 2)]
@@ -239,19 +239,19 @@ def test_on_a_gpu_frames_pass_the_backbone_in_batches():
     segmenter = fresh_segmenter(SegmenterConfig()).eval()
     segmenter.backbone.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
     with pretended_gpu():
-        taught = teaching.teach(teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda"))
-        assert taught.student.backgrounds.is_cuda
-        assert len(quick_model.stacked(taught.examples)["maps"]) == sum(sizes) > 2 * len(sizes)
+        trained = teaching.teach(teacher.Footage(pictures, small, [0] * 30, 120), segmenter.to("cuda"))
+        assert trained.student.backgrounds.is_cuda
+        assert len(fallback_model.stack_examples(trained.examples)["maps"]) == sum(sizes) > 2 * len(sizes)
 
 
-@pytest.mark.usefixtures("hasty")
-def test_a_teachers_features_are_freed_without_a_garbage_collection():
+@pytest.mark.usefixtures("barely_trained")
+def test_the_backbones_features_are_freed_without_a_garbage_collection():
     gc.collect()
     gc.disable()
     try:
         assert segment() == DONE
         assert students()
-        assert not sum(type(each) is teacher.Teacher for each in gc.get_objects())
+        assert not sum(type(each) is teacher.PseudoLabeller for each in gc.get_objects())
     finally:
         gc.enable()
 
@@ -263,7 +263,10 @@ def test_enlarging_only_some_columns_gives_the_whole_mask(size):
         levels, watched = np.zeros((32, 16), np.uint8), random.random(size) < 0.9
         levels[left:right] = random.integers(0, 256, (right - left, 16))
         output = levels.T / np.float32(255)
-        expected, found = (cv2.resize(levels, size) > 127).T & watched, student_columns(output, size, watched)
+        expected, found = (
+            (cv2.resize(levels, size) > 127).T & watched,
+            mask_columns_of_student(output, size, watched),
+        )
         assert (found["mask_rle"], found["area_fraction"]) == (encode_mask(expected), expected.mean())
 
 

@@ -23,8 +23,8 @@ from gwm.common.errors import DONE
 from gwm.config import DecodeLimits, FrameSelection, SegmentConfig
 from gwm.extras.adapt.motion import uncached_loader
 from gwm.extras.recordings import check
-from gwm.extras.recordings.students import model_teacher as distil
-from gwm.extras.recordings.students import records as students
+from gwm.extras.recordings.students import model_teacher
+from gwm.extras.recordings.students import records as student_records
 from gwm.extras.recordings.students.stages import Segment
 from gwm.formats.flow_reader import FrameReader, open_flow_dataset
 from gwm.formats.masks import decode_mask
@@ -222,11 +222,11 @@ def test_limits_alone_still_make_a_config():
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    monkeypatch.setattr(students, "FEWEST_FRAMES", 100)
-    monkeypatch.setattr(students, "SECTION_FRAMES", 32)
-    monkeypatch.setattr(distil, "CANDIDATE_EVERY", 2)
-    monkeypatch.setattr(distillation, "FEWEST_TAUGHT", 8)
-    monkeypatch.setattr(distillation, "STEPS_A_FRAME", 10)
+    monkeypatch.setattr(student_records, "MIN_DISTILLED_FRAMES", 100)
+    monkeypatch.setattr(student_records, "DISTILLED_SECTION_FRAMES", 32)
+    monkeypatch.setattr(model_teacher, "FRAMES_PER_CANDIDATE", 2)
+    monkeypatch.setattr(distillation, "NUM_TRAINING_FRAMES", 8)
+    monkeypatch.setattr(distillation, "STEPS_PER_FRAME", 10)
 
 
 @pytest.mark.usefixtures("short_segments")

@@ -1,1 +1,1 @@
-"""Students are small networks that make the masks of fixed cameras quickly. Begin with `job.py`."""
+"""Per-camera networks, called students, which segment static cameras quickly. Begin with `job.py`."""

@@ -1,7 +1,8 @@
-"""Per-camera training: segments of videos are grouped into cohorts, each of which gets one student.
+"""Groups segments of videos by camera and view, so that each group gets one per-camera network (*student*).
 
-A cohort has clips of one view. Each of its segments gets a record before its masks, and that never changes. The method
-is `gwm_model/extras/cameras/teaching.py`.
+This is for students that are trained on motion pseudo-labels. Each segment gets a record before its masks, and that
+record never changes. A *view* is a thumbnail of a camera's scenery, and a *setup* is a video's size together with its
+region of interest.
 """
 
 import math
@@ -12,76 +13,107 @@ import numpy as np
 
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.extras.recordings.students.records import read_student
-from gwm.extras.recordings.students.stages import Cohort, Segment
+from gwm.extras.recordings.students.records import read_segment_record
+from gwm.extras.recordings.students.stages import Segment, SegmentGroup
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import STUDENTS, StudentRecord
 from gwm.io import storage
 from gwm.resume.units import InputVideo
-from gwm_model.extras.cameras.views import SAME_VIEW, Thumbnail, distance
+from gwm_model.extras.cameras.views import SAME_VIEW_DISTANCE, Thumbnail, view_distance
 
-COHORT_FRAMES, COHORT_SEGMENTS = 24_576, 48
-"""About the most that one student is taught for. More cohorts learn side by side, and follow the day's light."""
-CAMERAS_COMPARED = 1024
+MAX_GROUP_FRAMES = 24_576
+"""One student is trained for at most about this many frames. More groups train in parallel, and follow the daylight."""
+MAX_GROUP_SEGMENTS = 48
+"""It is also trained for at most about this many segments, however short they are."""
+MAX_VIEWS_COMPARED = 1024
+"""A segment is compared with only this many views, the latest ones."""
 
 
-def is_direct(job: Job[SegmentConfig]) -> bool:
-    """Whether the output was begun with the direct way."""
+def uses_camera_students(job: Job[SegmentConfig]) -> bool:
+    """Tells whether the output was started with students that are trained on pseudo-labels."""
     return bool(job.values.get("direct"))
 
 
 def record_url(job: Job[SegmentConfig], video: InputVideo, segment: int) -> str:
-    """That of a segment's record, without the suffix. It does not depend on the model, which is learned later."""
-    decode = (f"{key}={value}" for key, value in sorted(job.values.items()) if key.startswith("decode."))
-    return storage.join(
-        job.output.url, STUDENTS, unit_id(video.source.name, video.keys.hex(), segment, *decode)
-    )
+    """Returns the URL of a segment's record, without the suffix. It does not depend on the model, which comes later."""
+    decode_options = [
+        f"{key}={value}" for key, value in sorted(job.values.items()) if key.startswith("decode.")
+    ]
+    name = unit_id(video.source.name, video.keys.hex(), segment, *decode_options)
+    return storage.join(job.output.url, STUDENTS, name)
 
 
 def camera_records(job: Job[SegmentConfig], video: InputVideo) -> list[StudentRecord]:
-    """Those of all segments of a video; none while one is missing."""
+    """Reads the records of all segments of a video. The list is empty while any of them is missing."""
     records: list[StudentRecord] = []
-    while record := read_student(record_url(job, video, len(records))):
+    while record := read_segment_record(record_url(job, video, len(records))):
         records.append(record)
         if record.is_last:
             return records
     return []
 
 
-def cohorts_of(segments: Sequence[Segment], earlier: Mapping[str, StudentRecord]) -> Iterator[Cohort]:
-    """Groups those that have a view; `earlier` has a record for each student that they may start from."""
-    students, cameras = defaultdict[str, _Views](_Views), defaultdict[str, _Views](_Views)
-    for name, record in sorted(earlier.items()):
-        students[record.setup].add(
-            name, np.frombuffer(bytes.fromhex(record.view), np.uint8).astype(np.float32)
-        )
-    groups, starts = defaultdict[str, list[Segment]](list), dict[str, str]()
-    for each in sorted(segments, key=lambda each: (each.video.source.name, each.edges[0])):
-        if each.view is not None:
-            if not (camera := cameras[each.setup].find(each.view)):
-                cameras[each.setup].add(camera := each.url, each.view)
-                starts[camera] = students[each.setup].find(each.view)
-            groups[camera].append(each)
-    for camera, group in groups.items():
-        sizes = np.array([max(each.num_frames / COHORT_FRAMES, 1 / COHORT_SEGMENTS) for each in group])
-        parts = ((sizes.cumsum() - sizes / 2) * math.ceil(sizes.sum()) / sizes.sum()).astype(int)
-        for part in np.unique(parts):
-            yield Cohort(segments=[group[at] for at in np.flatnonzero(parts == part)], earlier=starts[camera])
+def group_by_view(
+    segments: Sequence[Segment], earlier_students: Mapping[str, StudentRecord]
+) -> Iterator[SegmentGroup]:
+    """Groups the segments that have the same setup and view. Those of a moving camera are left out.
+
+    `earlier_students` has a record for each student's name. A group starts from the student that has its view, if any.
+    """
+    student_views = defaultdict[str, _ViewIndex](_ViewIndex)  # by setup
+    for name, record in sorted(earlier_students.items()):
+        view = np.frombuffer(bytes.fromhex(record.view), np.uint8).astype(np.float32)
+        student_views[record.setup].add(name, view)
+
+    # A camera is named by the URL of its first segment.
+    camera_views = defaultdict[str, _ViewIndex](_ViewIndex)  # by setup
+    segments_by_camera = defaultdict[str, list[Segment]](list)
+    student_by_camera = {}
+    for segment in sorted(segments, key=lambda segment: (segment.video.source.name, segment.edges[0])):
+        if segment.view is None:
+            continue
+        camera = camera_views[segment.setup].find(segment.view)
+        if not camera:
+            camera = segment.url
+            camera_views[segment.setup].add(camera, segment.view)
+            student_by_camera[camera] = student_views[segment.setup].find(segment.view)
+        segments_by_camera[camera].append(segment)
+
+    for camera, camera_segments in segments_by_camera.items():
+        for part in _split_evenly(camera_segments):
+            yield SegmentGroup(segments=part, earlier_student=student_by_camera[camera])
 
 
-class _Views:
-    """Named views, of which the latest are searched."""
+def _split_evenly(segments: Sequence[Segment]) -> Iterator[list[Segment]]:
+    """Splits a camera's segments into the fewest consecutive parts of similar size that about keep a group's limits."""
+    # Each segment's size is the share of one group that it fills.
+    sizes = np.array(
+        [max(segment.num_frames / MAX_GROUP_FRAMES, 1 / MAX_GROUP_SEGMENTS) for segment in segments]
+    )
+    midpoints = sizes.cumsum() - sizes / 2
+    parts = (midpoints * math.ceil(sizes.sum()) / sizes.sum()).astype(int)
+    for part in np.unique(parts):
+        yield [segments[index] for index in np.flatnonzero(parts == part)]
+
+
+class _ViewIndex:
+    """Finds a view among the latest MAX_VIEWS_COMPARED named ones."""
 
     def __init__(self) -> None:
-        self._named, self._unit = list[tuple[str, Thumbnail]](), list[Thumbnail]()
+        self._named_views: list[tuple[str, Thumbnail]] = []
+        self._standardised: list[Thumbnail] = []
 
     def add(self, name: str, view: Thumbnail) -> None:
-        self._named.append((name, view))
-        self._unit.append((view - view.mean()) / (view.std() + 1))
-        del self._named[:-CAMERAS_COMPARED], self._unit[:-CAMERAS_COMPARED]
+        """Adds a view, and forgets the oldest one if there are too many."""
+        self._named_views.append((name, view))
+        self._standardised.append((view - view.mean()) / (view.std() + 1))
+        del self._named_views[:-MAX_VIEWS_COMPARED]
+        del self._standardised[:-MAX_VIEWS_COMPARED]
 
     def find(self, view: Thumbnail) -> str:
-        if not self._named:
+        """Returns the name of the best correlated view if that is near enough to be the same, and else ""."""
+        if not self._named_views:
             return ""
-        name, nearest = self._named[(np.stack(self._unit) * view).sum(1).argmax()]
-        return name if distance(view[None], nearest)[0] < SAME_VIEW else ""
+        correlations = (np.stack(self._standardised) * view).sum(1)
+        name, nearest = self._named_views[correlations.argmax()]
+        return name if view_distance(view[None], nearest)[0] < SAME_VIEW_DISTANCE else ""

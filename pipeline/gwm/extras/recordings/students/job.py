@@ -1,11 +1,14 @@
-"""Trains the students of `gwm segment`, and hands them to the masks job through a router.
+"""Trains the per-camera networks (*students*) of `gwm segment`, and hands them to the masks job through a router.
 
-Two orders matter. Per-camera students are trained before the command's model, because a quick model is enough if they
-serve all inputs. And videos that are found late get their students late, so that no listing delays the first mask.
+*Camera students* are trained on motion pseudo-labels, and others are distilled from the model. Each *segment* of a
+video gets a JSON *record*, which says which of its frames a student takes, or why none does.
+
+Two orders matter. Camera students are trained before the command's model, because a fallback model is enough if they
+segment all inputs. And videos that are found late get their students late, so that no listing delays the first mask.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, cast
@@ -18,18 +21,18 @@ from gwm.engine.job_run import JobRun
 from gwm.engine.resolve import for_workers
 from gwm.engine.run import Run
 from gwm.engine.workload import Workload
-from gwm.extras.recordings.students.camera_teacher import CameraTeacher
-from gwm.extras.recordings.students.cameras import camera_records, is_direct, record_url
+from gwm.extras.recordings.students.camera_teacher import PseudoLabelTeacher
+from gwm.extras.recordings.students.cameras import camera_records, record_url, uses_camera_students
 from gwm.extras.recordings.students.model_teacher import ModelTeacher
 from gwm.extras.recordings.students.predictors import StudentRouter
-from gwm.extras.recordings.students.records import has_students
+from gwm.extras.recordings.students.records import distils_model
 from gwm.extras.recordings.students.stages import (
-    Cohort,
     DistilStudent,
     LoadSegment,
     PlanSegments,
     Segment,
-    Teacher,
+    SegmentGroup,
+    TeacherProtocol,
 )
 from gwm.extras.render.overlays import MAX_FRAMES
 from gwm.formats.dataset import Dataset
@@ -46,67 +49,85 @@ if TYPE_CHECKING:  # they import all that trains, of which a given model needs n
     from gwm.extras.adapt.steps import Step
 
 LISTED_AHEAD = 4096
-"""Masks do not wait for a longer listing: videos beyond it, or in archives, get students once they are found."""
-FEW_VIDEOS, FEW_COHORTS = 64, 2
-"""One process surveys or trains this many before Ray's workers would."""
+"""Masks wait until at most this many inputs are listed. Later videos, and archived ones, get students when found."""
+MAX_VIDEOS_WITHOUT_RAY = 64
+"""One process cuts this many videos into segments sooner than Ray's workers would."""
+MAX_GROUPS_WITHOUT_RAY = 2
+"""One process trains this many students sooner than Ray's workers would."""
+PROGRESS_STEPS = 100
+"""The progress bar counts the training of one student as this many steps."""
 OUT_OF_MEMORY = "the device has failed, or lacked memory"
 """The reason in a segment's record. Earlier versions wrote it too, so it must not change."""
 
 
-def trains_per_camera(config: SegmentConfig, inputs: JobInputs, own_model: str) -> bool:
-    """Whether a new output has per-camera students; not if its model has begun to train on videos without them."""
-    is_fast = (
-        not (config.cutouts or config.needs_full_model) if config.fast_path is None else config.fast_path
-    )
-    if not is_fast or config.model or config.examples:
+def trains_per_camera(config: SegmentConfig, inputs: JobInputs, model_url: str) -> bool:
+    """Tells whether a new output gets camera students. `model_url` is where the command trains its own model.
+
+    It gets none if a model or examples are given, or if that training has already begun on videos without students.
+    """
+    is_fast_by_default = not (config.cutouts or config.needs_full_model)
+    wants_fast_path = is_fast_by_default if config.fast_path is None else config.fast_path
+    if not wants_fast_path or config.model or config.examples:
         return False
-    if not Dataset.found(own_model) or storage.list_folder(storage.join(config.output, STUDENTS)):
+    if not Dataset.found(model_url) or storage.list_folder(storage.join(config.output, STUDENTS)):
         return True
     return not inputs.new_videos(None, LISTED_AHEAD)
 
 
 class Students:
-    """The students of one command."""
+    """Trains the students of one command."""
 
     def __init__(self, run: Run, config: SegmentConfig, inputs: JobInputs) -> None:
         """`config` is as the user gave it."""
-        self._run, self._config, self._inputs = run, config, inputs
-        self._out_of_memory = set[str]()
-        """The segments whose training ran out of memory in this command."""
+        self._run = run
+        self._config = config
+        self._inputs = inputs
+        self._out_of_memory: set[str] = set()
+        """The URLs of the segments whose training ran out of memory in this command."""
 
     def train_before_model(self, job: Job[SegmentConfig], plan: "LearningPlan") -> "list[Step] | None":
-        """Trains per-camera students; returns the steps of the quick model if no input needs a better one."""
+        """Trains camera students. Returns the steps that train a fallback model, or None if a full one is needed."""
         videos = self._inputs.new_videos(None, LISTED_AHEAD)
-        steps = self._train_first_cameras(job, plan, videos) if is_direct(job) and plan.videos else None
+        steps = None
+        if uses_camera_students(job) and plan.videos:
+            steps = self._train_first_cameras(job, plan, videos)
         if not Dataset.found(job.output.url):  # a killed run may have trained for other videos or options
-            pairs = zip(videos, _records_of(job, videos), strict=True)
-            own = {
-                f"{record_url(job, video, n)}.json" for video, records in pairs for n in range(len(records))
+            current_records = {
+                f"{record_url(job, video, number)}.json"
+                for video, records in zip(videos, _camera_records_of(job, videos), strict=True)
+                for number in range(len(records))
             }
-            SideFiles(job.output).remove_students(lambda url, _: url not in own)
+            SideFiles(job.output).remove_students(lambda url, _: url not in current_records)
         return steps
 
     def _train_first_cameras(
         self, job: Job[SegmentConfig], plan: "LearningPlan", videos: Sequence[InputVideo]
     ) -> "list[Step] | None":
+        """Trains students with the built-in model's backbone. Returns the fallback model's steps if that is enough.
+
+        Otherwise it checks that the full training can run.
+        """
         from gwm.extras.adapt.plan import check
-        from gwm.extras.recordings.students.quick_model import fit_quick_model
+        from gwm.extras.recordings.students.fallback_model import train_fallback_model
 
         work = storage.join(plan.job.output.url, "work")
         has_other_inputs = next(islice(self._inputs, len(videos), None), None) is not None
-        may_be_quick = not has_other_inputs and not job.config.tracking.registered_model
-        general = Model.of(
+        may_use_fallback = not has_other_inputs and not job.config.tracking.registered_model
+        builtin = Model.of(
             fresh_segmenter(plan.job.config.segmenter).eval(), storage.join(work, "general"), ""
         )
-        teacher = CameraTeacher(job, general, storage.join(work, "cameras") if may_be_quick else "")
-        if self._train(teacher, videos) and teacher.example_files:
-            return [partial(fit_quick_model, teacher.example_files)]
+        examples_folder = storage.join(work, "cameras") if may_use_fallback else ""
+        teacher = PseudoLabelTeacher(job, builtin, examples_folder)
+        are_all_covered = self._train_with(teacher, videos)
+        if are_all_covered and teacher.example_files:
+            return [partial(train_fallback_model, teacher.example_files)]
         check(plan.job, (), plan.videos)
         return None
 
     def router(self, running: JobRun) -> Router:
         """Trains the students of the first new videos; returns a router that defers videos which still lack theirs."""
-        job, config = running.job, self._config
+        job = running.job
+        config = self._config
         videos = self._inputs.new_videos(job.output, LISTED_AHEAD)
         if (
             videos
@@ -120,79 +141,98 @@ class Students:
                 "new output is many times faster, but finds objects only by dividing the foreground mask."
             )
         self.train(running, videos)
-        # Small overlay videos are drawn with the masks, unless they are to show tracks or would be too long.
-        draws = config.write_files is None and job.config.write_files and not config.write_objects
-        if draws:
-            spans = (span for own in _records_of(job, videos) for record in own for span in record.usable)
-            draws = len(videos) < LISTED_AHEAD and sum(stop - start for start, stop in spans) <= MAX_FRAMES
-        return StudentRouter(job, defers=True, trains_cameras=self._trains_cameras(job), draws_overlays=draws)
+        return StudentRouter(
+            job,
+            defers=True,
+            trains_cameras=self._trains_cameras(job),
+            draws_overlays=self._draws_overlays_with_masks(job, videos),
+        )
+
+    def _draws_overlays_with_masks(self, job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> bool:
+        """Tells whether the default, small overlay videos are drawn along with the masks.
+
+        They are not if they must show tracks, or if they would be too long.
+        """
+        config = self._config
+        if config.write_files is not None or not job.config.write_files or config.write_objects:
+            return False
+        records = [record for of_video in _camera_records_of(job, videos) for record in of_video]
+        num_frames = sum(stop - start for record in records for start, stop in record.usable)
+        return len(videos) < LISTED_AHEAD and num_frames <= MAX_FRAMES
 
     def train(self, running: JobRun, videos: Sequence[InputVideo]) -> Router:
-        """Trains the students that videos without masks lack; returns a router that defers nothing."""
+        """Trains the students that videos without masks lack; returns a router that defers nothing.
+
+        Camera students come first, and the model is distilled for the videos that get none of those.
+        """
         job = running.job
-        if self._trains_cameras(job):
-            records = _records_of(job, videos)
-            if not all(own and all(each.reason != OUT_OF_MEMORY for each in own) for own in records):
-                self._train(CameraTeacher(job, cast("Model", job.model)), videos, running)
-        pairs = zip(videos, _records_of(job, videos), strict=True)
-        others = [video for video, records in pairs if not any(each.usable for each in records)]
-        if others and has_students(job):
-            self._train(ModelTeacher(for_workers(job)), others, running)
+        if self._trains_cameras(job) and not all(map(_are_final, _camera_records_of(job, videos))):
+            self._train_with(PseudoLabelTeacher(job, cast("Model", job.model)), videos, running)
+        pairs = zip(videos, _camera_records_of(job, videos), strict=True)
+        without_student = [video for video, records in pairs if not any(record.usable for record in records)]
+        if without_student and distils_model(job):
+            self._train_with(ModelTeacher(for_workers(job)), without_student, running)
         return StudentRouter(job)
 
     def _trains_cameras(self, job: Job[SegmentConfig]) -> bool:
-        return is_direct(job) and self._config.makes_model
+        """Tells whether this command trains camera students, which it only does if the user gave no model."""
+        return uses_camera_students(job) and self._config.makes_model
 
-    def _train(self, teacher: Teacher, videos: Sequence[InputVideo], running: JobRun | None = None) -> bool:
-        """Gives every segment of these videos a record; returns whether students serve all of them."""
+    def _train_with(
+        self, teacher: TeacherProtocol, videos: Sequence[InputVideo], running: JobRun | None = None
+    ) -> bool:
+        """Gives every segment of these videos a record. Returns whether no record has a reason for the full model."""
         if not videos:
             return True
-        segments = self._plan(teacher, videos, running)
-        untried = [each for each in segments if each.url not in self._out_of_memory]
+        segments = self._plan_segments(teacher, videos, running)
+        untried = [segment for segment in segments if segment.url not in self._out_of_memory]
         for segment, record in zip(untried, in_order(Segment.record, untried), strict=True):
-            if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask rests on it yet
+            if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask depends on it yet
                 storage.delete(f"{segment.url}.json")
-        if cohorts := teacher.cohorts(segments):
-            self._distil(teacher, cohorts, running)
+        groups = teacher.groups_to_train(segments)
+        if groups:
+            self._train_groups(teacher, groups, running)
         records = in_order(Segment.record, segments)
-        reasons = {each.source: each.reason for each in records if each and each.reason}
-        for reason, number in Counter(reasons.values()).items():
-            first = printable(next(name for name in reasons if reasons[name] == reason))
-            say(
-                f"gwm: {first}{f' and {number - 1:,} more' * (number > 1)} will be segmented by the full model, not "
-                f"by a per-camera network: {reason}."
-            )
+        reasons = {record.source: record.reason for record in records if record and record.reason}
+        _say_why_full_model(reasons)
         return not reasons
 
     def _executor(self, running: JobRun | None, *, is_small: bool) -> Executor:
-        """That of the masks job; before this has started, one that suits the amount of work."""
+        """Returns the masks job's executor or, before that job has started, one that suits the amount of work."""
         if running is not None:
             return running.executor
         return self._run.executor(Workload(is_small=lambda: is_small, is_small_but_for_videos=lambda: True))
 
-    def _plan(self, teacher: Teacher, videos: Sequence[InputVideo], running: JobRun | None) -> list[Segment]:
-        executor = self._executor(running, is_small=len(videos) <= FEW_VIDEOS)
-        segments, seen = list[Segment](), set[str]()
+    def _plan_segments(
+        self, teacher: TeacherProtocol, videos: Sequence[InputVideo], running: JobRun | None
+    ) -> list[Segment]:
+        """Cuts all videos into segments, while showing progress."""
+        executor = self._executor(running, is_small=len(videos) <= MAX_VIDEOS_WITHOUT_RAY)
+        segments = []
+        planned_videos = set()
         with Progress("survey", unit="videos", total=len(videos)) as progress:
             for segment in executor.run([PlanSegments(teacher)], videos):
                 segments.append(segment)
-                seen.add(segment.video.source.name)
-                progress.reach(len(seen))
+                planned_videos.add(segment.video.source.name)
+                progress.reach(len(planned_videos))
             progress.reach(len(videos))
         return segments
 
-    def _distil(self, teacher: Teacher, cohorts: Sequence[Cohort], running: JobRun | None) -> None:
-        """Trains a student for each cohort. One that runs out of memory again when it is retried gets none."""
-        executor = self._executor(running, is_small=len(cohorts) <= FEW_COHORTS)
+    def _train_groups(
+        self, teacher: TeacherProtocol, groups: Sequence[SegmentGroup], running: JobRun | None
+    ) -> None:
+        """Trains a student for each group. One that runs out of memory again when it is retried gets none."""
+        executor = self._executor(running, is_small=len(groups) <= MAX_GROUPS_WITHOUT_RAY)
         if executor.on_ray:
             teacher.share_weights()
-        left = {each.name: each for each in cohorts}
-        with Progress(teacher.title, unit="steps", total=100 * len(left), per_unit=100) as progress:
+        untrained = {group.name: group for group in groups}
+        total = PROGRESS_STEPS * len(groups)
+        with Progress(teacher.title, unit="steps", total=total, per_unit=PROGRESS_STEPS) as progress:
             try:
                 for trained in executor.run(
-                    [LoadSegment(teacher), DistilStudent(teacher)], lambda: [*left.values()]
+                    [LoadSegment(teacher), DistilStudent(teacher)], lambda: list(untrained.values())
                 ):
-                    del left[trained.name]
+                    del untrained[trained.name]
                     progress.ended(trained.name)
                     if running is not None:
                         running.totals.seconds.update(trained.seconds)
@@ -200,14 +240,31 @@ class Students:
             except DeviceError as error:
                 if not error.is_out_of_memory:
                     raise
-            progress.reach(100 * len(cohorts))
-        for segment in (each for cohort in left.values() for each in cohort.segments):
-            segment.write_record(reason=OUT_OF_MEMORY)
-            self._out_of_memory.add(segment.url)
+            progress.reach(total)
+        for group in untrained.values():
+            for segment in group.segments:
+                segment.write_record(reason=OUT_OF_MEMORY)
+                self._out_of_memory.add(segment.url)
 
 
-def _records_of(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> list[list[StudentRecord]]:
-    """The records of per-camera training, for each video."""
-    if not is_direct(job):
+def _camera_records_of(job: Job[SegmentConfig], videos: Sequence[InputVideo]) -> list[list[StudentRecord]]:
+    """Reads the records of camera students for each video. A video's list is empty until it has all of them."""
+    if not uses_camera_students(job):
         return [[] for _ in videos]
-    return [*in_order(partial(camera_records, job), videos)]
+    return list(in_order(partial(camera_records, job), videos))
+
+
+def _are_final(records: Iterable[StudentRecord]) -> bool:
+    """Tells whether a video has its records, and none of them is of a training that ran out of memory."""
+    reasons = [record.reason for record in records]
+    return bool(reasons) and OUT_OF_MEMORY not in reasons
+
+
+def _say_why_full_model(reason_by_video: dict[str, str]) -> None:
+    """Prints one message for each reason why videos get no student, with the first of these videos."""
+    for reason, num_videos in Counter(reason_by_video.values()).items():
+        first = printable(next(name for name in reason_by_video if reason_by_video[name] == reason))
+        others = f" and {num_videos - 1:,} more" if num_videos > 1 else ""
+        say(
+            f"gwm: {first}{others} will be segmented by the full model, not by a per-camera network: {reason}."
+        )

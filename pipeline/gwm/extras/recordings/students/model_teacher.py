@@ -1,4 +1,8 @@
-"""The job's model as a teacher: it is distilled into students for long videos."""
+"""Distils the job's model into per-camera networks (*students*) for long videos.
+
+A video is cut into *segments*, each with its own student and JSON record, and these into *sections*, in each of which
+the student is validated. *Candidates* are the sampled frames from which training and validation frames are chosen.
+"""
 
 import itertools
 import math
@@ -15,8 +19,8 @@ from gwm.common.errors import UnitError
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.planning import check_size
-from gwm.extras.recordings.students.records import segments_of, student_file, student_inputs
-from gwm.extras.recordings.students.stages import Cohort, Segment, TrainingFrame
+from gwm.extras.recordings.students.records import distilled_input_size, distilled_segments, serialise_student
+from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
 from gwm.io import storage
 from gwm.io.listing import in_order
 from gwm.masks.plan_chunks import index_of, input_unit, numbered_unit
@@ -26,14 +30,18 @@ from gwm.resume.units import InputVideo
 from gwm_model.extras.cameras.views import thumbnail
 from gwm_model.images import anchor_positions, decode_image, downscaled_size, encode_image
 
-CANDIDATE_EVERY, MOST_CANDIDATES = 8, 512
-"""Frames of a segment among which the taught and checked ones are chosen."""
-FRAMES_AT_ONCE = 16
-USUAL_STEPS = 400
+FRAMES_PER_CANDIDATE = 8
+"""A segment has one candidate for this many frames."""
+MAX_CANDIDATES = 512
+"""It has at most this many."""
+CANDIDATES_PER_BATCH = 16
+"""One call of the decoder reads this many candidates."""
+TYPICAL_STEPS = 400
+"""The number of training steps is not known in advance, so the progress bar slows down beyond this many."""
 
 
 class ModelTeacher:
-    """Distils the job's model into a student for each segment of a long video."""
+    """The `TeacherProtocol` for students that are distilled from the job's model."""
 
     title = "distillation"
 
@@ -41,48 +49,52 @@ class ModelTeacher:
         self._job = job
 
     def segments(self, video: InputVideo) -> Iterator[Segment]:
-        """Yields the segments of a video; a short one has none."""
-        job, decode = self._job, self._job.config.decode
+        """Yields the segments of a video, with evenly spaced candidates. A short or unreadable video has none."""
+        job = self._job
         with suppress(UnitError):
             index = index_of(job, video.source)
-            check_size(video.source, *(size_px := (index.height_px, index.width_px)), decode)
-            name = numbered_unit(input_unit([video.source], job.unit_fingerprint), index)
-            files = all_frames(video.source, index).pick(index.selected(decode).tolist())
-            for url, edges in segments_of(job.output, name, len(files)).items():
-                count = edges[-1] - edges[0]
-                offsets = anchor_positions(count, min(MOST_CANDIDATES, count // CANDIDATE_EVERY))
-                positions = [edges[0] + at for at in offsets]
+            size_px = index.height_px, index.width_px
+            check_size(video.source, *size_px, job.config.decode)
+            video_id = numbered_unit(input_unit([video.source], job.unit_fingerprint), index)
+            frames = all_frames(video.source, index).pick(index.selected(job.config.decode).tolist())
+            for url, edges in distilled_segments(job.output, video_id, len(frames)).items():
+                num_frames = edges[-1] - edges[0]
+                num_candidates = min(MAX_CANDIDATES, num_frames // FRAMES_PER_CANDIDATE)
+                positions = [edges[0] + offset for offset in anchor_positions(num_frames, num_candidates)]
                 yield Segment(
                     url=url,
                     video=video,
                     edges=edges,
                     size_px=size_px,
                     positions=positions,
-                    files=files.pick(positions),
+                    files=frames.pick(positions),
                 )
 
-    def cohorts(self, segments: Sequence[Segment]) -> list[Cohort]:
-        """Each segment without a record gets a student of its own."""
+    def groups_to_train(self, segments: Sequence[Segment]) -> list[SegmentGroup]:
+        """Returns a group of its own for each segment that has no record yet."""
         pairs = zip(segments, in_order(Segment.record, segments), strict=True)
-        return [Cohort(segments=[segment]) for segment, record in pairs if record is None]
+        return [SegmentGroup(segments=[segment]) for segment, record in pairs if record is None]
 
     def share_weights(self) -> None:
         """Does nothing: workers read the model from its folder."""
 
-    def read(self, cohort: Cohort, num_threads: int) -> list[TrainingFrame]:  # noqa: ARG002
-        """Decodes the segment's candidate frames, downscaled."""
-        (segment,), frames = cohort.segments, []
-        size, count = downscaled_size(*segment.size_px), len(segment.positions)
+    def read_candidates(self, group: SegmentGroup, num_threads: int) -> list[CandidateFrame]:  # noqa: ARG002
+        """Decodes the segment's candidates, downscaled. It skips batches with missing frames, and stops at an error."""
+        (segment,) = group.segments
+        size_px = downscaled_size(*segment.size_px)
+        num_candidates = len(segment.positions)
+        frames = []
         with suppress(UnitError):
-            for start in range(0, count, FRAMES_AT_ONCE):
-                some = range(start, min(start + FRAMES_AT_ONCE, count))
+            for start in range(0, num_candidates, CANDIDATES_PER_BATCH):
+                batch = range(start, min(start + CANDIDATES_PER_BATCH, num_candidates))
+                has_more = batch.stop < num_candidates
                 with suppress(MissingFramesError):
-                    images = segment.files.pick(some).read(
-                        *size, self._job.config.decode, keep_open=some.stop < count
+                    images = segment.files.pick(batch).read(
+                        *size_px, self._job.config.decode, keep_open=has_more
                     )
-                    for place, image in zip(some, images, strict=True):
-                        section = bisect_right(segment.edges, segment.positions[place]) - 1
-                        frames.append(TrainingFrame(0, section, [encode_image(image.transpose(1, 2, 0))]))
+                    for candidate, image in zip(batch, images, strict=True):
+                        section = bisect_right(segment.edges, segment.positions[candidate]) - 1
+                        frames.append(CandidateFrame(0, section, [encode_image(image.transpose(1, 2, 0))]))
         return frames
 
     def load(self, device: str, num_threads: int) -> None:
@@ -91,39 +103,43 @@ class ModelTeacher:
 
         self._finder = finder_of(self._job, device, num_threads)
 
-    def train(self, cohort: Cohort, frames: Sequence[TrainingFrame]) -> None:
+    def train(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> None:
         """Trains the student on the model's masks, and records the sections in which the two agree."""
         try:
-            found = self._distil(cohort, frames) if frames else {}
+            fields = self._distil(group, frames) if frames else {}
         except FloatingPointError as error:
-            found = {"reason": str(error)}
-        cohort.segments[0].write_record(**found)
+            fields = {"reason": str(error)}
+        group.segments[0].write_record(**fields)
 
-    def _distil(self, cohort: Cohort, frames: Sequence[TrainingFrame]) -> dict[str, Any]:
+    def _distil(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> dict[str, Any]:
+        """Trains and writes a student. Returns the fields of its record, or none if it has failed in all sections."""
         from gwm_model.extras.cameras.distillation import distil
 
-        finder, (segment,), pictures = self._finder, cohort.segments, [each.jpegs[0] for each in frames]
-        size = student_inputs(finder.inputs, segment.size_px).for_image(*segment.size_px)[::-1]
-
-        def frame_at(place: int) -> np.ndarray:
-            pixels = cv2.resize(decode_image(pictures[place]), size, interpolation=cv2.INTER_AREA)
-            return np.ascontiguousarray(pixels.transpose(2, 0, 1))
-
-        def teacher(places: Sequence[int]) -> list[np.ndarray]:
-            found = finder.segment_frames([pictures[at] for at in places], downscaled_size(*segment.size_px))
-            return [cv2.resize(f.mask.astype(np.float32), size, interpolation=cv2.INTER_AREA) for f in found]
-
-        thumbnails = np.stack([thumbnail(frame_at(place)) for place in range(len(pictures))])
+        finder = self._finder
+        (segment,) = group.segments
+        jpegs = [frame.jpegs[0] for frame in frames]
+        student_xy = distilled_input_size(finder.inputs, segment.size_px).for_image(*segment.size_px)[::-1]
         steps = itertools.count()
-        made = distil(
-            frame_at,
-            thumbnails,
-            [each.section for each in frames],
-            teacher,
-            finder.device,
-            lambda: Progress.within_unit(math.tanh(next(steps) / USUAL_STEPS), cohort.name),
-        )
-        if made.student is None:
+
+        def to_student_size(image: np.ndarray) -> np.ndarray:
+            return np.asarray(cv2.resize(image, student_xy, interpolation=cv2.INTER_AREA))
+
+        def frame_at(index: int) -> np.ndarray:
+            return np.ascontiguousarray(to_student_size(decode_image(jpegs[index])).transpose(2, 0, 1))
+
+        def label(indices: Sequence[int]) -> list[np.ndarray]:
+            results = finder.segment_frames(
+                [jpegs[index] for index in indices], downscaled_size(*segment.size_px)
+            )
+            return [to_student_size(result.mask.astype(np.float32)) for result in results]
+
+        def show_progress() -> None:
+            Progress.within_unit(math.tanh(next(steps) / TYPICAL_STEPS), group.name)
+
+        thumbnails = np.stack([thumbnail(frame_at(index)) for index in range(len(jpegs))])
+        sections = [frame.section for frame in frames]
+        result = distil(frame_at, thumbnails, sections, label, finder.device, show_progress)
+        if result.student is None:
             return {}
-        storage.write_bytes(f"{segment.url}.safetensors", student_file(made.student))
-        return segment.passed(made.agreements, made.num_taught)
+        storage.write_bytes(f"{segment.url}.safetensors", serialise_student(result.student))
+        return segment.validation_fields(result.agreements, result.num_training_frames)

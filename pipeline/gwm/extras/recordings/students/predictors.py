@@ -1,4 +1,8 @@
-"""How students take part in batch inference: their two predictors, and the router that assigns them to chunks."""
+"""Lets per-camera networks (*students*) segment chunks of video in the masks job.
+
+There is one predictor for students that were distilled from the job's model, one for *camera students*, which were
+trained on motion pseudo-labels, and a router that assigns them to chunks. A student's *record* lists its frames.
+"""
 
 import math
 from collections.abc import Sequence
@@ -12,13 +16,13 @@ import numpy as np
 from gwm.common.console import Progress
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
-from gwm.extras.recordings.students.cameras import camera_records, is_direct
+from gwm.extras.recordings.students.cameras import camera_records, uses_camera_students
 from gwm.extras.recordings.students.records import (
-    has_students,
+    distilled_input_size,
+    distilled_segments,
+    distils_model,
     load_student,
-    read_student,
-    segments_of,
-    student_inputs,
+    read_segment_record,
 )
 from gwm.extras.render.video_writer import small_size
 from gwm.extras.render.write_overlay import encode_part, part_url
@@ -44,7 +48,7 @@ from gwm.media.images import Mask
 from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
 
-QUICK_MODEL_USED = (
+FALLBACK_MODEL_WARNING = (
     "gwm: some inputs get their masks from a fallback model, which was trained in seconds on the static cameras. For "
     "better masks, train a model on these inputs with gwm adapt, and give it as model= with a new output."
 )
@@ -61,11 +65,13 @@ class _StudentPredictor:
     draws_overlay: bool = False
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:  # noqa: ARG002
-        """Loads the student."""
+        """Loads the student, and returns a function that predicts one chunk with it."""
         from gwm.masks.inference import as_regions
 
         student = load_student(self.url, device)
-        if student.camera is not None:  # distilled ones keep the rounding that existing outputs have
+        if (
+            student.camera is not None
+        ):  # distilled ones stay unfused, to keep the rounding that existing outputs have
             student.network.fuse()
 
         def predict(unit: LoadedChunk) -> PredictedChunk:
@@ -83,14 +89,14 @@ class DistilledStudent(_StudentPredictor):
     """The predictor of a student whose teacher was the job's model."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
-        """Frames somewhat smaller than the model's input."""
-        inputs = student_inputs(cast("Model", job.model).inputs, size_px)
+        """Asks for frames that are somewhat smaller than the model's input."""
+        inputs = distilled_input_size(cast("Model", job.model).inputs, size_px)
         return FrameSpec(input_px=inputs.for_image(*size_px), decoding_share=DECODING_SHARE)
 
     def encode(
         self, job: Job[SegmentConfig], predicted: PredictedChunk, roi: RegionsOfInterest
     ) -> MaskedChunk:
-        """Enlarges the masks; a student has learned their edges too."""
+        """Enlarges the masks without refining them, because the student was trained on refined edges."""
         from gwm.masks.inference import postprocess_chunk
 
         return postprocess_chunk(predicted, job.config, roi, is_refined=True)
@@ -100,7 +106,7 @@ class CameraStudent(_StudentPredictor):
     """The predictor of a student that was trained on a fixed camera's pseudo-labels."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:  # noqa: ARG002
-        """Frames at the size of the small overlay video, so that drawing it needs no second decoding."""
+        """Asks for frames at the size of the small overlay video, so that drawing it needs no second decoding."""
         return FrameSpec(input_px=small_size(*size_px), decoding_share=DECODING_SHARE)
 
     def encode(
@@ -112,44 +118,62 @@ class CameraStudent(_StudentPredictor):
         """Enlarges the masks, and draws the chunk's part of the overlay video if its frames were kept."""
         from gwm_model.cores import on_all_cores
 
-        chunk, loaded = cast("VideoChunk", predicted.chunk), predicted.loaded
-        sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
-        frames = zip(predicted.regions.object_probability, sizes_px, watched, strict=True)
-        rows = rows_of(chunk, loaded, [*on_all_cores(lambda each: student_columns(*each), frames)])
+        chunk = cast("VideoChunk", predicted.chunk)
+        loaded = predicted.loaded
+        sizes_px = loaded.readable(loaded.sizes_px)
+        roi_masks = watched_regions(chunk, loaded, roi)
+        frames = zip(predicted.regions.object_probability, sizes_px, roi_masks, strict=True)
+        columns = list(on_all_cores(lambda frame: mask_columns_of_student(*frame), frames))
+        rows = rows_of(chunk, loaded, columns)
         if chunk.look is None or loaded.images is None:
             return MaskedChunk(chunk, rows)
-        url = part_url(
-            job.output, chunk.source, chunk.unit, rows, small_size(chunk.height_px, chunk.width_px)
-        )
+        overlay_px = small_size(chunk.height_px, chunk.width_px)
+        url = part_url(job.output, chunk.source, chunk.unit, rows, overlay_px)
         part = encode_part(map(channels_last, loaded.images), loaded.readable(rows), chunk.look)
         return MaskedChunk(chunk, rows, {url: part} if part else {})
 
 
-def student_columns(
-    probability: np.ndarray, size_px: tuple[int, int], watched: Mask | None
+def mask_columns_of_student(
+    probability: np.ndarray, size_px: tuple[int, int], roi_mask: Mask | None
 ) -> dict[str, Any]:
-    """As `mask_columns` after `postprocess`, but only the columns with something in them are enlarged."""
+    """Returns a shard's columns for one frame, as `mask_columns` does after `postprocess`, but faster."""
     from gwm_model.inference.postprocess import quality_of
 
-    levels = cv2.convertScaleAbs(cv2.transpose(probability), alpha=255)
-    (height, width), edges = size_px, np.zeros(0, np.int64)
-    if len(marked := np.flatnonzero(levels.max(1) > 127)):
-        step = len(levels) // math.gcd(len(levels), width)  # there, borders of both grids meet
-        start = max(0, marked[0] - 1) // step * step
-        stop = min(len(levels), (marked[-1] + 1) // step * step + step)
-        left, right = start * width // len(levels), stop * width // len(levels)
-        columns = cv2.resize(levels[start:stop], (height, right - left)) > 127
-        if watched is not None:
-            columns &= cv2.transpose(watched[:, left:right].view(np.uint8)).view(np.bool_)
-        edges = left * height + np.flatnonzero(np.diff(columns.ravel(), prepend=False, append=False))
-    rle, area = encode_edges(edges, height, width), int((edges[1::2] - edges[::2]).sum())
+    height_px, width_px = size_px
+    edges = _run_edges(probability, size_px, roi_mask)
+    area_px = int((edges[1::2] - edges[::2]).sum())
     return {
-        "height_px": size_px[0],
-        "width_px": size_px[1],
-        "mask_rle": rle,
-        "area_fraction": area / (size_px[0] * size_px[1]),
-        "quality": quality_of(probability) if area else 0.0,
+        "height_px": height_px,
+        "width_px": width_px,
+        "mask_rle": encode_edges(edges, height_px, width_px),
+        "area_fraction": area_px / (height_px * width_px),
+        "quality": quality_of(probability) if area_px else 0.0,
     }
+
+
+def _run_edges(probability: np.ndarray, size_px: tuple[int, int], roi_mask: Mask | None) -> np.ndarray:
+    """Enlarges a probability map to a mask of `size_px`; returns where its runs start and stop, column by column.
+
+    Only the strip of pixel columns that has any foreground is enlarged.
+    """
+    height_px, width_px = size_px
+    small_columns = cv2.convertScaleAbs(cv2.transpose(probability), alpha=255)
+    small_width = len(small_columns)
+    with_foreground = np.flatnonzero(small_columns.max(1) > 127)
+    if not len(with_foreground):
+        return np.zeros(0, np.int64)
+    # The strip begins and ends where the pixel borders of both sizes meet, so it is enlarged as the whole would be.
+    step = small_width // math.gcd(small_width, width_px)
+    start = max(0, with_foreground[0] - 1) // step * step
+    stop = min(small_width, (with_foreground[-1] + 1) // step * step + step)
+    left = start * width_px // small_width
+    right = stop * width_px // small_width
+    columns = cv2.resize(small_columns[start:stop], (height_px, right - left)) > 127
+    if roi_mask is not None:
+        columns &= cv2.transpose(roi_mask[:, left:right].view(np.uint8)).view(np.bool_)
+    return np.asarray(
+        left * height_px + np.flatnonzero(np.diff(columns.ravel(), prepend=False, append=False))
+    )
 
 
 @dataclass
@@ -160,42 +184,54 @@ class StudentRouter(Router):
     defers: bool = False
     """Whether a video that has yet to get its students is deferred, or else segmented without them."""
     trains_cameras: bool = False
-    """Whether the command trains per-camera students, so that each video needs a record of that."""
+    """Whether the command trains camera students, so that each video needs a record of that."""
     draws_overlays: bool = False
+    """Whether camera students draw the small overlay video along with the masks."""
 
     @cached_property
     def default(self) -> Predictor:
-        """The model, with a warning if it is only a quick one."""
-        return ModelPredictor((QUICK_MODEL_USED,) if is_quick(str(self.job.config.model)) else ())
+        """The model's predictor, with a warning if it is only a fallback model."""
+        return ModelPredictor((FALLBACK_MODEL_WARNING,) if is_quick(str(self.job.config.model)) else ())
 
     @property
     def preloads_default(self) -> bool:
-        """Per-camera students may do all chunks, so the model then waits until one needs it."""
-        return not is_direct(self.job)
+        """Whether the model is loaded at once. Camera students may take all chunks, so with them it is not."""
+        return not uses_camera_students(self.job)
 
     def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:
-        """The predictor of each chunk; None if the video must get its students first."""
+        """Returns the predictor of each chunk, or None if the video must get its students first."""
         if not self.job.config.fast_path:
             return super().route(video, chunks)
         num_frames = sum(len(chunk.frame_index) for chunk in chunks)
-        of_camera = camera_records(self.job, video) if is_direct(self.job) else []
-        students = self._students(of_camera, chunks[0].video, num_frames)
-        lacks_records = (self.trains_cameras and not of_camera) or not all(record for _, record in students)
-        if lacks_records and self.defers:
+        records = camera_records(self.job, video) if uses_camera_students(self.job) else []
+        students = self._students_with_records(records, chunks[0].video, num_frames)
+        lacks_camera_records = self.trains_cameras and not records
+        lacks_distilled_records = not all(record for _, record in students)
+        if self.defers and (lacks_camera_records or lacks_distilled_records):
             return None
-        by_frame = np.full(num_frames, None)
+        student_by_frame = np.full(num_frames, None)
         for student, record in students:
             for start, stop in record.usable if record else ():
-                by_frame[start:stop] = student
-        of_chunks = (by_frame[chunk.start : chunk.start + len(chunk.frame_index)] for chunk in chunks)
-        return [own[0] if all(own) else self.default for own in of_chunks]
+                student_by_frame[start:stop] = student
+        predictors = []
+        for chunk in chunks:
+            chunk_students = student_by_frame[chunk.start : chunk.start + len(chunk.frame_index)]
+            predictors.append(chunk_students[0] if all(chunk_students) else self.default)
+        return predictors
 
-    def _students(
-        self, of_camera: Sequence[StudentRecord], video: str, num_frames: int
+    def _students_with_records(
+        self, records: Sequence[StudentRecord], video: str, num_frames: int
     ) -> list[tuple[Predictor, StudentRecord | None]]:
-        """A video's per-camera students with their records, or else its distilled ones."""
-        if usable := [each for each in of_camera if each.usable]:
-            folder, draws = storage.join(self.job.output.url, STUDENTS), self.draws_overlays
-            return [(CameraStudent(storage.join(folder, each.student), draws), each) for each in usable]
-        urls = segments_of(self.job.output, video, num_frames) if has_students(self.job) else {}
-        return [(DistilledStudent(url), read_student(url)) for url in urls]
+        """Returns the camera students that a video's `records` name, or else its distilled ones, each with its record.
+
+        A distilled student that has yet to be trained has None for its record.
+        """
+        usable = [record for record in records if record.usable]
+        if usable:
+            folder = storage.join(self.job.output.url, STUDENTS)
+            return [
+                (CameraStudent(storage.join(folder, record.student), self.draws_overlays), record)
+                for record in usable
+            ]
+        urls = distilled_segments(self.job.output, video, num_frames) if distils_model(self.job) else {}
+        return [(DistilledStudent(url), read_segment_record(url)) for url in urls]

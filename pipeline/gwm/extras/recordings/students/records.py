@@ -1,12 +1,14 @@
-"""Students in an output: small networks that make the masks of fixed cameras, each for some segments of videos.
+"""Stores and reads an output's per-camera networks (*students*), and the records of which frames they segment.
 
-Their teacher is the labeller (`camera_teacher.py`) or the job's model (`model_teacher.py`).
+A video is cut into *segments*, each of which has one JSON record and at most one student. A segment is cut into
+*sections*, in each of which the student is validated. A student is trained on motion pseudo-labels
+(`camera_teacher.py`), or distilled from the job's model (`model_teacher.py`).
 """
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -22,59 +24,72 @@ from gwm_model.images import InputSize, scaled_size
 if TYPE_CHECKING:  # it imports torch, which the stages around the network do without
     from gwm_model.extras.cameras.student import Student
 
-FEWEST_FRAMES = 512
-"""Distilling takes as long as the full model does for some 150 frames, and may be in vain."""
-SEGMENT_FRAMES, SECTION_FRAMES = 12_288, 256
-"""A student serves at most the first number of frames, and is checked once for each of the second."""
-INPUT_SCALE = 0.7
-"""Relative to the model's input. With half of its pixels a student is as close to it, and twice as fast."""
+MAX_SEGMENT_FRAMES = 12_288
+"""A segment has at most about this many frames."""
+MIN_DISTILLED_FRAMES = 512
+"""A shorter video is not distilled: that takes as long as the full model needs for some 150 frames, and may fail."""
+DISTILLED_SECTION_FRAMES = 256
+"""A distilled student is validated once for this many frames."""
+DISTILLED_INPUT_SCALE = 0.7
+"""A distilled student's input size relative to the model's. With half the pixels it agrees as well, twice as fast."""
 
 
-def has_students(job: Job[SegmentConfig]) -> bool:
-    """Whether the job's model is distilled for long videos."""
+def distils_model(job: Job[SegmentConfig]) -> bool:
+    """Tells whether the job's model is distilled into students for long videos."""
     return bool(job.config.fast_path) and job.model is not None and not job.model.needs_anchors
 
 
-def segments_of(output: Dataset, video: str, num_frames: int) -> dict[str, list[int]]:
-    """Where the sections of each segment begin and end, by its student's URL; `video` is as in `VideoChunk`."""
-    every = section_edges(num_frames, SECTION_FRAMES) if num_frames >= FEWEST_FRAMES else []
-    return {storage.join(output.url, STUDENTS, unit_id(video, "lesson", edges[0])): edges for edges in every}
+def distilled_segments(output: Dataset, video: str, num_frames: int) -> dict[str, list[int]]:
+    """Returns the section edges of each segment that is distilled, by the URL of its record without the suffix.
+
+    `video` identifies the video and the job's options, as in `VideoChunk`. A short video has no segments.
+    """
+    if num_frames < MIN_DISTILLED_FRAMES:
+        return {}
+    return {
+        storage.join(output.url, STUDENTS, unit_id(video, "lesson", edges[0])): edges
+        for edges in section_edges(num_frames, DISTILLED_SECTION_FRAMES)
+    }
 
 
 def section_edges(num_frames: int, section_frames: int) -> list[list[int]]:
-    """For each segment of a video, where its sections begin, and where the last one ends."""
+    """Cuts a video into segments. For each, returns the first frame of every section, and then the last one's end.
+
+    A rest of up to half a section joins the section before it.
+    """
     edges = [*range(0, max(1, num_frames - section_frames // 2), section_frames), num_frames]
-    parts = np.linspace(0, len(edges) - 1, math.ceil(num_frames / SEGMENT_FRAMES) + 1).round().astype(int)
-    return [edges[first : last + 1] for first, last in pairwise(parts.tolist())]
+    num_segments = math.ceil(num_frames / MAX_SEGMENT_FRAMES)
+    cuts = np.linspace(0, len(edges) - 1, num_segments + 1).round().astype(int)
+    return [edges[first : last + 1] for first, last in pairwise(cuts.tolist())]
 
 
-def read_student(url: str) -> StudentRecord | None:
-    """The record of a segment; None until it has been distilled."""
+def read_segment_record(url: str) -> StudentRecord | None:
+    """Reads the record at a URL that lacks its suffix. Returns None if the segment has none yet."""
     return StudentRecord.read(f"{url}.json") if storage.exists(f"{url}.json") else None
 
 
-def student_inputs(inputs: InputSize, size_px: tuple[int, int]) -> InputSize:
-    """The size at which a student sees a video; never larger than that."""
-    scale = min(INPUT_SCALE, math.sqrt(math.prod(size_px) / math.prod(inputs.size)))
-    return InputSize(scaled_size(inputs.size, scale, 16), 16)
+def distilled_input_size(model_inputs: InputSize, video_px: tuple[int, int]) -> InputSize:
+    """Returns a distilled student's input size: smaller than the model's, and with no more pixels than the video."""
+    scale = min(DISTILLED_INPUT_SCALE, math.sqrt(math.prod(video_px) / math.prod(model_inputs.size)))
+    return InputSize(scaled_size(model_inputs.size, scale, 16), 16)
 
 
-def student_file(student: "Student") -> bytes:
-    """A student as safetensors."""
+def serialise_student(student: "Student") -> bytes:
+    """Returns a student's weights and backgrounds as safetensors."""
     from safetensors.torch import save
 
-    return bytes(save({name: each.cpu().contiguous() for name, each in student.state_dict().items()}))
+    return bytes(save({name: tensor.cpu().contiguous() for name, tensor in student.state_dict().items()}))
 
 
 def load_student(url: str, device: str) -> "Student":
-    """The student of a segment; GwmError if its file is damaged."""
+    """Loads the student at a URL that lacks its suffix; GwmError if the file is damaged."""
     from safetensors import SafetensorError
     from safetensors.torch import load
 
     from gwm_model.extras.cameras.student import Student
 
     try:
-        return Student.of(load(storage.read_bytes(f"{url}.safetensors"))).to(device)
+        return Student.from_state_dict(load(storage.read_bytes(f"{url}.safetensors"))).to(device)
     except (SafetensorError, KeyError) as error:
         raise GwmError(
             f"{url}.safetensors is damaged: run gwm verify --repair, and then the command again."
@@ -82,37 +97,52 @@ def load_student(url: str, device: str) -> "Student":
 
 
 def records_by_video(output: Dataset, entries: Iterable[ShardEntry]) -> dict[str, list[StudentRecord]]:
-    """The records of each video that has masks."""
-    keys = {entry.source: entry.keys.hex() for entry in entries if entry.is_video}
-    records: dict[str, list[StudentRecord]] = {name: [] for name in sorted(keys)}
-    for each in SideFiles(output).students.values() if keys else ():
-        if each and keys.get(each.source) == each.keys:
-            records[each.source].append(each)
+    """Returns the records of each video that has masks, without damaged ones and those of a file that was replaced."""
+    input_keys = {entry.source: entry.keys.hex() for entry in entries if entry.is_video}
+    if not input_keys:
+        return {}
+    records: dict[str, list[StudentRecord]] = {name: [] for name in sorted(input_keys)}
+    for record in SideFiles(output).students.values():
+        if record and input_keys.get(record.source) == record.keys:
+            records[record.source].append(record)
     return records
 
 
-def way_of(records: Sequence[StudentRecord]) -> str:
-    """How a video got its masks: `direct`, `distilled`, `full`, or `mixed` of the first and the last."""
-    if any(each.student for each in records):
-        return "mixed" if any(each.reason for each in records) else "direct"
-    return "distilled" if any(each.usable for each in records) else "full"
+def segmentation_method(records: Sequence[StudentRecord]) -> Literal["direct", "mixed", "distilled", "full"]:
+    """Names what has segmented a video with these records, in the words of the summary's `ways`.
+
+    `direct` is a student that was trained on pseudo-labels, `mixed` such a student with the full model for some frames,
+    `distilled` a distilled student, and `full` the full model alone.
+    """
+    if any(record.student for record in records):
+        return "mixed" if any(record.reason for record in records) else "direct"
+    return "distilled" if any(record.usable for record in records) else "full"
 
 
-def known_agreement(records: Sequence[StudentRecord]) -> float | None:
-    """The agreement of a video's students, if the direct way has found something to check in it."""
-    scores = [score for each in records for score in each.agreements]
-    return float(np.mean(scores)) if scores and way_of(records) == "direct" else None
+def pseudo_label_agreement(records: Sequence[StudentRecord]) -> float | None:
+    """Returns the mean validation score of a video's students against motion pseudo-labels.
+
+    It is None if anything else has segmented part of the video, or if no validation frame showed an object.
+    """
+    scores = [score for record in records for score in record.agreements]
+    return float(np.mean(scores)) if scores and segmentation_method(records) == "direct" else None
 
 
 def fast_path_summary(
     videos: Mapping[str, Sequence[StudentRecord]], entries: Iterable[ShardEntry]
 ) -> dict[str, Any]:
-    """The summary's `ways`, and its `fast_path`: which fractions of all frames students and the full model did."""
-    ways = {"ways": {name: way_of(own) for name, own in videos.items()}} if videos else {}
-    if not (records := [each for own in videos.values() for each in own]):
-        return ways
+    """Returns the summary's `ways`, by video, and its `fast_path`: the shares of frames of students and full model."""
+    if not videos:
+        return {}
+    ways = {name: segmentation_method(records) for name, records in videos.items()}
+    all_records = [record for records in videos.values() for record in records]
+    if not all_records:
+        return {"ways": ways}
     num_frames = sum(entry.num_rows for entry in entries if entry.is_video)
-    share = min(1.0, sum(stop - start for each in records for start, stop in each.usable) / num_frames)
-    agreements = [score for each in records for score in each.agreements]
-    checked = {"agreement": round(float(np.mean(agreements)), 3)} if agreements else {}
-    return {**ways, "fast_path": {"student": round(share, 3), "full_model": round(1 - share, 3), **checked}}
+    num_student_frames = sum(stop - start for record in all_records for start, stop in record.usable)
+    share = min(1.0, num_student_frames / num_frames)
+    fast_path = {"student": round(share, 3), "full_model": round(1 - share, 3)}
+    agreements = [score for record in all_records for score in record.agreements]
+    if agreements:
+        fast_path["agreement"] = round(float(np.mean(agreements)), 3)
+    return {"ways": ways, "fast_path": fast_path}

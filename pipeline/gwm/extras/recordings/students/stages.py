@@ -1,6 +1,9 @@
-"""The stages that train students, and their units. A `Teacher` supplies what differs between the two kinds.
+"""The stages that train per-camera networks (*students*), and their units.
 
-video  ->  PlanSegments  ->  segments, grouped into cohorts  ->  LoadSegment  ->  DistilStudent  ->  a student for each
+video  ->  PlanSegments  ->  segments, in groups  ->  LoadSegment  ->  DistilStudent  ->  one student for each group
+
+A *teacher* supplies what differs between training on motion pseudo-labels and distilling the job's model. The summary
+reports times under the stages' names.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from gwm.engine.stage import Stage
-from gwm.extras.recordings.students.records import read_student
+from gwm.extras.recordings.students.records import read_segment_record
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import StudentRecord
 from gwm.io import storage
@@ -21,24 +24,27 @@ from gwm_model.extras.cameras.views import Thumbnail
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Segment:
-    """A part of a video that one student serves. It has sections, on each of which the student is checked."""
+    """A part of a video that one student segments. It is cut into sections, in each of which the student is validated.
+
+    Its *record* is a JSON file that says which sections have passed. Positions count the frames that get a mask.
+    """
 
     url: str
     """The URL of its record, without the suffix."""
     video: InputVideo
     edges: Sequence[int]
-    """Where its sections begin, and where the last one ends."""
+    """The positions at which its sections begin, and that at which the last one ends."""
     size_px: tuple[int, int]
     positions: Sequence[int]
-    """The positions of the frames that may be trained on."""
+    """The positions of the candidates, from which training and validation frames are chosen."""
     files: FrameList
-    """Where these frames are. For per-camera training, each is followed by its neighbour."""
+    """The candidates, for decoding. For pseudo-labels, each is followed by its neighbour."""
     is_last: bool = False
-    """This and the fields below are only set for per-camera training."""
+    """Whether it ends the video. This and the fields below are only set for training on pseudo-labels."""
     setup: str = ""
     """Identifies the video's size and its region of interest."""
     view: Thumbnail | None = None
-    """None if the camera moves."""
+    """A thumbnail of its scenery, or None if the camera moves."""
 
     @property
     def num_frames(self) -> int:
@@ -46,111 +52,123 @@ class Segment:
         return self.edges[-1] - self.edges[0]
 
     def record(self) -> StudentRecord | None:
-        """Reads its record; None until it has one."""
-        return read_student(self.url)
+        """Reads its record, or returns None if it has none yet."""
+        return read_segment_record(self.url)
 
-    def passed(self, agreements: Mapping[int, Sequence[float]], num_taught: int) -> dict[str, Any]:
-        """What its record says of a student that has passed its check in these sections."""
+    def validation_fields(
+        self, agreements: Mapping[int, Sequence[float]], num_training_frames: int
+    ) -> dict[str, Any]:
+        """Returns the record's fields for a student that has passed in these sections, with these scores."""
         usable = [self.edges[section : section + 2] for section in agreements]
-        scores = [round(score, 3) for own in agreements.values() for score in own]
-        return {"usable": usable, "num_taught": num_taught, "agreements": scores}
+        scores = [round(score, 3) for section_scores in agreements.values() for score in section_scores]
+        return {"usable": usable, "num_taught": num_training_frames, "agreements": scores}
 
-    def write_record(self, **found: Any) -> None:
-        """Writes its record, unless it has one. Without `usable` frames, the model segments all of it."""
-        if "usable" in found and self.view is not None:
-            found["view"] = self.view.clip(0, 255).round().astype(np.uint8).tobytes().hex()
-        own = {"source": self.video.source.name, "keys": self.video.keys.hex(), "setup": self.setup}
-        if not self.record():
-            storage.write_json(f"{self.url}.json", asdict(StudentRecord(is_last=self.is_last, **own | found)))
+    def write_record(self, **fields: Any) -> None:
+        """Writes its record with these fields, unless it has one. Without `usable`, the full model segments it all."""
+        if "usable" in fields and self.view is not None:
+            fields["view"] = self.view.clip(0, 255).round().astype(np.uint8).tobytes().hex()
+        if self.record():
+            return
+        record = StudentRecord(
+            source=self.video.source.name,
+            keys=self.video.keys.hex(),
+            setup=self.setup,
+            is_last=self.is_last,
+            **fields,
+        )
+        storage.write_json(f"{self.url}.json", asdict(record))
 
 
 @dataclass(slots=True, kw_only=True)
-class Cohort:
-    """The segments that share one student."""
+class SegmentGroup:
+    """The segments that share one student, because they show the same view of one camera."""
 
     segments: Sequence[Segment]
-    earlier: str = ""
-    """The student to start from: that of this view's clips which have their masks already."""
+    earlier_student: str = ""
+    """The name of a student to start from: that of this view's clips which have their masks already."""
     examples_url: str = ""
-    """Where to leave frames for the quick model, if that needs any."""
+    """Where to store training frames for the fallback model, if that needs any from this group."""
 
     @property
     def name(self) -> str:
         """A name that is the same in a rerun."""
-        return unit_id(*(each.url.rpartition("/")[2] for each in self.segments))
+        return unit_id(*(segment.url.rpartition("/")[2] for segment in self.segments))
 
     @property
     def num_frames(self) -> int:
         """The number of frames in all its segments."""
-        return sum(each.num_frames for each in self.segments)
+        return sum(segment.num_frames for segment in self.segments)
 
 
-class TrainingFrame(NamedTuple):
-    """A decoded frame of a cohort."""
+class CandidateFrame(NamedTuple):
+    """A frame on which a student may be trained or validated."""
 
     segment: int
+    """The index of its segment in the group."""
     section: int
+    """The index of its section in that segment."""
     jpegs: list[bytes]
-    """The frame, followed by its neighbour if the teacher needs that."""
+    """The frame, followed by its neighbour if the teacher needs optical flow."""
 
 
 @dataclass(slots=True)
-class LoadedCohort(Timed):
-    """A cohort with the frames that could be decoded."""
+class LoadedGroup(Timed):
+    """A group of segments with those of its candidates that could be decoded."""
 
-    cohort: Cohort
-    frames: Sequence[TrainingFrame]
+    group: SegmentGroup
+    frames: Sequence[CandidateFrame]
 
     @property
     def source(self) -> str:
-        """Its first video, for error messages."""
-        return self.cohort.segments[0].video.source.name
+        """The name of its first video, for error messages."""
+        return self.group.segments[0].video.source.name
 
 
 @dataclass(slots=True)
-class TrainedCohort(Timed):
-    """Says that all segments of the cohort with this name have their records."""
+class TrainedGroup(Timed):
+    """Says that all segments of the group with this name have their records."""
 
     name: str
 
 
-class Teacher(Protocol):
+class TeacherProtocol(Protocol):
     """Chooses a student's training frames, labels them, and trains the student."""
 
     title: str
-    """The name of its progress."""
+    """The title of the progress bar."""
 
     def segments(self, video: InputVideo) -> Iterator[Segment]:
         """Cuts a video into segments. One that cannot be read has none; the masks job reports its error."""
         ...
 
-    def cohorts(self, segments: Sequence[Segment]) -> list[Cohort]:
-        """On the driver: groups the segments that need a student, and writes the records of those that get none."""
+    def groups_to_train(self, segments: Sequence[Segment]) -> list[SegmentGroup]:
+        """Groups the segments that need a student, and writes the records of those that get none, on the driver."""
         ...
 
     def share_weights(self) -> None:
-        """On the driver: stores what workers on Ray need in order to `load`."""
+        """Stores what workers on Ray need in order to `load`. Runs on the driver."""
         ...
 
-    def read(self, cohort: Cohort, num_threads: int) -> list[TrainingFrame]:
-        """Decodes the frames that a cohort's student may be trained on."""
+    def read_candidates(self, group: SegmentGroup, num_threads: int) -> list[CandidateFrame]:
+        """Decodes the frames on which a group's student may be trained or validated."""
         ...
 
     def load(self, device: str, num_threads: int) -> None:
         """Loads the networks that label frames."""
         ...
 
-    def train(self, cohort: Cohort, frames: Sequence[TrainingFrame]) -> None:
-        """Trains a cohort's student, and writes it with the records of its segments."""
+    def train(self, group: SegmentGroup, frames: Sequence[CandidateFrame]) -> None:
+        """Trains a group's student, and writes it with the records of the group's segments."""
         ...
 
 
 class PlanSegments(Stage[InputVideo, Segment]):
     """Cuts videos into segments."""
 
-    placed_as, is_shared = "load_chunk", True
+    placed_as = "load_chunk"
+    is_shared = True
 
-    def __init__(self, teacher: Teacher) -> None:
+    def __init__(self, teacher: TeacherProtocol) -> None:
         self._teacher = teacher
 
     def work(self, unit: InputVideo) -> Iterator[Segment]:
@@ -158,32 +176,33 @@ class PlanSegments(Stage[InputVideo, Segment]):
         return self._teacher.segments(unit)
 
 
-class LoadSegment(Stage[Cohort, LoadedCohort]):
-    """Decodes the training frames of a cohort's segments."""
+class LoadSegment(Stage[SegmentGroup, LoadedGroup]):
+    """Decodes the candidate frames of a group's segments."""
 
     placed_as = "load_chunk"
 
-    def __init__(self, teacher: Teacher) -> None:
+    def __init__(self, teacher: TeacherProtocol) -> None:
         self._teacher = teacher
 
-    def work(self, unit: Cohort) -> Iterator[LoadedCohort]:
-        """Decodes one cohort."""
-        yield LoadedCohort(unit, self._teacher.read(unit, self.num_threads))
+    def work(self, unit: SegmentGroup) -> Iterator[LoadedGroup]:
+        """Yields the group with its decoded frames."""
+        yield LoadedGroup(unit, self._teacher.read_candidates(unit, self.num_threads))
 
 
-class DistilStudent(Stage[LoadedCohort, TrainedCohort]):
-    """Trains a cohort's student on its teacher's labels."""
+class DistilStudent(Stage[LoadedGroup, TrainedGroup]):
+    """Trains a group's student on its teacher's labels."""
 
-    has_network, placed_as = True, "segment_images"
+    has_network = True
+    placed_as = "segment_images"
 
-    def __init__(self, teacher: Teacher) -> None:
+    def __init__(self, teacher: TeacherProtocol) -> None:
         self._teacher = teacher
 
     def load(self, device: str, num_threads: int) -> None:
-        """Loads the teacher."""
+        """Loads the teacher's networks."""
         self._teacher.load(device, num_threads)
 
-    def work(self, unit: LoadedCohort) -> Iterator[TrainedCohort]:
+    def work(self, unit: LoadedGroup) -> Iterator[TrainedGroup]:
         """Trains and writes one student."""
-        self._teacher.train(unit.cohort, unit.frames)
-        yield TrainedCohort(unit.cohort.name, seconds=unit.seconds)
+        self._teacher.train(unit.group, unit.frames)
+        yield TrainedGroup(unit.group.name, seconds=unit.seconds)

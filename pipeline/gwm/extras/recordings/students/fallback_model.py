@@ -1,4 +1,4 @@
-"""The quick model: a head that is fitted in seconds to students' masks, where students serve all of the inputs."""
+"""The training step for the fallback model, which is enough if per-camera networks segment all of the inputs."""
 
 from collections.abc import Sequence
 from typing import cast
@@ -12,12 +12,17 @@ from gwm.extras.adapt.plan import LearningPlan
 from gwm.extras.adapt.steps import Learned
 from gwm.formats.model import QUICK_MARK, Model, fresh_segmenter
 from gwm.io import storage
-from gwm_model.extras.cameras.quick_model import fit_head, num_steps
+from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
 from gwm_model.networks.residual_head import ResidualHead
 
 
-def fit_quick_model(example_files: Sequence[str], _run: Run, plan: LearningPlan, _before: Learned) -> Learned:
-    """A step of learning that fits a fresh head to the frames and masks in these files."""
+def train_fallback_model(
+    example_files: Sequence[str], _run: Run, plan: LearningPlan, _before: Learned
+) -> Learned:
+    """Fits a fresh head to the frames and masks in these files, and marks the model's folder as a fallback model's.
+
+    With `example_files` bound, it is a step of `gwm adapt`.
+    """
     with torch.random.fork_rng([]):
         torch.default_generator.manual_seed(0)
         segmenter = fresh_segmenter(plan.job.config.segmenter).eval()
