@@ -1,14 +1,12 @@
-"""The interface between a detector and its callers, from a batch of images to their objects.
+"""What a network returns for one image, and how that is decoded into objects.
 
-It has two steps, because they run on different workers where there is a GPU. `Detector.predict` runs the network, and
-`RawObjects.decode` makes objects of its output on a CPU. `ObjectFinder` implements the first step for the instance
-head, which shares its backbone with the foreground mask, and `HeadViews` the second. For a compact detector, these are
-`CompactFinder` and `CompactOutput`.
+`Predictor.predict` makes these outputs on the network's device, and `RawObjects.decode` makes objects of them on a CPU.
+`HeadViews` are the raw objects of the instance head, and `CompactOutput` those of the compact detector.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 import numpy as np
 from jaxtyping import Bool, Float
@@ -45,21 +43,6 @@ class RawObjects(Protocol):
         ...
 
 
-@runtime_checkable
-class OnlyObjects(RawObjects, Protocol):
-    """The output of a detector that predicts no foreground besides its objects."""
-
-    @property
-    def classes(self) -> Sequence[Category]:
-        """The classes that the detector tells apart."""
-        ...
-
-    @property
-    def is_unfamiliar(self) -> bool:
-        """Whether the image is unlike all that the detector was trained on."""
-        ...
-
-
 class NoObjects:
     """The `RawObjects` of an image that is known to be empty."""
 
@@ -70,12 +53,12 @@ class NoObjects:
 
 @dataclass(frozen=True, slots=True)
 class NetworkOutput:
-    """A network's output for one image, on its way from `Detector.predict` to `postprocess`."""
+    """The output of a model that predicts a foreground, on its way from `Predictor.predict` to `postprocess`."""
 
     regions: Float[Tensor, "K h w"]
     """Region probabilities on the network's grid."""
-    features: Float[Tensor, "C i j"]
-    """The feature map by which patches are compared; empty unless features were asked for."""
+    features: Float[Tensor, "C i j"] | None
+    """The feature map by which patches are compared; None unless features were asked for."""
     probability: Float[Tensor, "g l"]
     """The foreground probability: on a finer grid after crop refinement, at the input size after the mask refiner."""
     maps: tuple[Tensor, ...] = ()
@@ -90,13 +73,22 @@ class NetworkOutput:
     """The number of tiles along each side of the image."""
 
 
-class Detector(Protocol):
-    """A network that finds the separate objects of still images."""
+@dataclass(frozen=True, slots=True)
+class DetectorOutput:
+    """The output of a model that predicts only objects, whose union is its mask. It holds no tensors."""
 
-    @property
-    def tiles(self) -> int:
-        """The number of tiles along each side of an image."""
-        ...
+    raw_objects: RawObjects
+    classes: Sequence[Category] = ()
+    """The classes that the model tells apart."""
+    is_unfamiliar: bool = False
+    """Whether the image is unlike all that the model was trained on."""
+
+
+ModelOutput = NetworkOutput | DetectorOutput
+
+
+class Detector(Protocol):
+    """The part of `Predictor` with which `examples.py` scores an instance head."""
 
     @property
     def downscaler(self) -> Downscaler:

@@ -2,6 +2,7 @@
 
 import json
 from copy import deepcopy
+from io import BytesIO
 
 import torch
 from jaxtyping import UInt8
@@ -96,3 +97,15 @@ def export_onnx(segmenter: Segmenter) -> bytes:
         node.metadata_props.clear()  # stack traces, with the paths of this machine
     program.model.metadata_props.update(graph_metadata(segmenter))
     return bytes(program.model_proto.SerializeToString())
+
+
+def onnx_file(finder: ObjectFinder) -> bytes:
+    """Returns the .onnx file of a finder's segmenter."""
+    return export_onnx(finder.segmenter)
+
+
+def program_file(finder: ObjectFinder) -> bytes:
+    """Returns the .pt2 file of a finder's segmenter, for `torch.export.load`."""
+    file = BytesIO()
+    torch.export.save(export_program(finder.segmenter), file, extra_files=graph_metadata(finder.segmenter))
+    return file.getvalue()

@@ -1,1 +1,1 @@
-"""The steps of inference that run on the neural network's device (CPU or GPU), led by `ObjectFinder.predict`."""
+"""The steps of inference that run on the neural network's device (CPU or GPU), led by `Predictor.predict`."""

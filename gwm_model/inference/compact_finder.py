@@ -1,8 +1,9 @@
-"""Runs a compact detector on images. It takes the place of `ObjectFinder` for the models of `gwm distill`."""
+"""The predictor of a compact detector, which runs its network on each level of an image pyramid."""
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
+from typing import Self
 
 import numpy as np
 import torch
@@ -10,16 +11,16 @@ from jaxtyping import Bool, Float, Shaped
 from torch import Tensor
 from torch.nn import functional as F
 
-from gwm_model.config import MIN_CONFIDENCE, InferencePrecision
-from gwm_model.cores import on_all_cores, on_device, survive_fork
+from gwm_model.cores import on_device, survive_fork
 from gwm_model.detector.compact.boxes import as_maps, levels_of
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import STRIDE_PX, CompactNetwork
-from gwm_model.detector.compact.scale import AreaResizer, Pyramid
-from gwm_model.detector.interface import DecodingRequest, NetworkOutput
-from gwm_model.images import Downscaled, as_pixels, batches_by_key
-from gwm_model.inference.postprocess import Prediction, union_of_objects
+from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, Pyramid
+from gwm_model.detector.interface import DetectorOutput
+from gwm_model.detector.objects import Category
+from gwm_model.images import Downscaled, InputSize, as_pixels, batches_by_key
+from gwm_model.inference.predictor import Predictor
 from gwm_model.memory import in_halves
 from gwm_model.networks.precision import autocast
 from gwm_model.stills import Downscaler
@@ -33,28 +34,36 @@ BATCH_PIXELS = {"cpu": 2**18, "cuda": 2**24}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CompactFinder:
-    """A `Detector` whose foreground mask is the union of its objects. The options are as in `ObjectFinder`."""
+class CompactFinder(Predictor):
+    """Finds objects with a compact detector."""
 
     detector: CompactDetector
     network: CompactNetwork
-    """The detector's network, fused and on the device."""
-    pyramid: Pyramid
-    batch_size: int = 2
-    precision: InferencePrecision = "auto"
-    min_confidence: float = MIN_CONFIDENCE
-    progress: Callable[[int], None] | None = None
+    """The detector's network; after `to`, a copy with fused layers on the device."""
 
     @staticmethod
-    def of(detector: CompactDetector, device: str = "cpu", zoom: float = 1.0) -> "CompactFinder":
-        """Prepares a detector for a device, to see images `zoom` times as large as in its training."""
-        network = detector.network.fused().to(device)
-        return CompactFinder(detector=detector, network=network, pyramid=detector.pyramid.zoomed(zoom))
+    def of(detector: CompactDetector, device: str = "cpu") -> "CompactFinder":
+        """Prepares a detector for a device."""
+        return CompactFinder(detector=detector, network=detector.network).to(device)
+
+    def to(self, device: str) -> Self:
+        """Returns a predictor with its own fused network on a device."""
+        return replace(self, network=self.detector.network.fused().to(device))
 
     @property
-    def tiles(self) -> int:
-        """Always 1: the network takes an enlarged image whole."""
-        return 1
+    def pyramid(self) -> Pyramid:
+        """The levels at which it sees images: those of its training, at the largest input scale."""
+        return self.detector.pyramid.zoomed(max(self.input_scales))
+
+    @property
+    def inputs(self) -> InputSize:
+        """The size of the pyramid's finest level."""
+        return InputSize((self.pyramid.side_px, self.pyramid.side_px), MULTIPLE_PX)
+
+    @property
+    def classes(self) -> tuple[Category, ...]:
+        """The classes that the detector tells apart."""
+        return self.detector.classes
 
     @property
     def device(self) -> torch.device:
@@ -71,19 +80,9 @@ class CompactFinder:
         images: Sequence[Downscaled],
         *,
         within: Sequence[Bool[np.ndarray, "H W"] | None] = (),  # noqa: ARG002  decoding applies it
-    ) -> list[NetworkOutput]:
-        """Returns `raw_objects` in the form that the masks job passes on, without a foreground of their own."""
-        nothing = torch.empty(0, 0, 0)
-        return [
-            NetworkOutput(nothing, nothing, torch.empty(0, 0), raw_objects=raw)
-            for raw in self.raw_objects(images)
-        ]
-
-    def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
-        """Finds the objects of images, which are given from `downscaler` and with their original sizes."""
-        requests = [DecodingRequest(size_px=size, min_confidence=self.min_confidence) for size in sizes_px]
-        pairs = zip(self.raw_objects(images), requests, strict=True)
-        return [*on_all_cores(lambda pair: union_of_objects(*pair), pairs)]
+    ) -> list[DetectorOutput]:
+        """Runs the network on images from `downscaler`, and returns their `raw_objects` for `postprocess`."""
+        return [DetectorOutput(raw, raw.classes, raw.is_unfamiliar) for raw in self.raw_objects(images)]
 
     def raw_objects(self, images: Sequence[Downscaled]) -> list[CompactOutput]:
         """Runs the network on images from `downscaler`. Raises FloatingPointError if its output is not finite."""

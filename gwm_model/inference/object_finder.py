@@ -1,4 +1,4 @@
-"""The network half of inference: `ObjectFinder.predict`, which commands, servers, the API and training all call.
+"""The predictor of a segmenter: `ObjectFinder.predict` is the network half of its inference.
 
 1. The image, without letterboxing and resized to about its aspect ratio, passes the segmenter: K regions, and features.
 2. The regions are merged into two sides, and one of them is the object (`merge.py`).
@@ -10,11 +10,11 @@
 for each shot, from some of its frames, so that its masks agree. The residual head and linear probes need neither.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Self
 
 import numpy as np
 import torch
@@ -23,12 +23,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.bars import WHOLE, Content, find_content
-from gwm_model.config import MIN_CONFIDENCE, InferencePrecision, MergeConfig, RefineConfig
-from gwm_model.cores import in_lists, on_all_cores, on_device, survive_fork
+from gwm_model.config import InferencePrecision, MergeConfig
+from gwm_model.cores import in_lists, on_device, survive_fork
 from gwm_model.decoding import decode_file, swapped
 from gwm_model.detector.inference import whole_views
+from gwm_model.detector.settings import Calibration
 from gwm_model.detector.tiles import FeatureExtractor
-from gwm_model.flow.shots import find_shots
 from gwm_model.images import (
     Downscaled,
     Image,
@@ -53,7 +53,10 @@ from gwm_model.inference.merge import (
     merge_by_border,
     merge_regions,
 )
-from gwm_model.inference.postprocess import NetworkOutput, Prediction, only_near, postprocess
+from gwm_model.inference.postprocess import NetworkOutput, only_near, postprocess
+from gwm_model.inference.predictor import Features, VideoPredictor, pixels_of_tensor
+from gwm_model.inference.predictor import Resized as Resized
+from gwm_model.inference.predictor import default_batch_size as default_batch_size
 from gwm_model.inference.stray_parts import drop_stray_parts, find_stray_parts
 from gwm_model.inference.tiles import tiled_views, tiles_of, with_tiled_masks, with_tiled_view
 from gwm_model.inference.transfer import outputs_on_cpu
@@ -63,42 +66,24 @@ from gwm_model.memory import in_halves
 from gwm_model.networks.appearance import Appearance
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.heads import LinearProbe
-from gwm_model.networks.precision import autocast, inference_precision, mixed_int8
+from gwm_model.networks.precision import autocast, inference_precision, int8_obstacle, mixed_int8
 from gwm_model.networks.segmenter import Segmenter
 from gwm_model.postprocessing.decoder import decoded
 from gwm_model.stills import Downscaler, input_size, shrink_quickly
 
-Resized = UInt8[np.ndarray, "3 h w"]
-"""An image at the network's input size."""
-Features = Literal["none", "compared", "all"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectFinder:
+class ObjectFinder(VideoPredictor):
     """Finds the object in images and videos: a trained segmenter, with options for merging and refining its regions."""
 
     segmenter: Segmenter
     merge: MergeConfig = field(default_factory=MergeConfig)
-    refine: RefineConfig = field(default_factory=RefineConfig)
     merger: Backbone | None = None
     """With merge.features=backbone, regions are merged by the features of this network."""
-    input_scales: Sequence[float] = (1.0,)
-    """The segmenter sees an image at its input size times each of these; the logits are averaged."""
-    batch_size: int = 2
-    """Images per forward pass (per core on a CPU); reduced if they do not fit into the device's memory. Another batch
-    size changes the rounding, and rarely a pixel on an edge."""
-    precision: InferencePrecision = "auto"
-    """The precision of the networks; merging and postprocessing always compute in float32."""
     cached_logits: Mapping[str, Float[Tensor, "i j"]] = field(default_factory=dict)
     """Precomputed patch logits of the linear probe, by `digest_of` the resized image; these skip the first pass."""
-    progress: Callable[[int], None] | None = None
-    """A callback that receives the number of images or crops in each finished batch."""
     with_instances: bool = True
     """Whether the instance head, if the segmenter has one, tells the objects of still images apart."""
-    min_confidence: float = MIN_CONFIDENCE
-    """Objects with a lower confidence are left out."""
-    tiles: int = 1
-    """Still images are also seen in so many tiles along each side. `downscaler` then keeps them larger."""
     stills_as_frames: bool = False
     """Whether still images pass through a JPEG and keep their exact shapes, as they did in older outputs."""
 
@@ -118,19 +103,7 @@ class ObjectFinder:
         features: Features = "none",
         within: Sequence[Bool[np.ndarray, "H W"] | None] = (),
     ) -> list[NetworkOutput]:
-        """Runs the network on images of any shapes; the outputs are on the CPU. For stills, this is a `Detector`.
-
-        Args:
-            images: downscaled frames, or stills from `downscaler`. Beside `resized`, they are read only for crops.
-            resized: the images at their input size, if another process has prepared them.
-            decision: for frames of one shot, the result of `decide`; None for still images.
-            flow: the optical flow of these frames, by which their probabilities are refined.
-            features: the feature maps to keep, which stay on the device.
-            within: where each image's object may be, as in `postprocess`.
-
-        Raises:
-            FloatingPointError: the network's output is not finite.
-        """
+        """Runs the segmenter on still images or on frames of one shot; see `VideoPredictor.predict`."""
         survive_fork(self.device.type)
         if self.tiles > 1 and decision is None:
             return self._predict_tiled(images, features, within)
@@ -203,19 +176,6 @@ class ObjectFinder:
         """Returns the part of an image inside its letterboxing, or all of it if `refine.remove_bars` is off."""
         return find_content(resized.transpose(1, 2, 0)) if self.refine.remove_bars else WHOLE
 
-    def segment(self, images: Sequence[Downscaled], sizes_px: Sequence[tuple[int, int]]) -> list[Prediction]:
-        """Calls `predict` and `postprocess` on still images, given downscaled and with their original sizes."""
-        outputs = zip(self.predict(images), sizes_px, images, strict=True)
-        finish = partial(postprocess, device=str(self.device), min_confidence=self.min_confidence)
-        return [*on_all_cores(lambda each: finish(*each, self.refine), outputs)]
-
-    def segment_frames(self, images: Sequence[Downscaled], size_px: tuple[int, int]) -> list[Prediction]:
-        """Calls `predict` and `postprocess` on video frames; only for segmenters that need no anchor frames."""
-        outputs = zip(
-            self.predict(images, decision=VideoDecision.second_region(self.device)), images, strict=True
-        )
-        return [*on_all_cores(lambda each: postprocess(each[0], size_px, each[1], self.refine), outputs)]
-
     def find(self, image: UInt8[Tensor, "3 H W"]) -> Bool[Tensor, "H W"]:
         """Returns the object's mask in an upright RGB image: the same mask that `gwm segment` writes for a PNG of it.
 
@@ -225,7 +185,9 @@ class ObjectFinder:
         """
         survive_fork(self.device.type)
         _check(image[None])
-        (prediction,) = self.segment([self.downscaler(_pixels(image))], [(image.shape[1], image.shape[2])])
+        (prediction,) = self.segment(
+            [self.downscaler(pixels_of_tensor(image))], [(image.shape[1], image.shape[2])]
+        )
         return torch.from_numpy(prediction.mask)
 
     def find_in_video(
@@ -239,9 +201,9 @@ class ObjectFinder:
         """
         survive_fork(self.device.type)
         _check(frames)
-        images, masks = [encode_downscaled(_pixels(frame)) for frame in frames], []
+        images, masks = [encode_downscaled(pixels_of_tensor(frame)) for frame in frames], []
         size_px = frames.shape[2], frames.shape[3]
-        resized = [self.inputs.resize(_pixels(frame)) for frame in frames]
+        resized = [self.inputs.resize(pixels_of_tensor(frame)) for frame in frames]
         shots = [(slice(None), VideoDecision.second_region(self.device))]
         if self.needs_anchors:
             shots = [*self.decide_shots(torch.from_numpy(np.stack(resized)), anchor_frames)]
@@ -251,17 +213,9 @@ class ObjectFinder:
                 masks.append(postprocess(output, size_px, image, self.refine, device=str(self.device)).mask)
         return torch.from_numpy(np.stack(masks))
 
-    @property
-    def needs_anchors(self) -> bool:
-        """Whether each shot's foreground regions must be chosen from sample frames; if not, region 1 is the object."""
-        return not self.segmenter.finds_objects(still=False)
-
-    def decide_shots(
-        self, images: UInt8[Tensor, "T 3 h w"], anchor_frames: int
-    ) -> Iterator[tuple[slice, VideoDecision]]:
-        """Splits a video at its cuts; yields each shot's frame slice and which regions are the object in it."""
-        for shot in find_shots(map(_pixels, images), anchor_frames):
-            yield shot.frames, self.decide_by_anchors(images[shot.anchors])
+    def merges_regions(self, *, still: bool) -> bool:
+        """Returns whether the object must be chosen among the regions, as for MaskFormer and the U-Net."""
+        return not self.segmenter.finds_objects(still=still)
 
     def decide_by_anchors(self, anchors: UInt8[Tensor, "B 3 h w"]) -> VideoDecision:
         """Chooses a shot's foreground regions from sample frames at the network's input size."""
@@ -295,7 +249,7 @@ class ObjectFinder:
                 objects = decision.probability(
                     regions, compared, flow and (flow[0][indices], flow[1][indices])
                 )
-            kept = torch.empty(len(indices), 0) if features == "none" else compared
+            kept = [None] * len(indices) if features == "none" else compared
             scores = [None] * len(indices) if probe is None else probe.object_score(maps[-1])[:, 0]
             kept_maps = maps if features == "all" else []
             windows = [contents[index].window for index in indices] if contents else []
@@ -328,9 +282,7 @@ class ObjectFinder:
         for index, image in enumerate(resized):
             if (logits := self.cached_logits.get(digest_of(image))) is not None:
                 regions = LinearProbe.regions(logits.float().to(self.device)[None, None]).softmax(1)
-                outputs[index] = NetworkOutput(
-                    regions[0], torch.empty(0), self._unless_full(regions[:, 1])[0]
-                )
+                outputs[index] = NetworkOutput(regions[0], None, self._unless_full(regions[:, 1])[0])
         return outputs
 
     def _unless_full(self, probability: Float[Tensor, "B h w"]) -> Float[Tensor, "B h w"]:
@@ -345,6 +297,30 @@ class ObjectFinder:
     def _images_at_once(self) -> int:
         """The batch size in use: 1 in int8, where quantisation would amplify the rounding that depends on a batch."""
         return 1 if self.resolved_precision == "int8" else self.batch_size
+
+    def int8_obstacle(self, device: str) -> str | None:
+        """Returns an error message that says why the segmenter cannot run in int8 on a device, or None if it can."""
+        return int8_obstacle(self.segmenter, device)
+
+    @property
+    def finds_instances(self) -> bool:
+        """Whether the segmenter has an instance head."""
+        return self.segmenter.finds_instances
+
+    @property
+    def calibration(self) -> Calibration:
+        """The instance head's threshold and scale."""
+        return self.segmenter.calibration
+
+    @property
+    def has_object_score(self) -> bool:
+        """Whether the segmenter has a linear probe of the objects in its training videos."""
+        return self.segmenter.object_probe is not None
+
+    def to(self, device: str) -> Self:
+        """Moves the segmenter to a device, for all finders that share it."""
+        self.segmenter.to(device)
+        return self
 
     @property
     def device(self) -> torch.device:
@@ -476,19 +452,10 @@ def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto")
     )
 
 
-def default_batch_size(device: torch.device | str) -> int:
-    """Returns 2 for a CPU, where small batches fit a core's cache, and 64 for a GPU, which fewer leave idle."""
-    return 2 if torch.device(device).type == "cpu" else 64
-
-
 def read_image(path: Path | str) -> UInt8[Tensor, "3 H W"]:
     """Reads an image for `ObjectFinder.find`, as RGB rotated by its EXIF data. Raises ValueError if that fails."""
     bgr = decode_file(str(path), Path(path).read_bytes())
     return torch.from_numpy(swapped(bgr)).permute(2, 0, 1)
-
-
-def _pixels(image: UInt8[Tensor, "3 H W"]) -> Image:
-    return np.ascontiguousarray(image.permute(1, 2, 0).cpu().numpy())
 
 
 def _check(images: UInt8[Tensor, "B 3 H W"]) -> None:

@@ -1,4 +1,6 @@
-"""The CPU half of inference: `postprocess` turns the output of `ObjectFinder.predict` into a `Prediction`.
+"""The CPU half of inference: `postprocess` turns an output of `Predictor.predict` into a `Prediction`.
+
+A detector's objects are decoded, and their union is the mask. A predicted foreground takes these steps:
 
 1. The probability is upsampled to the downscaled image, along its edges (`upsampling.py`).
 2. A graph cut assigns uncertain pixels by colour; specks and faint components are removed (`colour_cut.py`).
@@ -19,7 +21,7 @@ from jaxtyping import Bool, Float, Int
 from torch import Tensor
 
 from gwm_model.config import MIN_CONFIDENCE, RefineConfig
-from gwm_model.detector.interface import DecodingRequest, OnlyObjects
+from gwm_model.detector.interface import DecodingRequest, DetectorOutput, ModelOutput
 from gwm_model.detector.interface import NetworkOutput as NetworkOutput
 from gwm_model.detector.objects import Category, Instance, component_instances
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
@@ -108,7 +110,7 @@ class Prediction:
 
 
 def postprocess(
-    output: NetworkOutput,
+    output: ModelOutput,
     size_px: tuple[int, int],
     image: Downscaled | None,
     config: RefineConfig,
@@ -118,10 +120,10 @@ def postprocess(
     within: Bool[np.ndarray, "H W"] | None = None,
     min_confidence: float = MIN_CONFIDENCE,
 ) -> Prediction:
-    """Turns the network's coarse probabilities into a mask at the image's size.
+    """Turns a network's output into a mask and objects at the image's size.
 
     Args:
-        output: one result of `ObjectFinder.predict`.
+        output: one result of `Predictor.predict`.
         size_px: height and width of the mask.
         image: the downscaled image; may be None unless `config.needs_image`.
         config: the steps to run.
@@ -130,9 +132,9 @@ def postprocess(
         within: where the object may be; None for anywhere.
         min_confidence: objects with a lower confidence are left out.
     """
-    if isinstance(output.raw_objects, OnlyObjects):
+    if isinstance(output, DetectorOutput):
         request = DecodingRequest(size_px=size_px, within=within, min_confidence=min_confidence)
-        return union_of_objects(output.raw_objects, request, with_regions=with_regions)
+        return _union_of_objects(output, request, with_regions=with_regions)
     is_read = config.needs_image and (with_regions or output.raw_objects is not None or not output.is_refined)
     pixels, coarse = as_pixels(image) if image is not None and is_read else None, output.probability.cpu()
     refined = (
@@ -168,15 +170,15 @@ def postprocess(
     )
 
 
-def union_of_objects(raw: OnlyObjects, request: DecodingRequest, *, with_regions: bool = False) -> Prediction:
+def _union_of_objects(output: DetectorOutput, request: DecodingRequest, *, with_regions: bool) -> Prediction:
     """Returns a detector's objects, with their union as the mask and their highest confidence as its quality."""
-    instances = raw.decode(request)
+    instances = output.raw_objects.decode(request)
     mask = np.zeros(request.size_px, np.bool_)
     for instance in instances:
         mask[instance.place] |= instance.mask
     quality = instances[0].confidence if instances else 0.0
     regions = np.stack([~mask, mask]).astype(np.float32) if with_regions else None
-    return Prediction(mask, quality, regions=regions, instances=instances, classes=raw.classes)
+    return Prediction(mask, quality, regions=regions, instances=instances, classes=output.classes)
 
 
 def only_near(coarse: Float[Tensor, "h w"], within: Bool[np.ndarray, "H W"] | None) -> Float[Tensor, "h w"]:

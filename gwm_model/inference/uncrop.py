@@ -44,7 +44,7 @@ def uncropped(output: NetworkOutput, content: Content) -> NetworkOutput:
         output,
         regions=torch.cat([1 - others.sum(0, keepdim=True), others]),
         probability=_placed(output.probability[None], content)[0],
-        features=_placed(output.features, content) if output.features.numel() else output.features,
+        features=None if output.features is None else _placed(output.features, content),
     )
 
 

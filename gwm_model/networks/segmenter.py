@@ -19,12 +19,12 @@ from torch.nn import functional as F
 
 from gwm_model.config import (
     BACKBONE_VARIABLE,
-    COMPACT_KEY,
     CONFIG_FILE,
     WEIGHTS_FILE,
     BackboneConfig,
     SegmenterConfig,
     Supervision,
+    require,
 )
 from gwm_model.cores import survive_fork
 from gwm_model.detector.network import InstanceHead
@@ -303,23 +303,14 @@ def save_segmenter(segmenter: Segmenter, folder: Path | str) -> None:
     (folder / CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
-def is_compact_detector(folder: Path | str) -> bool:
-    """Returns whether a model's folder holds a compact detector instead of a segmenter."""
-    try:
-        return COMPACT_KEY in json.loads(Path(folder, CONFIG_FILE).read_text())
-    except (OSError, TypeError, ValueError, RecursionError):
-        return False
-
-
 def read_segmenter_config(folder: Path | str) -> SegmenterConfig:
     """Reads the config of a saved segmenter. Raises ValueError if the folder does not hold a valid one."""
     path = Path(folder) / CONFIG_FILE
     if not path.is_file():
         raise ValueError(f"{folder} holds no segmenter: {CONFIG_FILE} is missing.")
-    if is_compact_detector(folder):
-        raise ValueError(f"{folder} holds a compact detector, which is no Segmenter: open it with gwm.load.")
     try:
         description = json.loads(path.read_text())
+        require("segmenter" in description, "it has no such section; gwm.load opens every kind of model")
         values = dict({FORMAT_VERSION: description}[description["format_version"]]["segmenter"])
         Supervision.of(description)
         HeadSettings.from_description(description)

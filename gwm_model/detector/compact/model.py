@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 import torch
 from jaxtyping import Float
@@ -51,7 +52,11 @@ class CompactDetector:
         save_file(
             {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}, Path(folder, WEIGHTS_FILE)
         )
-        description = {
+        Path(folder, CONFIG_FILE).write_text(json.dumps(self.description(), indent=2, sort_keys=True) + "\n")
+
+    def description(self) -> dict[str, Any]:
+        """Returns the content of its segmenter.json."""
+        return {
             "format_version": FORMAT_VERSION,
             COMPACT_KEY: {
                 "pyramid": asdict(self.pyramid),
@@ -62,7 +67,6 @@ class CompactDetector:
             "class_name": self.class_name,
             "example_images": self.example_images,
         }
-        Path(folder, CONFIG_FILE).write_text(json.dumps(description, indent=2, sort_keys=True) + "\n")
 
 
 def load_compact_detector(folder: Path) -> CompactDetector:

@@ -62,10 +62,8 @@ class Finished:
 
     def merges(self, *kinds: str) -> bool:
         """Whether the model's regions had to be merged, for "stills" or "videos" among the inputs."""
-        return not self.model.is_compact and any(
-            not self.model.segmenter().finds_objects(still=kind == "stills")
-            for kind in self.inputs & {*kinds}
-        )
+        present = self.inputs & {*kinds}
+        return any(self.model.predictor.merges_regions(still=kind == "stills") for kind in present)
 
     def reads_tables(self) -> bool:
         """Whether the inputs of `gwm segment` come from lists or Parquet files, or with metadata."""
@@ -78,7 +76,7 @@ class Need(NamedTuple):
     """A condition for an option's effect."""
 
     otherwise: str
-    """Continues "This option has no effect" where the condition is not met."""
+    """Continues "This option has no effect" where the condition is not met. Its fields are filled from `run`."""
     is_met: Callable[[Finished], object]
 
 
@@ -110,7 +108,7 @@ HEAD_ON_FRAMES = Need(
     "on these videos: that takes a new output of gwm segment, a model with an instance head, and no fast_path=true",
     lambda run: "videos" not in run.inputs or run.masks.record.frames_as_stills,
 )
-SEGMENTER = Need("on a compact detector", lambda run: not run.model.is_compact)
+FOREGROUND = Need("on {run.model.capabilities.name}", lambda run: run.model.capabilities.predicts_foreground)
 MERGING = Need("on a model that predicts the object directly", lambda run: run.merges("stills", "videos"))
 ANCHORS = Need(MERGING.otherwise, lambda run: run.merges("videos"))
 MERGER = Need("without merge.features=backbone", lambda run: run.config.merge.features == "backbone")
@@ -145,16 +143,16 @@ OF_JOBS: Table = {
 def _of_inference(model: Need) -> Table:
     return {
         "input_scales batch_size precision": [model],
-        "merge.features refine.method refine.remove_bars": [model, SEGMENTER],
+        "merge.features refine.method refine.remove_bars": [model, FOREGROUND],
         "refine.crop_refinement refine.colour_cut refine.remove_specks refine.remove_faint_components": [
             model,
-            SEGMENTER,
+            FOREGROUND,
         ],
-        "refine.radius_cells refine.epsilon": [model, SEGMENTER, GUIDED_FILTER],
+        "refine.radius_cells refine.epsilon": [model, FOREGROUND, GUIDED_FILTER],
         "flow refine.use_flow": [model, VIDEOS],
         "merge.method merge.drop_stray_parts": [model, MERGING],
         "merge.backbone merge.height_px": [model, MERGER, MERGING],
-        "merge.drop_full_masks": [model, SEGMENTER, Need(STILLS.otherwise, _sees_stills)],
+        "merge.drop_full_masks": [model, FOREGROUND, Need(STILLS.otherwise, _sees_stills)],
         "anchor_frames": [model, VIDEOS, ANCHORS],
     }
 
@@ -233,6 +231,6 @@ def warn_of_idle_options(config: Any, words: Sequence[str], summary: Mapping[str
         if option in typed or value != defaults[option]:
             with suppress(GwmError):  # the work is done, even if its model or inputs are gone by now
                 if unmet := next((need for need in needs_of(command, option) if not need.is_met(run)), None):
-                    idle[unmet.otherwise].append(option)
+                    idle[unmet.otherwise.format(run=run)].append(option)
     for otherwise, options in idle.items():
         say(f"gwm: {' and '.join(options)} {'have' if options[1:] else 'has'} no effect {otherwise}.")

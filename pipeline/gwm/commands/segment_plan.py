@@ -99,10 +99,10 @@ def job_with_model(
     if existing is None:
         will_have_head = str(contents.get("examples_sha256")).startswith(OF_OBJECTS)
         _check_model_has_scores(config, model, has_head=model.finds_instances if model else will_have_head)
-    if model and model.is_compact and not config.allows_head_on_frames:
+    if model and not model.capabilities.has_video_mode and not config.allows_head_on_frames:
         option = "fast_path" if config.fast_path else "refine.use_flow"
         raise GwmError(
-            f"model={config.model} is a compact detector, which looks at every frame: leave {option} out."
+            f"model={config.model} is {model.capabilities.name}, which looks at every frame: leave {option} out."
         )
     config = with_chosen_tiles(config, model, existing, inputs)
     config = inputs.config = with_chunk_size(config, inputs, model)
@@ -112,11 +112,7 @@ def job_with_model(
 def _check_model_has_scores(config: SegmentConfig, model: Model | None, *, has_head: bool) -> None:
     """Raises GwmError if a threshold is set for a score that the model does not give."""
     advice = "use a model that this version of gwm train has trained with the default architecture"
-    if (
-        config.min_object_score is not None
-        and model
-        and (model.is_compact or model.segmenter().object_probe is None)
-    ):
+    if config.min_object_score is not None and model and not model.predictor.has_object_score:
         raise GwmError(
             f"min_object_score needs a model with an object_score, and model={config.model} has none: {advice}."
         )
@@ -131,11 +127,11 @@ def with_chunk_size(config: SegmentConfig, inputs: JobInputs, model: Model | Non
 
     It rises for a large set of images, because the driver's overhead is per chunk. It falls for many tiles, so that a
     chunk on a CPU still takes minutes and not an hour; a GPU needs only seconds for a large one. It also falls where
-    a compact detector keeps images so large that a chunk of them would not fit into memory.
+    a model chooses a scale so large that a chunk of its images would not fit into memory.
     """
     if config.chunk_images != DEFAULT_CHUNK_IMAGES:
         return config
-    if model and model.is_compact:
+    if model and model.capabilities.own_scale:
         side_px = model.downscaler(config.refine, int(config.tiles or 1)).side_px
         if (fitting := MAX_CHUNK_PIXELS // side_px**2) < LARGE_CHUNK_IMAGES:
             return replace(config, chunk_images=max(1, min(fitting, DEFAULT_CHUNK_IMAGES)))

@@ -1,4 +1,7 @@
-"""Model folders: saving and loading trained segmenters, and the metadata that is stored beside them."""
+"""Model folders: opening and saving trained models of every kind, and the metadata that is stored beside them.
+
+Callers ask a `Model` what it can do, and run it through the `Predictor` from `open_finder`. None asks for its kind.
+"""
 
 import hashlib
 import tempfile
@@ -18,7 +21,6 @@ from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source, member_at
 from gwm.io import storage
 from gwm_model.config import (
-    COMPACT_KEY,
     CONFIG_FILE,
     WEIGHTS_FILE,
     InferencePrecision,
@@ -27,9 +29,12 @@ from gwm_model.config import (
     SegmenterConfig,
     Supervision,
 )
-from gwm_model.detector.compact.scale import MULTIPLE_PX, AreaResizer, Pyramid
+from gwm_model.detector.compact.scale import AreaResizer
 from gwm_model.detector.objects import Category
 from gwm_model.images import InputSize, tile_zoom
+from gwm_model.models.interface import Capabilities
+from gwm_model.models.registry import kind_of, load_model
+from gwm_model.models.segmenter import CAPABILITIES as OF_SEGMENTER
 from gwm_model.stills import Downscaler
 
 if TYPE_CHECKING:
@@ -38,10 +43,11 @@ if TYPE_CHECKING:
     from gwm_model import ObjectFinder, Segmenter
     from gwm_model.detector.compact.model import CompactDetector
     from gwm_model.inference.compact_finder import CompactFinder
+    from gwm_model.inference.predictor import Predictor
     from gwm_model.networks.backbone import Backbone
 
     Network = Segmenter | CompactDetector
-    AnyFinder = ObjectFinder | CompactFinder
+    AnyFinder = Predictor
 
 TYPICAL, LABELLED = "typical.json", "examples.json"
 QUICK_MARK = "quick"
@@ -51,14 +57,12 @@ CACHED_LOGITS = "work/known.safetensors"
 
 
 class _Traits(NamedTuple):
-    """What stages without a network need to know of a model."""
+    """What stages without a network need to know of a model's predictor."""
 
     inputs: InputSize
-    needs_anchors: bool = False
-    finds_instances: bool = True
-    pyramid: Pyramid | None = None
-    """Only a compact detector has one."""
-    classes: tuple[Category, ...] = ()
+    needs_anchors: bool
+    finds_instances: bool
+    classes: tuple[Category, ...]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -72,7 +76,8 @@ class Model:
     """The largest input scale."""
     _inputs: InputSize | None = field(default=None, compare=False, repr=False)
     _traits: _Traits | None = field(default=None, compare=False, repr=False)
-    _opened: "Network | None" = field(default=None, compare=False, repr=False)
+    _capabilities: Capabilities | None = field(default=None, compare=False, repr=False)
+    _opened: "Predictor | None" = field(default=None, compare=False, repr=False)
 
     @staticmethod
     def open(url: str, scales: Sequence[float] = (1.0,), *, has_served: bool = False) -> "Model":
@@ -83,13 +88,35 @@ class Model:
         path, scale = storage.absolute(url), max(scales)  # workers have other folders
         if has_served and all(Path(path, name).is_file() for name in (CONFIG_FILE, WEIGHTS_FILE)):
             return Model(url=path, sha256=_sha256(Path(path)), scale=scale)
-        segmenter, sha256 = _load(url)
-        return Model(url=path, sha256=sha256, scale=scale, _opened=segmenter)
+        predictor, capabilities, sha256 = _load(url)
+        return Model(url=path, sha256=sha256, scale=scale, _capabilities=capabilities, _opened=predictor)
 
     @staticmethod
     def of(segmenter: "Network", url: str, sha256: str) -> "Model":
-        """Wraps a segmenter that was just saved. With an empty `sha256` it is unsaved, and cannot go to workers."""
-        return Model(url=url, sha256=sha256, _opened=segmenter)
+        """Wraps a network that was just trained. With an empty `sha256` it is unsaved, and cannot go to workers."""
+        predictor, capabilities = _wrap(segmenter)
+        return Model(url=url, sha256=sha256, _capabilities=capabilities, _opened=predictor)
+
+    @property
+    def capabilities(self) -> Capabilities:
+        """What the model can do. This loads no network."""
+        if self._capabilities is None:
+            with model_description(self.url) as description:
+                self._capabilities = kind_of(description).capabilities(description)
+        return self._capabilities
+
+    @property
+    def predictor(self) -> "Predictor":
+        """The model with default options, loaded once. It stays on its device, where a stage may be using it."""
+        if self._opened is None:
+            predictor, _, sha256 = _load(self.url)
+            if self.sha256 and sha256 != self.sha256:
+                raise GwmError(
+                    f"The model in {self.url} was replaced while this job ran, and an output cannot mix the masks of "
+                    "two models: run the job again into another output."
+                )
+            self._opened = predictor
+        return self._opened
 
     @property
     def inputs(self) -> InputSize:
@@ -107,17 +134,9 @@ class Model:
         return self._known().finds_instances
 
     @property
-    def pyramid(self) -> Pyramid | None:
-        """The sizes at which a compact detector was trained to see images; None for a segmenter."""
-        if self._traits is None and self._opened is None:  # a rerun with nothing to do loads no network
-            with model_description(self.url) as description:
-                return Pyramid(**description[COMPACT_KEY]["pyramid"]) if COMPACT_KEY in description else None
-        return self._known().pyramid
-
-    @property
     def is_compact(self) -> bool:
-        """Whether the model is a compact detector, as `gwm distill` writes it, and not a segmenter."""
-        return self.pyramid is not None
+        """Whether the model lacks features. Use `capabilities` instead."""
+        return not self.capabilities.has_features
 
     @property
     def classes(self) -> tuple[Category, ...]:
@@ -127,72 +146,61 @@ class Model:
     @property
     def default_tiles(self) -> int:
         """The number of tiles with which the model's objects are found, unless the user gives another."""
-        return 1 if self.is_compact else cast("Segmenter", self._loaded()).default_tiles
+        return self.predictor.calibration.tiles
 
     def downscaler(self, refine: RefineConfig, tiles: int, *, as_frames: bool = False) -> Downscaler:
         """Returns what resizes still images for this model, without loading its network."""
-        if pyramid := self.pyramid:
-            return AreaResizer(pyramid.zoomed(self.scale * tile_zoom(tiles)).side_px)
+        if own_scale := self.capabilities.own_scale:
+            return AreaResizer(own_scale.zoomed(self.scale * tile_zoom(tiles)).side_px)
         return Downscaler.of(self.inputs, refine, tiles, as_frames=as_frames)
 
     def segmenter(self, device: str = "cpu") -> "Segmenter":
         """Returns the shared segmenter, moved to `device`. Callers that train it further must copy it."""
-        if self.is_compact:
+        if not self.capabilities.has_features:
             raise GwmError(
-                f"{self.url} is a compact detector, which cannot be trained further or fitted to examples: use its "
-                "teacher instead, or run gwm distill again with examples= and without this model."
+                f"{self.url} is {self.capabilities.name}, which cannot be trained further or fitted to examples: use "
+                "its teacher instead, or run gwm distill again with examples= and without this model."
             )
-        return cast("Segmenter", self._loaded()).to(device)
+        return cast("ObjectFinder", self.predictor).segmenter.to(device)
 
     def compact_detector(self) -> "CompactDetector":
-        """Returns the detector of a model that `is_compact`."""
-        return cast("CompactDetector", self._loaded())
+        """Returns the detector of a model that `gwm distill` has trained, for that command's next steps."""
+        return cast("CompactFinder", self.predictor).detector
 
     def _known(self) -> _Traits:
         if self._traits is None:
-            self._traits = _traits_of(self._loaded(), self.scale)
+            scaled = self.predictor.with_options(input_scales=(self.scale,))
+            self._traits = _Traits(
+                scaled.inputs, scaled.needs_anchors, scaled.finds_instances, scaled.classes
+            )
         return self._traits
-
-    def _loaded(self) -> "Network":
-        """Loads the network once and returns it on its current device, where a pipeline stage may be using it."""
-        if self._opened is None:
-            segmenter, sha256 = _load(self.url)
-            if self.sha256 and sha256 != self.sha256:
-                raise GwmError(
-                    f"The model in {self.url} was replaced while this job ran, and an output cannot mix the masks of "
-                    "two models: run the job again into another output."
-                )
-            self._opened = segmenter
-        return self._opened
 
     def __reduce__(self) -> tuple[Callable[[], "Model"], tuple[()]]:
         """Pickles what is known about the network, and not the network itself."""
-        return partial(Model, url=self.url, sha256=self.sha256, scale=self.scale, _traits=self._known()), ()
+        known: dict[str, Any] = {"_traits": self._known(), "_capabilities": self.capabilities}
+        return partial(Model, url=self.url, sha256=self.sha256, scale=self.scale, **known), ()
 
 
-def _traits_of(network: "Network", scale: float) -> _Traits:
-    from gwm_model import Segmenter
+def _wrap(network: "Network") -> "tuple[Predictor, Capabilities]":
+    """Returns the predictor and the capabilities of a network that gwm has trained in this process."""
+    from gwm_model import ObjectFinder, Segmenter
 
     if isinstance(network, Segmenter):
-        return _Traits(network.inputs(scale), not network.finds_objects(still=False), network.finds_instances)
-    side_px = network.pyramid.side_px
-    return _Traits(
-        InputSize((side_px, side_px), MULTIPLE_PX), pyramid=network.pyramid, classes=network.classes
-    )
+        return ObjectFinder(segmenter=network), OF_SEGMENTER
+    from gwm_model.inference.compact_finder import CompactFinder
+
+    description = network.description()
+    predictor = CompactFinder(detector=network, network=network.network)
+    return predictor, kind_of(description).capabilities(description)
 
 
-def _load(url: str) -> "tuple[Network, str]":
-    """Returns a model folder's network and the SHA-256 of its files. Raises GwmError if it cannot be used."""
-    # Torch takes seconds to import, and stages without a network need none.
-    from gwm_model import load_segmenter
-    from gwm_model.detector.compact.model import load_compact_detector
-    from gwm_model.networks.segmenter import is_compact_detector
-
+def _load(url: str) -> "tuple[Predictor, Capabilities, str]":
+    """Loads the model in a folder, and also returns the SHA-256 of its files. Raises GwmError if it cannot be used."""
     with tempfile.TemporaryDirectory(prefix="gwm-") as temporary:
         folder = _fetched(url, Path(temporary))
         with as_gwm_error((ValueError, OSError), f"model={url} cannot be used"):
-            network = load_compact_detector(folder) if is_compact_detector(folder) else load_segmenter(folder)
-            return network, _sha256(folder)
+            predictor, capabilities = load_model(folder)
+            return predictor, capabilities, _sha256(folder)
 
 
 def _fetched(url: str, to: Path) -> Path:
@@ -323,52 +331,41 @@ def write_segmenter(segmenter: "Network", url: str) -> str:
         return _sha256(Path(folder))
 
 
-def open_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "AnyFinder":
-    """Builds what finds the objects of still images, for a model of either kind."""
-    if not model.is_compact:
-        return open_object_finder(config, model, device)
-    from gwm_model.inference.compact_finder import CompactFinder
-    from gwm_model.inference.object_finder import default_batch_size
+def open_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "Predictor":
+    """Returns a model's predictor on a device, with a command's options. Raises GwmError if a part is missing."""
+    from gwm_model.inference.predictor import default_batch_size
 
+    if model.capabilities.predicts_foreground:
+        check_refinement(config.refine)
     check_precision(config.precision, model, device)
-    zoom = max(config.input_scales) * tile_zoom(int(config.tiles or 1))
-    return replace(
-        CompactFinder.of(model.compact_detector(), device, zoom),
-        batch_size=config.batch_size or default_batch_size(device),
-        precision=config.precision,
-        min_confidence=getattr(config, "min_confidence", 0.0),
-    )
-
-
-def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
-    """Builds the inference pipeline (segmenter, region merging, refinement). Raises GwmError if a part is missing."""
-    from gwm_model.inference.object_finder import ObjectFinder, default_batch_size
-
-    check_refinement(config.refine)
-    check_precision(config.precision, model, device)
-    return ObjectFinder(
-        segmenter=model.segmenter(device),
+    input_scales = config.input_scales
+    tiles = int(config.tiles or model.default_tiles)
+    if model.capabilities.own_scale:
+        input_scales = (max(input_scales) * tile_zoom(tiles),)
+        tiles = 1
+    uses_merger = _uses_merger(config.merge, lambda: model.needs_anchors)
+    return model.predictor.to(device).with_options(
         merge=config.merge,
         refine=config.refine,
-        merger=_open_merger(config.merge, device)
-        if _uses_merger(config.merge, lambda: model.needs_anchors)
-        else None,
-        input_scales=config.input_scales,
+        merger=_open_merger(config.merge, device) if uses_merger else None,
+        input_scales=input_scales,
         batch_size=config.batch_size or default_batch_size(device),
         precision=config.precision,
-        tiles=int(config.tiles or model.default_tiles),
+        tiles=tiles,
         min_confidence=getattr(config, "min_confidence", 0.0),  # AP is scored on all objects
     )
 
 
+def open_object_finder(config: SegmentConfig | EvaluateConfig, model: Model, device: str) -> "ObjectFinder":
+    """Calls `open_finder` for a model that must be a segmenter. Raises GwmError for any other."""
+    model.segmenter(device)
+    return cast("ObjectFinder", open_finder(config, model, device))
+
+
 def check_precision(precision: InferencePrecision, model: Model, device: str) -> None:
     """Raises GwmError if the model cannot run at this precision on the device."""
-    if precision == "int8":
-        from gwm_model.networks.precision import int8_obstacle
-
-        network = model.compact_detector().network if model.is_compact else model.segmenter()
-        if obstacle := int8_obstacle(network, device):
-            raise GwmError(obstacle)
+    if precision == "int8" and (obstacle := model.predictor.int8_obstacle(device)):
+        raise GwmError(obstacle)
 
 
 def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:

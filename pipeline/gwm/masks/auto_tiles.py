@@ -14,7 +14,7 @@ from gwm.common.errors import UnitError
 from gwm.config import FrameSelection, SegmentConfig
 from gwm.engine.planning import check_size
 from gwm.engine.resolve import with_original_decoding
-from gwm.formats.model import Model, open_object_finder
+from gwm.formats.model import Model, open_finder
 from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -32,7 +32,7 @@ from gwm_model.postprocessing.boxes import size
 from gwm_model.stills import Downscaler
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm_model.detector.interface import Detector
+    from gwm_model.inference.predictor import Predictor
 
 NUM_LISTED = 1024
 """The sample is spread over this many of the first inputs."""
@@ -61,8 +61,8 @@ def with_chosen_tiles(
         return replace(config, tiles=1)
     elif config.tiles is None:
         return replace(config, tiles=_default_tiles(config, model))
-    elif model.is_compact:
-        choice = TileChoice(1, "a compact detector has learned the size of its objects")
+    elif model.capabilities.own_scale:
+        choice = TileChoice(1, f"{model.capabilities.name} has learned the size of its objects")
     elif model.finds_instances:
         choice = _best_on_sample(with_original_decoding(config, inputs, None), model)
     else:
@@ -98,23 +98,23 @@ def _best_on_sample(config: SegmentConfig, model: Model) -> TileChoice:
     on_driver = replace(config, precision="auto", batch_size=None, refine=without_refinement, flow=None)
 
     def trial(tiles: int) -> Trial:
-        detector = open_object_finder(replace(on_driver, tiles=tiles), model, "cpu")
-        found = _find_objects(detector, sample, model.inputs.side_px)
+        predictor = open_finder(replace(on_driver, tiles=tiles), model, "cpu")
+        found = _find_objects(predictor, sample, model.inputs.side_px)
         progress.advance()
         return found
 
     with Progress("choosing tiles", unit="trials") as progress:
-        return choose_tiles(model.segmenter().calibration, shrinkage, trial)
+        return choose_tiles(model.predictor.calibration, shrinkage, trial)
 
 
-def _find_objects(detector: "Detector", sample: Sequence[SampleImage], input_side_px: float) -> Trial:
+def _find_objects(predictor: "Predictor", sample: Sequence[SampleImage], input_side_px: float) -> Trial:
     """Returns the objects of the default confidence in the regions of interest of a sample."""
     from gwm_model.detector.interface import DecodingRequest  # it imports torch
 
     sizes = []
     total_confidence = 0.0
     for image, size_px, watched in sample:
-        (output,) = detector.predict([detector.downscaler(as_pixels(image))])
+        (output,) = predictor.predict([predictor.downscaler(as_pixels(image))])
         request = DecodingRequest(size_px=size_px, within=watched)
         for found in output.raw_objects.decode(request) if output.raw_objects else ():
             sizes.append(size(np.array(found.box)) * input_side_px / math.prod(size_px) ** 0.5)

@@ -25,7 +25,7 @@ from gwm.roi import RegionsOfInterest
 from gwm_model.images import Downscaled, Image
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm_model.detector.interface import RawObjects
+    from gwm_model.detector.interface import DetectorOutput, RawObjects
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ class FrameSpec:
     """The share of a chunk's time that decoding takes, where progress should show it."""
 
 
-class Predictor(Protocol):
+class Route(Protocol):
     """A way to segment a chunk of images: how to load them, load the model and make masks. It holds no weights."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
@@ -60,13 +60,17 @@ class Predictor(Protocol):
         ...
 
 
+Predictor = Route
+
+
 @dataclass(slots=True, kw_only=True)
 class _BaseChunk(Unit):
     names: Sequence[str]
     """The names of the images, or the name of the video."""
     files: FrameList
     """Where the images are. For a video these are the frames of the chunk's whole window."""
-    predictor: Predictor
+    route: Route
+    """The way in which the chunk is segmented, which a `Router` chooses."""
     inputs: Sequence[Source] = ()
     """The chunk's input images or its video, with their keys and columns."""
     archive: str | None = None
@@ -151,16 +155,20 @@ class LoadedImages:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Regions:
-    """The neural network's probability maps for a chunk of images, as NumPy arrays to send to postprocessing."""
+    """The neural network's outputs for a chunk of images, without tensors, to send to postprocessing."""
 
-    masks: Sequence[npt.NDArray[np.float32]]
+    masks: Sequence[npt.NDArray[np.float32]] = ()
     """Each image's region probabilities [K, h, w]; K is 0 unless `write_segments` is set."""
-    object_probability: Sequence[npt.NDArray[np.float32]]
+    object_probability: Sequence[npt.NDArray[np.float32]] = ()
     """Each image's foreground probability [h, w]."""
     object_scores: Sequence[float] = ()
     """Each image's `object_score`; empty if the model computes none."""
     raw_objects: Sequence["RawObjects | None"] = ()
     """Each image's separate objects, still to be decoded; None where no detector ran."""
+    is_refined: bool = False
+    """Whether the foreground probabilities follow the images' edges already."""
+    detections: Sequence["DetectorOutput"] = ()
+    """The outputs of a model that predicts only objects, which has none of the above."""
 
 
 @dataclass(slots=True)
@@ -196,11 +204,11 @@ class MaskedChunk(ChunkWithData):
 
     masks: list[MaskRow]
     files: dict[str, bytes] = field(default_factory=dict)
-    """Other files that the predictor has made, by URL. They are written before the shard."""
+    """Other files that the route has made, by URL. They are written before the shard."""
 
 
 Network = Callable[[LoadedChunk], PredictedChunk]
-"""A predictor's loaded network."""
+"""A route's loaded network."""
 
 
 def watched_regions(chunk: Chunk, loaded: LoadedImages, roi: RegionsOfInterest) -> list[Mask | None]:

@@ -14,7 +14,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.formats.masks import encode_mask, frame_path, instance_columns, mask_columns
-from gwm.formats.model import Model, open_finder, open_object_finder, read_cached_logits
+from gwm.formats.model import open_finder, read_cached_logits
 from gwm.formats.objects import without_ids
 from gwm.io import storage
 from gwm.masks.chunks import (
@@ -33,11 +33,11 @@ from gwm.media.images import Mask
 from gwm.media.pictures import encode_png
 from gwm.roi import RegionsOfInterest
 from gwm_model.cores import on_all_cores
-from gwm_model.detector.interface import Detector, NoObjects, OnlyObjects
+from gwm_model.detector.interface import DetectorOutput, ModelOutput, NoObjects
 from gwm_model.detector.objects import MAX_OBJECTS
 from gwm_model.images import Downscaled, Image, as_pixels, resize_map
-from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import NetworkOutput, postprocess
+from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 from gwm_model.networks.precision import precision_on
 from gwm_model.postprocessing.matting import soft_edges
@@ -50,32 +50,35 @@ OPACITIES = 16
 """Number of alpha levels in `alpha_png`; few levels keep soft edges small when compressed."""
 
 
-def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> ObjectFinder:
-    """Loads the job's model onto a worker's device, as an `ObjectFinder`."""
+def predictor_of(job: Job[SegmentConfig], device: str, num_threads: int) -> Predictor:
+    """Loads the job's model onto a worker's device."""
     config, model, output = job.config, job.model, job.output
     if model is None:
         raise ValueError("segmenting needs a model")
     set_up_torch(num_threads, device)
     if config.precision == "auto" and not output.record.auto_int8:
         config = replace(config, precision=precision_on(device, "auto"))
-    finder = replace(
-        open_object_finder(config, model, device),
-        with_instances=config.write_objects,
-        stills_as_frames=output.record.stills_as_frames,
+    predictor = open_finder(config, model, device).with_options(
+        with_instances=config.write_objects, stills_as_frames=output.record.stills_as_frames
     )
     if model.url == storage.join(output.url, "model") and tuple(config.input_scales) == (1.0,):
-        finder = replace(finder, cached_logits=read_cached_logits(model.url))
-    return finder
+        predictor = predictor.with_options(cached_logits=read_cached_logits(model.url))
+    return predictor
+
+
+def finder_of(job: Job[SegmentConfig], device: str, num_threads: int) -> VideoPredictor:
+    """Calls `predictor_of` for a job whose model has a video mode."""
+    return cast("VideoPredictor", predictor_of(job, device, num_threads))
 
 
 class ModelNetwork:
-    """The segmentation model loaded onto a worker's device; calling it runs inference on a chunk of images."""
+    """The job's model on a worker's device; calling it runs inference on a chunk of images."""
 
     def __init__(
         self, job: Job[SegmentConfig], device: str, num_threads: int, notes: Sequence[str] = ()
     ) -> None:
         self._config, self._notes, self._roi = job.config, notes, RegionsOfInterest.of(job.output)
-        self._finder = replace(finder_of(job, device, num_threads), progress=self._count)
+        self._predictor = replace(predictor_of(job, device, num_threads), progress=self._count)
         self._num_images = self._num_passes = self._num_tiles = 0
         self._decided: tuple[tuple[str, int], dict[int, VideoDecision]] = ("", 0), {}
         """Caches the foreground decision of each shot in the latest video window, for the window's other chunks."""
@@ -85,42 +88,49 @@ class ModelNetwork:
         chunk, loaded, config = unit.chunk, unit.loaded, self._config
         chunk.notes = [*chunk.notes, *self._notes]
         self._num_images, self._num_passes = len(loaded.errors), 0
-        self._num_tiles = self._finder.tiles**2 - 1 if chunk.as_stills else 0
-        outputs = self._predict(chunk, loaded)
-        is_refined = config.refine.uses_decoder(still=chunk.as_stills)
-        is_read = (
-            not is_refined
-            or config.write_segments
-            or (config.write_alpha and not loaded.for_alpha)
-            or any(output.raw_objects is not None for output in outputs)
-        )
-        pictures = loaded.pictures if is_read else []
+        self._num_tiles = self._predictor.tiles**2 - 1 if chunk.as_stills else 0
+        regions = as_regions(self._predict(chunk, loaded), with_masks=config.write_segments)
+        pictures = loaded.pictures if self._needs_pictures(loaded, regions) else []
         kept = LoadedImages(
             sizes_px=loaded.sizes_px, errors=loaded.errors, pictures=pictures, for_alpha=loaded.for_alpha
         )
-        return PredictedChunk(chunk, kept, as_regions(outputs, with_masks=config.write_segments))
+        return PredictedChunk(chunk, kept, regions)
+
+    def _needs_pictures(self, loaded: LoadedImages, regions: Regions) -> bool:
+        """Returns whether postprocessing will read the downscaled images."""
+        if regions.detections:
+            return False
+        return (
+            not regions.is_refined
+            or self._config.write_segments
+            or (self._config.write_alpha and not loaded.for_alpha)
+            or any(raw_objects is not None for raw_objects in regions.raw_objects)
+        )
 
     def _count(self, num_passes: int) -> None:
         """Adds `num_passes` forward passes to the progress shown for this chunk, which may take a minute on CPUs."""
         self._num_passes += num_passes
         Progress.within_unit(self._num_passes / ((PASSES + self._num_tiles) * self._num_images))
 
-    def _predict(self, chunk: Chunk, loaded: LoadedImages) -> list[NetworkOutput]:
+    def _predict(self, chunk: Chunk, loaded: LoadedImages) -> Sequence[ModelOutput]:
         images, watched = loaded.decoded or loaded.pictures, watched_regions(chunk, loaded, self._roi)
         if not isinstance(chunk, VideoChunk) or chunk.as_stills:
-            return predict_stills(self._finder, images, watched)
+            return predict_stills(self._predictor, images, watched)
+        predictor = cast("VideoPredictor", self._predictor)  # any other gets frames as still images
         outputs: list[NetworkOutput] = []
-        for own, decision in self._decisions(chunk, loaded):
+        for own, decision in self._decisions(predictor, chunk, loaded):
             flow = loaded.flow and loaded.flow.pick(own)
-            outputs += self._finder.predict(
+            outputs += predictor.predict(
                 images[own], loaded.frames[own], decision=decision, flow=flow, within=watched[own]
             )
         return outputs
 
-    def _decisions(self, chunk: VideoChunk, loaded: LoadedImages) -> Iterator[tuple[slice, VideoDecision]]:
+    def _decisions(
+        self, predictor: VideoPredictor, chunk: VideoChunk, loaded: LoadedImages
+    ) -> Iterator[tuple[slice, VideoDecision]]:
         """Yields the slice of each shot in a chunk of video frames, with the choice of its foreground regions."""
-        if loaded.frames and not self._finder.needs_anchors:
-            yield slice(None), VideoDecision.second_region(self._finder.device)
+        if loaded.frames and not predictor.needs_anchors:
+            yield slice(None), VideoDecision.second_region(predictor.device)
             return
         if self._decided[0] != (window := (chunk.video, chunk.window_start)):
             self._decided = window, {}
@@ -128,62 +138,60 @@ class ModelNetwork:
         for shot, frames in groupby(loaded.shots):
             if shot not in decisions and loaded.anchors is not None:
                 anchors = loaded.anchors[np.equal(loaded.anchor_shots, shot)]
-                decisions[shot] = self._finder.decide_by_anchors(torch.from_numpy(anchors))
+                decisions[shot] = predictor.decide_by_anchors(torch.from_numpy(anchors))
             start, stop = stop, stop + len([*frames])
             yield slice(start, stop), decisions[shot]
 
 
-class CompactModelNetwork:
-    """A compact detector on a worker's device. It takes video frames as still images."""
-
-    def __init__(self, job: Job[SegmentConfig], device: str) -> None:
-        self._finder = open_finder(job.config, cast("Model", job.model), device)
-
-    def __call__(self, unit: LoadedChunk) -> PredictedChunk:
-        """Runs the network on a chunk. Decoding needs no pixels, so they are not passed on."""
-        outputs = self._finder.predict(unit.loaded.pictures)
-        return PredictedChunk(unit.chunk, replace(unit.loaded, pictures=()), as_regions(outputs))
-
-
 def predict_stills(
-    detector: Detector, images: Sequence[Downscaled], watched: Sequence[Mask | None]
-) -> list[NetworkOutput]:
-    """Runs a detector on a chunk's still images. With tiles, only some of them are decompressed at a time."""
-    at_once = TILES_AT_ONCE // detector.tiles**2 if detector.tiles > 1 else max(1, len(images))
-    outputs = []
+    predictor: Predictor, images: Sequence[Downscaled], watched: Sequence[Mask | None]
+) -> list[ModelOutput]:
+    """Runs a model on a chunk's still images. With tiles, only some of them are decompressed at a time."""
+    at_once = TILES_AT_ONCE // predictor.tiles**2 if predictor.tiles > 1 else max(1, len(images))
+    outputs: list[ModelOutput] = []
     for start in range(0, len(images), at_once):
         group = slice(start, start + at_once)
-        outputs += detector.predict([*map(as_pixels, images[group])], within=watched[group])
+        outputs += predictor.predict([*map(as_pixels, images[group])], within=watched[group])
     return outputs
 
 
-def as_regions(outputs: Sequence[NetworkOutput], *, with_masks: bool = False) -> Regions:
+def as_regions(outputs: Sequence[ModelOutput], *, with_masks: bool = False) -> Regions:
     """Converts network outputs to NumPy arrays, which can be sent to a worker on another machine."""
+    foregrounds = [output for output in outputs if isinstance(output, NetworkOutput)]
     return Regions(
-        masks=[each.regions.numpy()[: None if with_masks else 0] for each in outputs],
-        object_probability=[each.probability.numpy() for each in outputs],
-        object_scores=[float(each.object_score) for each in outputs if each.object_score is not None],
-        raw_objects=[output.raw_objects for output in outputs],
+        masks=[each.regions.numpy()[: None if with_masks else 0] for each in foregrounds],
+        object_probability=[each.probability.numpy() for each in foregrounds],
+        object_scores=[float(each.object_score) for each in foregrounds if each.object_score is not None],
+        raw_objects=[each.raw_objects for each in foregrounds],
+        is_refined=all(each.is_refined for each in foregrounds),
+        detections=[output for output in outputs if isinstance(output, DetectorOutput)],
     )
 
 
-def postprocess_chunk(
-    predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest, *, is_refined: bool
-) -> MaskedChunk:
-    """Turns a chunk's probabilities into masks; `is_refined` says that they follow the images' edges already."""
-    chunk, loaded, regions = predicted.chunk, predicted.loaded, predicted.regions
+def _foregrounds(
+    predicted: PredictedChunk, config: SegmentConfig, *, is_refined: bool
+) -> list[NetworkOutput]:
+    """Undoes `as_regions` for a model that predicts a foreground, and applies `min_object_score`."""
+    regions = predicted.regions
     outputs = [
-        NetworkOutput(
-            torch.from_numpy(masks), torch.empty(0), torch.from_numpy(probability), is_refined=is_refined
-        )
+        NetworkOutput(torch.from_numpy(masks), None, torch.from_numpy(probability), is_refined=is_refined)
         for masks, probability in zip(regions.masks, regions.object_probability, strict=True)
     ]
-    for place, raw_objects in enumerate(regions.raw_objects if chunk.as_stills else ()):
+    for place, raw_objects in enumerate(regions.raw_objects if predicted.chunk.as_stills else ()):
         outputs[place] = replace(outputs[place], raw_objects=raw_objects, tiles=int(config.tiles or 1))
     for place, score in enumerate(regions.object_scores):
         outputs[place] = replace(outputs[place], object_score=torch.tensor(score))
         if score < (config.min_object_score or 0.0):
             outputs[place] = _emptied(outputs[place])
+    return outputs
+
+
+def postprocess_chunk(
+    predicted: PredictedChunk, config: SegmentConfig, roi: RegionsOfInterest, *, is_refined: bool
+) -> MaskedChunk:
+    """Turns a chunk's outputs into masks; `is_refined` says that its probabilities follow the images' edges already."""
+    chunk, loaded, detections = predicted.chunk, predicted.loaded, predicted.regions.detections
+    outputs: Sequence[ModelOutput] = detections or _foregrounds(predicted, config, is_refined=is_refined)
     sizes_px, watched = loaded.readable(loaded.sizes_px), watched_regions(chunk, loaded, roi)
     columns = object_masks(
         outputs,
@@ -200,8 +208,8 @@ def postprocess_chunk(
     full = [frame_path(row) for row in rows if row.num_objects >= MAX_OBJECTS and row.has_confidences]
     unfamiliar = [
         frame_path(row)
-        for row, output in zip(loaded.readable(rows), outputs, strict=True)
-        if isinstance(output.raw_objects, OnlyObjects) and output.raw_objects.is_unfamiliar
+        for row, output in zip(loaded.readable(rows), detections, strict=False)
+        if output.is_unfamiliar
     ]
     files = AT_OBJECT_LIMIT.file(config.output, chunk.unit, full)
     files |= UNFAMILIAR.file(config.output, chunk.unit, unfamiliar)
@@ -214,7 +222,7 @@ def _emptied(output: NetworkOutput) -> NetworkOutput:
 
 
 def object_masks(
-    outputs: Sequence[NetworkOutput],
+    outputs: Sequence[ModelOutput],
     sizes_px: Sequence[tuple[int, int]],
     images: Sequence[Downscaled],
     config: SegmentConfig,

@@ -81,7 +81,7 @@ def _values_of_head(
         values["class_name"] = existing.class_name
         values["model_classes"] = existing.text("model_classes")
     elif model is not None and model.finds_instances:
-        needs_objects = config.write_objects or config.tiles != 1 or model.is_compact
+        needs_objects = config.write_objects or config.tiles != 1 or not model.capabilities.has_video_mode
         values["frames_as_stills"] = needs_objects and config.allows_head_on_frames
         # The foreground mask, and the parts into which it falls, are not of the head's class.
         if config.write_objects and (config.allows_head_on_frames or not begins_with_video(images)):
@@ -160,7 +160,7 @@ def _is_slow_job_of_head(running: JobRun) -> bool:
         job.config.write_objects
         and job.model is not None
         and job.model.finds_instances
-        and not job.model.is_compact
+        and job.model.capabilities.has_features
     )
 
 

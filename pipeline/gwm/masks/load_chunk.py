@@ -83,7 +83,7 @@ class ChunkLoader:
         if isinstance(chunk, ImageChunk):
             return self._load_images(chunk)
         start = chunk.start - chunk.window_start
-        spec = chunk.predictor.frame_spec(self._job, (chunk.height_px, chunk.width_px))
+        spec = chunk.route.frame_spec(self._job, (chunk.height_px, chunk.width_px))
         if spec.needs_anchors and not chunk.as_stills:
             if self._held != (chunk.video, chunk.window_start):
                 self._held = chunk.video, chunk.window_start

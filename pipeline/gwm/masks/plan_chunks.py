@@ -145,7 +145,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
             source=name,
             names=[source.name for source in sources],
             files=FrameList(kind="files", urls=tuple(source.url for source in sources)),
-            predictor=self._default,
+            route=self._default,
             inputs=sources,
             archive=archive,
         )
@@ -198,7 +198,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
                     source=source.name,
                     names=[source.name],
                     files=of_window[window],
-                    predictor=self._default,
+                    route=self._default,
                     frame_index=kept[start:stop].tolist(),
                     pts_s=() if index.start_s is None else index.pts_s[kept[start:stop]].tolist(),
                     look=index.look if files.kind == "video" else None,
@@ -221,11 +221,11 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
 
     def _is_routed(self, chunks: Sequence[VideoChunk], keys: bytes) -> bool:
         """Chooses the model that segments each chunk of a video; returns False if the video is put off until later."""
-        predictors = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
-        if predictors is None:
+        routes = self._router.route(InputVideo(chunks[0].inputs[0], keys), chunks)
+        if routes is None:
             return False
-        for chunk, predictor in zip(chunks, predictors, strict=True):
-            chunk.predictor = predictor
+        for chunk, route in zip(chunks, routes, strict=True):
+            chunk.route = route
         return True
 
     def _delete_overlays(self, source: Source) -> None:

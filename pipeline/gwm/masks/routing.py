@@ -8,17 +8,17 @@ from typing import cast
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.formats.model import Model
-from gwm.masks.chunks import FrameSpec, MaskedChunk, Network, PredictedChunk, Predictor, VideoChunk
+from gwm.masks.chunks import FrameSpec, MaskedChunk, Network, PredictedChunk, Route, VideoChunk
 from gwm.resume.units import InputVideo
 from gwm.roi import RegionsOfInterest
 
 
 @dataclass(frozen=True, slots=True)
-class ModelPredictor:
+class ModelRoute:
     """Segments images with the job's main model. It imports torch late, because planning and decoding need none."""
 
     notes: tuple[str, ...] = ()
-    """Messages for the user, shown if any chunk uses this predictor."""
+    """Messages for the user, shown if any chunk takes this route."""
 
     def frame_spec(self, job: Job[SegmentConfig], size_px: tuple[int, int]) -> FrameSpec:
         """Returns a spec for loading frames at the model's input size."""
@@ -31,10 +31,8 @@ class ModelPredictor:
 
     def load(self, job: Job[SegmentConfig], device: str, num_threads: int) -> Network:
         """Loads the job's segmentation model onto a worker's device."""
-        from gwm.masks.inference import CompactModelNetwork, ModelNetwork
+        from gwm.masks.inference import ModelNetwork
 
-        if cast("Model", job.model).is_compact:
-            return CompactModelNetwork(job, device)
         return ModelNetwork(job, device, num_threads, self.notes)
 
     def encode(
@@ -43,23 +41,25 @@ class ModelPredictor:
         """Turns the neural network's outputs for a chunk of images into mask records, as configured."""
         from gwm.masks.inference import postprocess_chunk
 
-        is_refined = job.config.refine.uses_decoder(still=predicted.chunk.as_stills)
-        return postprocess_chunk(predicted, job.config, roi, is_refined=is_refined)
+        return postprocess_chunk(predicted, job.config, roi, is_refined=predicted.regions.is_refined)
+
+
+ModelPredictor = ModelRoute
 
 
 class Router:
     """Chooses the model that segments each chunk of images or frames. This base class always chooses the job's own."""
 
     @cached_property
-    def default(self) -> Predictor:
-        """The predictor that runs the job's main model, which segments all still images."""
-        return ModelPredictor()
+    def default(self) -> Route:
+        """The route through the job's main model, which segments all still images."""
+        return ModelRoute()
 
     @property
     def preloads_default(self) -> bool:
         """Whether workers load the job's main model when they start, and not only when their work first needs it."""
         return True
 
-    def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Predictor] | None:  # noqa: ARG002
-        """Returns the model to use for each chunk of a video's frames, or None to put the video off until later."""
+    def route(self, video: InputVideo, chunks: Sequence[VideoChunk]) -> Sequence[Route] | None:  # noqa: ARG002
+        """Returns the route of each chunk of a video's frames, or None to put the video off until later."""
         return [self.default] * len(chunks)

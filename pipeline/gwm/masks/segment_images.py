@@ -12,7 +12,7 @@ from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.formats.model import check_refinement
-from gwm.masks.chunks import LoadedChunk, MaskedChunk, Network, PredictedChunk, Predictor
+from gwm.masks.chunks import LoadedChunk, MaskedChunk, Network, PredictedChunk, Route
 from gwm.masks.routing import Router
 from gwm.roi import RegionsOfInterest
 
@@ -29,28 +29,26 @@ class SegmentImages(Stage[LoadedChunk, PredictedChunk | MaskedChunk]):
         """Sets up torch, and loads the job's main segmentation model if most of the work will need it."""
         set_up_torch(num_threads, device)
         self._resources, self._roi = (device, num_threads), RegionsOfInterest.of(self._job.output)
-        self._networks = dict[type, tuple[Predictor, Network]]()
-        """The network that was used last, for each kind of predictor."""
+        self._networks = dict[type, tuple[Route, Network]]()
+        """The network that was used last, for each kind of route."""
         if self._router.preloads_default:
             self._network_of(self._router.default)
 
     def work(self, unit: LoadedChunk) -> Iterator[PredictedChunk | MaskedChunk]:
         """Runs the neural network on a chunk of decoded images; yields its outputs, or the finished masks."""
-        predictor = unit.chunk.predictor
+        route = unit.chunk.route
         try:
-            predicted = self._network_of(predictor)(unit)
+            predicted = self._network_of(route)(unit)
             yield (
-                predicted
-                if self._job.config.refines_apart
-                else predictor.encode(self._job, predicted, self._roi)
+                predicted if self._job.config.refines_apart else route.encode(self._job, predicted, self._roi)
             )
         except FloatingPointError as error:
             raise UnitError(str(error)) from error
 
-    def _network_of(self, predictor: Predictor) -> Network:
-        kind = type(predictor)
-        if kind not in self._networks or self._networks[kind][0] != predictor:
-            self._networks[kind] = predictor, predictor.load(self._job, *self._resources)
+    def _network_of(self, route: Route) -> Network:
+        kind = type(route)
+        if kind not in self._networks or self._networks[kind][0] != route:
+            self._networks[kind] = route, route.load(self._job, *self._resources)
         return self._networks[kind][1]
 
 
@@ -64,4 +62,4 @@ class RefineMasks(Stage[PredictedChunk, MaskedChunk]):
         """Turns the network's outputs into masks."""
         check_refinement(self._job.config.refine)
         keep_memory()
-        yield unit.chunk.predictor.encode(self._job, unit, self._roi)
+        yield unit.chunk.route.encode(self._job, unit, self._roi)

@@ -52,7 +52,7 @@ from gwm.masks.chunks import (
     rows_of,
 )
 from gwm.masks.job import with_fast_path, with_recorded_values
-from gwm.masks.routing import ModelPredictor
+from gwm.masks.routing import ModelRoute
 from gwm.media.images import decode_photograph
 from gwm.resume.to_do import JobInputs
 from gwm.resume.units import Settled, Unit
@@ -104,7 +104,7 @@ class Chunk(ABC):  # noqa: B024
     def __new__(cls, *, loaded: Any = None, regions: Any = None, masks: Any = None, **given: Any) -> Any:
         """A chunk, wrapped with the data that it holds."""
         kind = VideoChunk if given.get("frame_index") else ImageChunk
-        given = {"predictor": ModelPredictor(), **FORMER_DEFAULTS, **given}
+        given = {"route": ModelRoute(), **FORMER_DEFAULTS, **given}
         chunk = kind(**{each.name: given[each.name] for each in fields(kind) if each.name in given})
         if masks is not None:
             return MaskedChunk(chunk, masks)

@@ -31,6 +31,7 @@ from gwm.report.samples import (
     rows_to_label,
     varied_rows,
 )
+from gwm_model.models.interface import Capabilities
 
 MAX_LINKS = 200
 NUM_TO_LABEL, NUM_TO_CORRECT = 15, 5
@@ -106,7 +107,7 @@ def _segment_report(
     samples = [mask_to_draw(row, inputs, legend) for row in rows]
     are_frames = all(row.frame_index is not None for row in rows)  # one process decodes on from the last
     num_images, num_quarantined = summary["dataset"]["num_rows"], summary["units"]["quarantined"]
-    is_distilled = job.model is not None and job.model.is_compact
+    capabilities = job.model.capabilities if job.model else None
     report = Report(
         title="Masks",
         lead=(
@@ -115,7 +116,7 @@ def _segment_report(
             "large videos, the preceding keyframes are shown. Sharpness (the column quality) measures how confident "
             "a mask is, and is 0 for an empty mask. It does not tell whether the object is the right one. "
         )
-        + _about_labels(summary, is_distilled=is_distilled),
+        + _about_labels(summary, capabilities),
         facts={
             "images": config.images,
             "model": str(config.model),
@@ -128,7 +129,7 @@ def _segment_report(
         warning=summary.get("warning", ""),
         ranked_by=RANKED_BY,
         legend=legend,
-        is_distilled=is_distilled,
+        can_fit_examples=capabilities is None or capabilities.is_trainable,
         failures=quarantined_units(dataset)
         + (images_without_mask(dataset, entries) if summary["errors"] else []),
         num_failures=num_quarantined + summary["errors"],
@@ -143,13 +144,11 @@ def _segment_report(
     return report
 
 
-def _about_labels(summary: Mapping[str, Any], *, is_distilled: bool) -> str:
+def _about_labels(summary: Mapping[str, Any], capabilities: Capabilities | None) -> str:
     if "examples" in summary:
         return what_to_expect(summary["examples"])
-    if is_distilled:
-        return (
-            "This model is a compact detector, so the sharpness is the confidence of an image's best object."
-        )
+    if capabilities and not capabilities.predicts_foreground:
+        return f"This model is {capabilities.name}, so the sharpness is the confidence of an image's best object."
     return "No ground truth was used."
 
 

@@ -142,8 +142,8 @@ class Report:
     """The `gwm review` command that opens the images to label."""
     export: str = ""
     """If they have separate objects, the `gwm export` command that prepares them for a labelling tool."""
-    is_distilled: bool = False
-    """Whether the model is a compact detector, which only `gwm distill` can correct."""
+    can_fit_examples: bool = True
+    """Whether the model can be fitted to examples. If not, only `gwm distill` can correct it."""
 
 
 def update_report(url: str, state: str, content: Callable[[], Report]) -> None:

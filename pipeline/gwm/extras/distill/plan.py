@@ -153,8 +153,10 @@ def _given_model(config: DistillConfig) -> Model | None:
     if config.model is None or is_builtin(config.model):
         return None
     model = Model.open(model_folder(config.model, config.tracking, config.output))
-    if model.is_compact:
-        raise GwmError(f"model={config.model} is a compact detector itself: give its teacher instead.")
+    if not model.capabilities.has_features:
+        raise GwmError(
+            f"model={config.model} is {model.capabilities.name}, which cannot be a teacher: give its teacher instead."
+        )
     if not model.finds_instances and config.examples is None:
         raise GwmError(
             f"model={config.model} has no instance head, so it cannot label objects: {WHAT_TEACHES}."

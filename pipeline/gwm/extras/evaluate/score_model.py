@@ -1,8 +1,7 @@
-"""Scores of a segmenter: of every frame of a sequence, or of single images, against their ground truth."""
+"""Scores of a model: of every frame of a sequence, or of single images, against their ground truth."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
@@ -24,10 +23,10 @@ from gwm.masks.load_chunk import load_frames, load_frames_as_stills, load_stills
 from gwm.masks.plan_chunks import window_spans
 from gwm.media.images import Mask
 from gwm.report.page import Sample
-from gwm_model.detector.interface import Detector
+from gwm_model.detector.interface import ModelOutput
 from gwm_model.inference.merge import bipartitions, merge_regions
-from gwm_model.inference.object_finder import ObjectFinder
 from gwm_model.inference.postprocess import NetworkOutput, Prediction, postprocess
+from gwm_model.inference.predictor import Predictor, VideoPredictor
 from gwm_model.inference.video_decision import VideoDecision
 
 FRAMES_AT_ONCE = 8
@@ -36,7 +35,7 @@ SIDES_AT_ONCE = 16
 
 
 class ScoreModel(ScoreSequence):
-    """Scores a segmenter on a sequence under every protocol, from one forward pass.
+    """Scores a model on a sequence under every protocol, from one forward pass.
 
     The scores are `j_label_free`, `j_paper`, `j_oracle`, and `f_label_free` and what else single images are scored by;
     not a number outside a protocol's frames.
@@ -48,14 +47,15 @@ class ScoreModel(ScoreSequence):
         self._config, self._model = job.config, job.model
 
     def load(self, device: str, num_threads: int) -> None:
-        """The segmenter."""
+        """Loads the model."""
         if self._model is None:
             raise ValueError("there is no model to score")
         set_up_torch(num_threads, device)
-        self._finder = open_finder(self._config, self._model, device)
+        self._predictor = open_finder(self._config, self._model, device).with_options(with_instances=False)
+        self._has_video_mode = self._model.capabilities.has_video_mode
 
     def work(self, unit: FramesToScore) -> Iterator[ScoredFrames]:
-        """The scores of the masks that the segmenter makes of the frames."""
+        """The scores of the masks that the model makes of the frames."""
         samples = list[Sample]()
         with as_gwm_error((UnitError, FloatingPointError), f"{unit.sequence} cannot be scored"):
             scores = list(self._score(unit, samples))
@@ -66,21 +66,25 @@ class ScoreModel(ScoreSequence):
 
     def _score(self, unit: FramesToScore, samples: list[Sample]) -> Iterator[Scores]:
         """The frames' scores; what could be drawn of them is added to `samples`."""
-        if isinstance(self._finder, ObjectFinder):
-            scorer = ModelScorer(self._config, replace(self._finder, with_instances=False))
+        if self._has_video_mode:
+            scorer = ModelScorer(self._config, cast("VideoPredictor", self._predictor))
             frames = scorer.frames(unit, with_regions=True)
         else:
-            frames = _unions_of_objects(self._finder, unit, self._config)
+            frames = _score_as_stills(self._predictor, unit, self._config)
         for number, (label_free, prediction, output, truth, void) in enumerate(frames):
             regions = torch.as_tensor(prediction.regions)
-            labels = torch.arange(2)  # a compact detector has only the background and its objects
-            if output.features.numel():
-                features = output.features[None].cpu()
-                (labels,) = merge_regions(output.regions[None], features, method=self._config.merge.method)
+            labels = self._sides(output)
             scores = protocol_scores(label_free, regions * torch.from_numpy(~void), labels, truth)
             if self._config.report.num_samples:
                 samples.append(sample_of(unit, number, prediction.mask, regions_of(regions)))
             yield _inside(scores, unit, number) | truth_checks(prediction.mask, truth, void)
+
+    def _sides(self, output: ModelOutput) -> Int64[Tensor, " K"]:
+        """Returns the side of each region in the frame's own cut. Without features, there are only two regions."""
+        if not isinstance(output, NetworkOutput) or output.features is None:
+            return torch.arange(2)
+        features = output.features[None].cpu()
+        return merge_regions(output.regions[None], features, method=self._config.merge.method)[0]
 
 
 class ScoredFrame(NamedTuple):
@@ -88,7 +92,7 @@ class ScoredFrame(NamedTuple):
 
     scores: Scores
     prediction: Prediction
-    output: NetworkOutput
+    output: ModelOutput
     truth: Mask
     void: Mask
 
@@ -96,7 +100,7 @@ class ScoredFrame(NamedTuple):
 class ModelScorer:
     """Makes a model's masks as `gwm segment` does, and scores them: for `gwm evaluate`, and for `validation=`."""
 
-    def __init__(self, config: EvaluateConfig, finder: ObjectFinder) -> None:
+    def __init__(self, config: EvaluateConfig, finder: VideoPredictor) -> None:
         self._config, self._finder = config, finder
 
     def frames(self, unit: FramesToScore, *, with_regions: bool = False) -> Iterator[ScoredFrame]:
@@ -159,20 +163,20 @@ class ModelScorer:
         return loaded
 
 
-def _unions_of_objects(
-    detector: Detector, unit: FramesToScore, config: EvaluateConfig
+def _score_as_stills(
+    predictor: Predictor, unit: FramesToScore, config: EvaluateConfig
 ) -> Iterator[ScoredFrame]:
-    """Scores the foreground of a compact detector, which takes frames as still images."""
+    """Scores the masks of a model without a video mode, which takes frames as still images."""
     score = mask_scores if unit.is_video else image_scores
     for position, truth_url in zip(unit.frame_index, unit.truth_urls, strict=True):
         truth, void = read_truth(truth_url, config.decode)
         loaded = load_frames_as_stills(
-            unit.images.pick([position]), truth.shape, config.decode, detector.downscaler
+            unit.images.pick([position]), truth.shape, config.decode, predictor.downscaler
         )
         if loaded.errors[0]:
             raise UnitError(loaded.errors[0])
-        (output,) = detector.predict(loaded.pictures)
-        prediction = postprocess(output, truth.shape, None, config.refine, with_regions=True)
+        (output,) = predictor.predict(loaded.pictures)
+        prediction = postprocess(output, truth.shape, loaded.pictures[0], predictor.refine, with_regions=True)
         yield ScoredFrame(score(prediction.probability, truth, void), prediction, output, truth, void)
 
 

@@ -1,19 +1,20 @@
-"""gwm export: masks, flow or a segmenter in formats of other tools.
+"""gwm export: writes masks, flow or a model in the formats of other tools.
 
-Each run writes all files that differ, each in one piece, and leaves nothing of an earlier export (`written.py`). Equal
+A run writes each file that has changed atomically, and removes what is left of an earlier export (`written.py`). Equal
 inputs give equal bytes. Images without a mask, or whose mask is out of date (`changes.py`), are counted in `errors`.
 """
 
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from pkgutil import resolve_name
 from typing import Any
 
 from gwm.common.console import inform, say
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
-from gwm.extras.export.changes import CAUSES, Change, find_changes
+from gwm.extras.export.changes import CAUSES, Change, InputChanges, find_changes
 from gwm.extras.export.choice import read_choice
 from gwm.extras.export.coco import write_coco, write_youtube_vis
 from gwm.extras.export.counts import write_counts
@@ -41,47 +42,31 @@ from gwm.tracking.registered_model import with_model_at_hand
 
 
 def write_network(config: ExportConfig) -> Counter[str]:
-    """A .pt2 file for torch.export.load, or an .onnx file with its weights in it."""
+    """Writes a model with its weights as one file: .onnx, or .pt2 for `torch.export.load`."""
     model = Model.open(str(config.model))
+    exporters = model.capabilities.exporters
+    if config.format not in exporters:
+        formats = " or ".join(f"format={name}" for name in exporters)
+        limit = f"is exported only with {formats}" if exporters else "cannot be exported"
+        raise GwmError(f"{config.model} is {model.capabilities.name}, which {limit}.")
+    if model.default_tiles > 1:
+        say(
+            f"gwm: warning: this model finds its objects with tiles={model.default_tiles}, and the exported graph has "
+            "no tiles. On whole images it will miss small objects that gwm segment, gwm.load and the servers find."
+        )
     try:
-        if model.is_compact:
-            _write_compact_detector(config, model)
-        else:
-            _write_segmenter(config, model)
+        exporter = resolve_name(exporters[config.format])
+        content = exporter(model.predictor)
     except ImportError as error:
         raise GwmError(
             f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."
         ) from error
+    storage.write_bytes(config.output, content)
     return Counter()
 
 
-def _write_compact_detector(config: ExportConfig, model: Model) -> None:
-    from gwm_model.extras.export_compact import export_compact_onnx
-
-    if config.format != "onnx":
-        raise GwmError(f"{config.model} is a compact detector, which is exported only with format=onnx.")
-    storage.write_bytes(config.output, export_compact_onnx(model.compact_detector()))
-
-
-def _write_segmenter(config: ExportConfig, model: Model) -> None:
-    import torch
-
-    from gwm_model.extras.export import export_onnx, export_program, graph_metadata
-
-    segmenter = model.segmenter()
-    if (tiles := segmenter.default_tiles) > 1:
-        say(
-            f"gwm: warning: this model finds its objects with tiles={tiles}, and the exported graph has no tiles. On "
-            "whole images it will miss small objects that gwm segment, gwm.load and the servers find."
-        )
-    if config.format == "torch_export":
-        with storage.open_write(config.output) as file:
-            torch.export.save(export_program(segmenter), file, extra_files=graph_metadata(segmenter))
-    else:
-        storage.write_bytes(config.output, export_onnx(segmenter))
-
-
 Writer = Callable[[ExportConfig], Counter[str]]
+"""A function that writes one format, and returns the counts for the summary."""
 
 MASK_FORMATS: Mapping[str, Writer] = {
     "cutouts": write_cutouts,
@@ -106,6 +91,7 @@ MASK_FORMATS: Mapping[str, Writer] = {
 FLOW_FORMATS: Mapping[str, Writer] = {"flo": write_flo, "kitti": write_kitti}
 MODEL_FORMATS: Mapping[str, Writer] = {"torch_export": write_network, "onnx": write_network}
 FORMATS = {"masks": MASK_FORMATS, "flow": FLOW_FORMATS, "model": MODEL_FORMATS}
+"""The writers of all formats, by the option that names their source."""
 WITH_IMAGES = (
     "images",
     "cutouts",
@@ -117,97 +103,128 @@ WITH_IMAGES = (
     "yolo_boxes",
     "label_studio",
 )
-"""Formats that hold the images, or need their size: unless others are named, those of which the masks were made."""
+"""The formats that contain the images, or need their sizes. By default, these are the inputs of the masks."""
 WITH_OBJECTS = ("coco", "yolo", "yolo_boxes", "label_studio", "cvat", "prompts", "counts")
+"""The formats that contain the objects of single images and frames."""
 WITH_TRACKS = ("youtube_vis", "tracks", "objects", "mot", "cvat_mot")
-"""Formats that hold separate objects: of single images and frames, or throughout a video."""
+"""The formats that follow objects throughout a video."""
+VIDEO_TABLES = (*TABLES, "mot", "cvat_mot")
+"""The formats that keep the results of a video that has been replaced. Its status in the tables says so."""
 
 
 def export(config: ExportConfig) -> dict[str, Any]:
-    """Writes the format; returns the summary. GwmError for an unknown one, and where its input is missing."""
-    began = time.monotonic()
-    write = _writer(config)
-    if config.min_confidence is not None and config.format not in (known := WITH_OBJECTS + WITH_TRACKS):
-        raise GwmError(
-            f"format={config.format} has no objects with confidences: min_confidence is for {', '.join(known)}."
-        )
+    """Writes the export, and returns its summary. Raises GwmError if the format is unknown or its source is missing."""
+    start_s = time.monotonic()
+    write = _choose_writer(config)
+    _check_min_confidence_applies(config)
     if config.masks is not None and (record := read_record(config.masks)):
         config = replace(config, decode=record.list_options(config.decode))
     if config.model is None:
         config = with_changes(config)
-    with with_model_at_hand(config) as at_hand:
-        counts = write(at_hand)
+    with with_model_at_hand(config) as with_model_folder:
+        counts = write(with_model_folder)
     if config.min_confidence is not None:
-        _say_if_lower(config.min_confidence, config)
+        _warn_of_missing_objects(config.min_confidence, config)
     return {
         "command": "export",
         "format": config.format,
         "output": storage.absolute(config.output),
         **counts,
-        "seconds": {"total": round(time.monotonic() - began, 3)},
+        "seconds": {"total": round(time.monotonic() - start_s, 3)},
     }
 
 
 def with_changes(config: ExportConfig) -> CheckedExport:
-    """Compares the masks or flow with their inputs, and says what is out of date. GwmError if everything is.
+    """Compares the masks or flow with their inputs, and warns of results that are out of date.
 
-    The tables of videos keep a replaced video, with a status that tells of it.
+    Returns the config together with the changes. Raises GwmError if no result is left to export.
     """
-    is_flow, is_table = config.flow is not None, config.format in (*TABLES, "mot", "cvat_mot")
-    output = (
-        with_inputs_nearby(Dataset.read(str(config.flow), kind="flow")) if is_flow else mask_dataset(config)
-    )
-    if choice := read_choice(config, output):
+    if config.flow is not None:
+        source = with_inputs_nearby(Dataset.read(config.flow, kind="flow"))
+    else:
+        source = mask_dataset(config)
+    choice = read_choice(config, source)
+    if choice:
         config = replace(config, images=choice.images)
     if config.format in WITH_IMAGES:
-        decode = replace(config.decode, value_range=config.decode.value_range or output.record.value_range)
-        config = replace(config, images=config.images or output.record.inputs, decode=decode)
-    only = choice.inputs if choice else ()
+        decode = replace(config.decode, value_range=config.decode.value_range or source.record.value_range)
+        config = replace(config, images=config.images or source.record.inputs, decode=decode)
+    chosen_inputs = choice.inputs if choice else ()
     changes = find_changes(
-        output, config.images, config.decode, with_keys=config.format == "webdataset", only=only
+        source, config.images, config.decode, with_keys=config.format == "webdataset", only=chosen_inputs
     )
-    left_out: tuple[Change, ...] = ("moved", "repeated")
-    left_out += () if is_table else ("replaced",)
-    left_out += ("deleted",) if config.format in WITH_IMAGES else ()
-    found = {change for own in changes.by_unit.values() for change in own.values()}
-    if found and not changes.has_unchanged and found <= {*left_out}:
+    left_out = _changes_to_leave_out(config.format)
+    _report_outdated_results(changes, left_out)
+    _report_inputs(changes, config.format)
+    return CheckedExport.of(config, changes, left_out, choice)
+
+
+def _changes_to_leave_out(format_name: str) -> tuple[Change, ...]:
+    """Returns the changes of an input after which a format leaves out its result."""
+    left_out: list[Change] = ["moved", "repeated"]
+    if format_name not in VIDEO_TABLES:
+        left_out.append("replaced")
+    if format_name in WITH_IMAGES:
+        left_out.append("deleted")
+    return tuple(left_out)
+
+
+def _report_outdated_results(changes: InputChanges, left_out: Collection[Change]) -> None:
+    """Warns of each kind of change among the inputs. Raises GwmError if all results are left out."""
+    found = {change for of_unit in changes.by_unit.values() for change in of_unit.values()}
+    if found and not changes.has_unchanged and found.issubset(left_out):
         sentence = changes.sentence(max(found), "and nothing else is left to export")
         raise GwmError(f"{sentence} If the inputs are not in {changes.spec}, give their path with images=.")
-    for change in filter(found.__contains__, CAUSES):
-        kept = "and the export has the old result"
-        say(
-            f"gwm: {changes.sentence(change, 'so the old result is left out' if change in left_out else kept)}"
+    for change in CAUSES:
+        if change not in found:
+            continue
+        consequence = (
+            "so the old result is left out" if change in left_out else "and the export has the old result"
         )
-    if config.format in ("coco", "cvat") and any(each.kind != "frames" for each in changes.videos):
+        say(f"gwm: {changes.sentence(change, consequence)}")
+
+
+def _report_inputs(changes: InputChanges, format_name: str) -> None:
+    """Tells the user of inputs that are not image files, that have no result yet, or that cannot be listed."""
+    if format_name in ("coco", "cvat") and any(video.kind != "frames" for video in changes.videos):
         inform("gwm: these labels name pictures inside videos or archives, which format=images writes out.")
-    if changes.num_new and not is_table:
+    if changes.num_new and format_name not in VIDEO_TABLES:
         say(f"gwm: {changes.sentence_of_new()}")
-    if not changes.is_listed and config.format not in WITH_IMAGES:
+    if not changes.is_listed and format_name not in WITH_IMAGES:
         say(
             f"gwm: {changes.spec or 'the inputs'} cannot be listed, so inputs that were changed, added or deleted are "
             "not named: images= gives their path."
         )
-    return CheckedExport.of(config, changes, left_out, choice)
 
 
-def _say_if_lower(min_confidence: float, config: ExportConfig) -> None:
-    """Tells the user if the masks lack objects that `min_confidence` would keep."""
-    if min_confidence < (written := written_min_confidence(mask_dataset(config).record)):
+def _check_min_confidence_applies(config: ExportConfig) -> None:
+    """Raises GwmError if `min_confidence` is given for a format without objects."""
+    formats = WITH_OBJECTS + WITH_TRACKS
+    if config.min_confidence is not None and config.format not in formats:
+        raise GwmError(
+            f"format={config.format} has no objects with confidences: min_confidence is for {', '.join(formats)}."
+        )
+
+
+def _warn_of_missing_objects(min_confidence: float, config: ExportConfig) -> None:
+    """Warns if the masks were written with a higher threshold, and so lack objects that `min_confidence` would keep."""
+    written = written_min_confidence(mask_dataset(config).record)
+    if min_confidence < written:
         say(
             f"gwm: {config.masks} was written with min_confidence={written:g}, so it has no objects below that: to get "
             f"them, segment into a new output with min_confidence={min_confidence:g}."
         )
 
 
-def _writer(config: ExportConfig) -> Writer:
-    """The function that writes the format; GwmError where an input is missing, or does not belong to the format."""
-    source = next((name for name, writers in FORMATS.items() if config.format in writers), None)
+def _choose_writer(config: ExportConfig) -> Writer:
+    """Returns the function that writes the format. Raises GwmError unless its source, and no other, is given."""
+    source = next((option for option, writers in FORMATS.items() if config.format in writers), None)
     if source is None:
         known = ", ".join(name for writers in FORMATS.values() for name in writers)
         raise GwmError(f"format={config.format} is not known: it is one of {known}.")
-    for name in FORMATS:
-        if (getattr(config, name) is None) == (name == source):
-            raise GwmError(
-                f"format={config.format} is exported from {source}: give {source}= and no other source."
-            )
+    given = [option for option in FORMATS if getattr(config, option) is not None]
+    if given != [source]:
+        raise GwmError(
+            f"format={config.format} is exported from {source}: give {source}= and no other source."
+        )
     return FORMATS[source][config.format]

@@ -15,7 +15,7 @@ from io import BytesIO
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import IO, Any, Literal, TypeVar, cast, overload
 
 import cv2
 import numpy as np
@@ -45,17 +45,14 @@ from gwm.media.pictures import (
     picture_size,
 )
 from gwm.tracking.registered_model import is_builtin, model_folder
-from gwm_model import ObjectFinder
 from gwm_model.cores import survive_fork
 from gwm_model.detector.objects import Category
 from gwm_model.images import Downscaled, Image, resize_image
 from gwm_model.inference.postprocess import Prediction
+from gwm_model.inference.predictor import Predictor
 from gwm_model.networks.segmenter import fetch_segmenter
 from gwm_model.originals import Original, described
 from gwm_model.stills import Downscaler
-
-if TYPE_CHECKING:
-    from gwm.formats.model import AnyFinder
 
 T = TypeVar("T")
 Picture = (
@@ -134,22 +131,20 @@ class Found(Prediction):
 
 
 class Finder:
-    """A trained model. Call it with an image, or with many."""
+    """A trained model, whose `Predictor` is `object_finder`. Call it with an image, or with many."""
 
-    def __init__(self, finder: "AnyFinder", name: str, limits: DecodeLimits = LIMITS) -> None:
+    def __init__(self, finder: Predictor, name: str, limits: DecodeLimits = LIMITS) -> None:
         self.object_finder, self.limits, self._name = finder, limits, name
 
     @property
     def finds_instances(self) -> bool:
         """Whether the model tells objects apart. If not, its objects are the components of its mask."""
-        finder = self.object_finder
-        return not isinstance(finder, ObjectFinder) or finder.segmenter.finds_instances
+        return self.object_finder.finds_instances
 
     @property
     def classes(self) -> tuple[Category, ...]:
         """The `id` and `name` of each class that the model tells apart: none, or at least two."""
-        finder = self.object_finder
-        return () if isinstance(finder, ObjectFinder) else finder.detector.classes
+        return self.object_finder.classes
 
     @overload
     def __call__(self, images: Picture) -> Found: ...  # type: ignore[overload-overlap]

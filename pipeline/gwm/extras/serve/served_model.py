@@ -33,7 +33,7 @@ from gwm.media.pictures import encode_mask_png
 from gwm.tracking.mlflow_models import IMAGE, MIN_CONFIDENCE_PARAM, served_values
 
 if TYPE_CHECKING:
-    from gwm.formats.model import AnyFinder
+    from gwm_model.inference.predictor import Predictor
 
 Answer = dict[str, Any]
 
@@ -62,7 +62,7 @@ class ServedModel:
             rows = columns_of(finder, opened, objects=True)
             return [answer(MaskRow(source="", **columns)) for columns in rows]
 
-    def _finder_for(self, params: Mapping[str, Any]) -> "AnyFinder":
+    def _finder_for(self, params: Mapping[str, Any]) -> "Predictor":
         """Returns the finder with a request's `min_confidence`. Other requests may run meanwhile, so it is a copy."""
         min_confidence = params.get(MIN_CONFIDENCE_PARAM)
         if min_confidence is None:

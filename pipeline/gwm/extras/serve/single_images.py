@@ -16,7 +16,7 @@ from gwm_model.config import MAX_TILES, MIN_CONFIDENCE
 from gwm_model.images import Downscaled
 
 if TYPE_CHECKING:
-    from gwm.formats.model import AnyFinder
+    from gwm_model.inference.predictor import Predictor
 
 AT_ONCE = 8
 """Images that are read ahead, or a batch if that is larger."""
@@ -41,7 +41,7 @@ def check_min_confidence(config: SegmentConfig, model: Model) -> None:
         say_once("gwm: min_confidence has no effect, because this model has no instance head.")
 
 
-def columns_of(finder: "AnyFinder", images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
+def columns_of(finder: "Predictor", images: Iterator[Opened], *, objects: bool) -> Iterator[dict[str, Any]]:
     """Yields each image's values in the columns of a mask shard. Only a few images are opened at a time."""
     while some := [*islice(images, max(AT_ONCE, finder.batch_size))]:
         readable = [each for each in some if not isinstance(each, str)]

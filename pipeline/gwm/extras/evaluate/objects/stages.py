@@ -19,7 +19,7 @@ from gwm.masks.load_chunk import load_stills
 from gwm.media.frames import FrameList
 
 if TYPE_CHECKING:  # it imports torch
-    from gwm.formats.model import AnyFinder
+    from gwm_model.inference.predictor import Predictor
 
 AT_ONCE = 8
 """Images whose masks are in memory together, or a batch if that is larger."""
@@ -84,7 +84,7 @@ class CompareModelObjects(CompareObjects):
     has_network = True
 
     def load(self, device: str, num_threads: int) -> None:
-        """Loads the segmenter."""
+        """Loads the model."""
         from gwm.common.torch_setup import set_up_torch
 
         if self._model is None:
@@ -97,7 +97,7 @@ class CompareModelObjects(CompareObjects):
             yield from segmented(self._finder, [each.path for each in unit.images], self._config.decode)
 
 
-def segmented(finder: "AnyFinder", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
+def segmented(finder: "Predictor", urls: Sequence[str], limits: DecodeLimits) -> Iterator[MaskRow]:
     """Yields the row that `gwm segment write_objects=true` writes for each image. UnitError if one cannot be read."""
     size = max(AT_ONCE, finder.batch_size)
     for some in (tuple(urls[first : first + size]) for first in range(0, len(urls), size)):

@@ -1,0 +1,30 @@
+"""The compact detector as a kind of model: those of `gwm distill`."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gwm_model.config import COMPACT_KEY
+from gwm_model.detector.compact.scale import Pyramid
+from gwm_model.models.interface import Capabilities
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.inference.predictor import Predictor
+
+
+def capabilities(description: Mapping[str, Any]) -> Capabilities:
+    """Returns what a compact detector can do."""
+    return Capabilities(
+        name="a compact detector",
+        own_scale=Pyramid(**description[COMPACT_KEY]["pyramid"]),
+        exporters={"onnx": "gwm_model.extras.export_compact:onnx_file"},
+    )
+
+
+def load(folder: Path) -> "Predictor":
+    """Loads a compact detector onto the CPU."""
+    from gwm_model.detector.compact.model import load_compact_detector
+    from gwm_model.inference.compact_finder import CompactFinder
+
+    detector = load_compact_detector(folder)
+    return CompactFinder(detector=detector, network=detector.network)

@@ -1,0 +1,50 @@
+"""What a kind of model gives to gwm: its `Capabilities`, and a `Predictor` that runs it.
+
+A model is a folder with two files: its description in segmenter.json, and its weights in segmenter.safetensors. The
+description has a section under the key of the model's kind. Any kind may add `classes`, `class_name` and
+`example_images` beside that section.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from gwm_model.detector.compact.scale import Pyramid
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.inference.predictor import Predictor
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Capabilities:
+    """What a model can do, as far as its description tells. What depends on its weights is in its `Predictor`."""
+
+    name: str
+    """What messages call the model, such as "a compact detector"."""
+    predicts_foreground: bool = False
+    """Whether it returns `NetworkOutput`s, which `refine` postprocesses. If not, it returns `DetectorOutput`s."""
+    has_video_mode: bool = False
+    """Whether its predictor is a `VideoPredictor`. If not, it takes each frame of a video as a still image, and must
+    find instances, because those are what is tracked."""
+    has_features: bool = False
+    """Whether its predictor has a `segmenter`, whose features can judge motion and label objects for another model."""
+    is_trainable: bool = False
+    """Whether that segmenter can be trained further, and fitted to examples."""
+    own_scale: Pyramid | None = None
+    """The sizes at which it sees images, if it chooses them itself. `AreaResizer` then prepares its input, and
+    `tiles` enlarges that input instead of cutting it."""
+    exporters: Mapping[str, str] = field(default_factory=dict)
+    """For each format of `gwm export` that it has, the `module:function` that returns the file of a predictor."""
+
+
+class ModelKind(Protocol):
+    """The two functions of the module of a kind of model."""
+
+    def capabilities(self, description: Mapping[str, Any]) -> Capabilities:
+        """Returns what a model with this segmenter.json can do."""
+        ...
+
+    def load(self, folder: Path) -> "Predictor":
+        """Loads a model onto the CPU, with default options. Raises ValueError if its files are damaged."""
+        ...

@@ -1,0 +1,35 @@
+"""The segmenter as a kind of model: the built-in model, and those of `gwm train` and `gwm adapt`."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gwm_model.models.interface import Capabilities
+
+if TYPE_CHECKING:  # it imports torch
+    from gwm_model.inference.predictor import Predictor
+
+CAPABILITIES = Capabilities(
+    name="a segmenter",
+    predicts_foreground=True,
+    has_video_mode=True,
+    has_features=True,
+    is_trainable=True,
+    exporters={
+        "onnx": "gwm_model.extras.export:onnx_file",
+        "torch_export": "gwm_model.extras.export:program_file",
+    },
+)
+
+
+def capabilities(description: Mapping[str, Any]) -> Capabilities:  # noqa: ARG001
+    """Returns what a segmenter can do, which is the same for all architectures."""
+    return CAPABILITIES
+
+
+def load(folder: Path) -> "Predictor":
+    """Loads a segmenter onto the CPU."""
+    from gwm_model.inference.object_finder import ObjectFinder
+    from gwm_model.networks.segmenter import load_segmenter
+
+    return ObjectFinder(segmenter=load_segmenter(folder))
