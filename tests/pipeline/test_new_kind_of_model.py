@@ -20,7 +20,7 @@ from tests.pipeline import tour, toy_model
 from tests.pipeline.extras.serve.test_objects_of_models import served
 
 NUM_FRAMES = 8
-BOXES = [[8, 8, 40, 32], [56, 40, 80, 56]]
+BOXES = [[4, 4, 32, 24], [52, 40, 78, 60]]
 """The objects of the image and of the video's first frame, the larger first."""
 
 
