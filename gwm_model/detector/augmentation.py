@@ -1,4 +1,4 @@
-"""Copy-paste augmentation: objects are pasted into frames, mostly so that they touch another object.
+"""The instance head's copy-paste augmentation: objects are pasted into frames, mostly so that they touch another.
 
 Pseudo-labels cannot tell touching objects apart, but in a composite the truth is known. There are two kinds.
 `composite` shows objects at all sizes, for labels from components, whose sizes mean little. `scaled_composite` shows
@@ -15,9 +15,10 @@ import numpy as np
 from jaxtyping import Bool, Float32
 from numpy.random import Generator
 
-from gwm_model.detector.labels.frames import Cutout, LabelledFrame
-from gwm_model.images import Image, resize_image
-from gwm_model.postprocessing.boxes import centre
+from gwm_model.detector.labels.cutouts import Cutout
+from gwm_model.detector.labels.image import LabelledImage
+from gwm_model.images import resize_image
+from gwm_model.postprocessing.boxes import Boxes, centre
 from gwm_model.postprocessing.components import around
 
 T = TypeVar("T")
@@ -112,44 +113,67 @@ class Placement(NamedTuple):
     scale: float
 
 
-def composite(frames: Sequence[LabelledFrame], cutouts: CutoutsByVideo, random: Generator) -> LabelledFrame:
-    """Makes a training image of the frames' size, by pasting objects into a zoomed frame or into a mosaic."""
+def composite(frames: Sequence[LabelledImage], cutouts: CutoutsByVideo, random: Generator) -> LabelledImage:
+    """Makes a training image of the frames' size, by pasting objects into a zoomed frame or into a mosaic.
+
+    Its boxes are those of the visible pixels.
+    """
     if random.random() < VIEWS.mosaic_share:
         canvas = _mosaic(frames, random)
     else:
         frame = _one_of(frames, random)
         canvas = _zoomed(frame, frames[0].objects.shape, VIEWS.max_zoom ** random.random(), random)
-    _paste_several(canvas, frames, cutouts, PASTING.max_enlargement, random)
-    return canvas
+    canvas = _paste_several(canvas, frames, cutouts, PASTING.max_enlargement, random)
+    return LabelledImage.of_masks(canvas.image, canvas.objects)
 
 
 def scaled_composite(
-    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, size_px: tuple[int, int], random: Generator
-) -> LabelledFrame:
-    """Makes an image of this height and width that shows a part of a frame at about a zoom; most gain objects."""
-    canvas = _aimed_crop(frame, _crop_size(frame, zoom, size_px, random), size_px, random)
+    frame: LabelledImage,
+    aims: Boxes,
+    cutouts: CutoutsByVideo,
+    zoom: float,
+    size_px: tuple[int, int],
+    random: Generator,
+) -> LabelledImage:
+    """Makes an image that shows a part of a frame; most gain objects. Boxes stay whole where objects get covered.
+
+    Args:
+        frame: the frame.
+        aims: most parts lie around one of these boxes.
+        cutouts: the objects that can be pasted.
+        zoom: the frame is seen at about this zoom.
+        size_px: the height and width of the new image.
+        random: decides all else.
+    """
+    canvas = _aimed_crop(frame, aims, _crop_size(frame, zoom, size_px, random), size_px, random)
     if random.random() < VIEWS.pasted_share:
-        _paste_several(canvas, [canvas], cutouts, VIEWS.max_zoom, random)
-    return canvas._replace(image=_recoloured(canvas.image, random))
+        canvas = _paste_several(canvas, [canvas], cutouts, VIEWS.max_zoom, random)
+    return _recoloured(canvas, random)
+
+
+def random_factor(largest: float, random: Generator) -> float:
+    """Draws a factor between `largest` and its inverse, whose logarithm is uniform."""
+    return float(largest ** random.uniform(-1, 1))
 
 
 def _one_of(items: Sequence[T], random: Generator) -> T:
     return items[int(random.integers(len(items)))]
 
 
-def _mosaic(frames: Sequence[LabelledFrame], random: Generator) -> LabelledFrame:
+def _mosaic(frames: Sequence[LabelledImage], random: Generator) -> LabelledImage:
     """Puts four frames at half their size into one."""
-    mosaic = LabelledFrame(np.empty_like(frames[0].image), np.empty_like(frames[0].objects))
-    halves = [(slice(0, side // 2), slice(side // 2, side)) for side in mosaic.objects.shape]
+    image = np.empty_like(frames[0].image)
+    objects = np.empty_like(frames[0].objects)
+    halves = [(slice(0, side // 2), slice(side // 2, side)) for side in objects.shape]
     for quarter, place in enumerate(product(*halves)):
         frame = _one_of(frames, random)
-        part = _zoomed(frame, mosaic.objects[place].shape, random.uniform(*VIEWS.mosaic_zoom), random)
-        mosaic.image[place] = part.image
-        mosaic.objects[place] = np.where(part.objects > 0, part.objects + NUMBERS_PER_QUARTER * quarter, 0)
-    return mosaic
+        part = _zoomed(frame, objects[place].shape, random.uniform(*VIEWS.mosaic_zoom), random)
+        image[place] = part.image
+        objects[place] = np.where(part.objects > 0, part.objects + NUMBERS_PER_QUARTER * quarter, 0)
+    return LabelledImage.of_masks(image, objects)
 
 
-def _zoomed(frame: LabelledFrame, size_px: Sequence[int], zoom: float, random: Generator) -> LabelledFrame:
+def _zoomed(frame: LabelledImage, size_px: Sequence[int], zoom: float, random: Generator) -> LabelledImage:
     """Returns a crop around a random object, resized to this height and width, and mirrored half of the time."""
     height, width = frame.objects.shape
     crop_height = int(height / zoom)
@@ -159,22 +183,25 @@ def _zoomed(frame: LabelledFrame, size_px: Sequence[int], zoom: float, random: G
     top = int(np.clip(y - crop_height * random.uniform(*VIEWS.aim_y), 0, height - crop_height))
     left = int(np.clip(x - crop_width * random.uniform(*VIEWS.aim_x), 0, width - crop_width))
     place = np.s_[top : top + crop_height, left : left + crop_width]
-    return _resized_crop(frame, place, size_px, is_mirrored=random.choice([True, False]))
+    return _resized_crop(frame, place, size_px, random)
 
 
 def _resized_crop(
-    frame: LabelledFrame, place: tuple[slice, slice], size_px: Sequence[int], *, is_mirrored: bool
-) -> LabelledFrame:
-    """Returns a copy of a part of a frame at this height and width, without its boxes."""
-    image = resize_image(frame.image[place], *size_px)
-    objects = cv2.resize(
-        frame.objects[place], (size_px[1], size_px[0]), interpolation=cv2.INTER_NEAREST_EXACT
-    )
-    direction = -1 if is_mirrored else 1
-    return LabelledFrame(image[:, ::direction].copy(), objects[:, ::direction].astype(np.int32))
+    frame: LabelledImage, place: tuple[slice, slice], size_px: Sequence[int], random: Generator
+) -> LabelledImage:
+    """Returns a copy of a part of a frame at this height and width, mirrored half of the time."""
+    rows, columns = place
+    height, width = size_px
+    corner = [columns.start, rows.start]
+    crop_size = [columns.stop - columns.start, rows.stop - rows.start]
+    boxes = (frame.boxes - corner * 2) * ([width, height] * 2) / (crop_size * 2)
+    image = resize_image(frame.image[place], height, width).copy()
+    objects = cv2.resize(frame.objects[place], (width, height), interpolation=cv2.INTER_NEAREST_EXACT)
+    crop = LabelledImage.of_boxes(image, objects.astype(np.int32), boxes)
+    return crop.mirrored() if random.choice([True, False]) else crop
 
 
-def _crop_size(frame: LabelledFrame, zoom: float, size_px: tuple[int, int], random: Generator) -> np.ndarray:
+def _crop_size(frame: LabelledImage, zoom: float, size_px: tuple[int, int], random: Generator) -> np.ndarray:
     """Draws the width and height of the part of a frame that a scaled composite shows."""
     jitter = random.uniform(-1, 1)
     if zoom > 1 and jitter < 2 * VIEWS.far_share - 1:
@@ -187,64 +214,56 @@ def _crop_size(frame: LabelledFrame, zoom: float, size_px: tuple[int, int], rand
 
 
 def _aimed_crop(
-    frame: LabelledFrame, crop_size: np.ndarray, size_px: tuple[int, int], random: Generator
-) -> LabelledFrame:
-    """Crops a frame, mostly around an object, and resizes the crop to a height and width."""
+    frame: LabelledImage, aims: Boxes, crop_size: np.ndarray, size_px: tuple[int, int], random: Generator
+) -> LabelledImage:
+    """Crops a frame, mostly around one of the `aims`, and resizes the crop to a height and width."""
     frame_size = frame.objects.shape[::-1]
-    boxes = frame.all_boxes()
-    if boxes and random.random() < VIEWS.aimed_share:
-        aim = centre(_one_of([*boxes.values()], random))
+    if len(aims) and random.random() < VIEWS.aimed_share:
+        aim = centre(_one_of([*aims], random))
     else:
         aim = random.random(2) * frame_size
     corner = aim - crop_size * random.uniform(*VIEWS.aim_x, 2)
     left, top = corner.clip(0, frame_size - crop_size).astype(int)
-    is_mirrored = random.choice([True, False])
     place = np.s_[top : top + crop_size[1], left : left + crop_size[0]]
-    crop = _resized_crop(frame, place, size_px, is_mirrored=is_mirrored)
-    if frame.boxes is None:
-        return crop
-    moved = (
-        (np.reshape([*boxes.values()], (-1, 4)) - [left, top] * 2)
-        * (size_px[::-1] * 2)
-        / np.tile(crop_size, 2)
-    )
-    if is_mirrored:
-        moved[:, [0, 2]] = size_px[1] - moved[:, [2, 0]]
-    return crop._replace(boxes=dict(zip(boxes, moved, strict=True)))
+    return _resized_crop(frame, place, size_px, random)
 
 
-def _recoloured(image: Image, random: Generator) -> Image:
+def _recoloured(canvas: LabelledImage, random: Generator) -> LabelledImage:
     """Changes an image's gamma, brightness and colour balance at random."""
-    gamma = VIEWS.max_gamma ** random.uniform(-1, 1)
-    levels = np.linspace(0, 1, 256)[:, None] ** gamma * random.uniform(*VIEWS.brightness)
-    table = (255 * levels * random.uniform(*VIEWS.channel_gain, 3)).clip(0, 255).astype(np.uint8)
-    return np.asarray(cv2.LUT(image, table[None]), np.uint8)
+    gamma = random_factor(VIEWS.max_gamma, random)
+    tones = np.linspace(0, 1, 256)[:, None] ** gamma * random.uniform(*VIEWS.brightness)
+    return canvas.with_tones(tones, gains=random.uniform(*VIEWS.channel_gain, 3))
 
 
 def _paste_several(
-    canvas: LabelledFrame,
-    scenery: Sequence[LabelledFrame],
+    canvas: LabelledImage,
+    scenery: Sequence[LabelledImage],
     cutouts: CutoutsByVideo,
     max_scale: float,
     random: Generator,
-) -> None:
-    """Pastes some decoys, which are cut from the background of `scenery`, and then some objects into a frame."""
+) -> LabelledImage:
+    """Pastes some decoys, which are cut from the background of `scenery`, and then some objects into a frame.
+
+    It changes the frame's pixels, and returns the frame with the boxes of the new objects too.
+    """
     if not cutouts:
-        return
+        return canvas
     for _ in range(random.integers(PASTING.max_decoys + 1)):
         shape = _one_of(_one_of(cutouts, random), random).mask
         decoy = _decoy(shape, _one_of(scenery, random), random)
         if decoy is not None:
             placement = _placement(canvas, decoy, max_scale, random, is_object=False)
             _paste(canvas, decoy, placement, 0, random)
+    boxes = [*canvas.boxes]
     for _ in range(random.integers(PASTING.min_objects, PASTING.max_objects + 1)):
         cutout = _one_of(_one_of(cutouts, random), random)
         placement = _placement(canvas, cutout, max_scale, random, is_object=True)
-        number = 1 + max([0, int(canvas.objects.max()), *(canvas.boxes or ())])
-        _paste(canvas, cutout, placement, number, random)
+        number = len(boxes) + 1
+        boxes.append(_paste(canvas, cutout, placement, number, random))
+    return LabelledImage.of_boxes(canvas.image, canvas.objects, np.array(boxes))
 
 
-def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledFrame, random: Generator) -> Cutout | None:
+def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledImage, random: Generator) -> Cutout | None:
     """Cuts a piece of textured background in an object's shape out of a frame; None if no place is free."""
     room = np.subtract(frame.objects.shape, shape.shape)
     if (room < 0).any():
@@ -260,7 +279,7 @@ def _decoy(shape: Bool[np.ndarray, "h w"], frame: LabelledFrame, random: Generat
 
 
 def _placement(
-    canvas: LabelledFrame, cutout: Cutout, max_scale: float, random: Generator, *, is_object: bool
+    canvas: LabelledImage, cutout: Cutout, max_scale: float, random: Generator, *, is_object: bool
 ) -> Placement:
     """Draws where a cut-out goes: close up, or beside an object and about as large, or anywhere, as decoys do."""
     height, width = canvas.objects.shape
@@ -276,7 +295,7 @@ def _placement(
     numbers = np.unique(canvas.objects[canvas.objects > 0])
     if draw < PASTING.close_up_share + PASTING.beside_share and len(numbers):
         return _beside(around(canvas.objects == random.choice(numbers)), cutout, max_scale, random)
-    scale = min(VIEWS.max_zoom, max_scale) ** random.uniform(-1, 1)
+    scale = random_factor(min(VIEWS.max_zoom, max_scale), random)
     return Placement(x, y, min(scale, PASTING.max_height_share * height / cutout_height))
 
 
@@ -293,9 +312,9 @@ def _beside(neighbour: tuple[slice, slice], cutout: Cutout, max_scale: float, ra
 
 
 def _paste(
-    canvas: LabelledFrame, cutout: Cutout, placement: Placement, number: int, random: Generator
-) -> None:
-    """Draws a stretched and tilted cut-out over a frame, as the object with this number or, with 0, as background."""
+    canvas: LabelledImage, cutout: Cutout, placement: Placement, number: int, random: Generator
+) -> Boxes:
+    """Draws a stretched and tilted cut-out over a frame, and returns its box. With the number 0, it is background."""
     x, y, scale = placement
     stretch = PASTING.max_stretch ** random.uniform(-0.5, 0.5)
     height = max(PASTING.min_side_px, round(cutout.mask.shape[0] * scale / stretch))
@@ -309,10 +328,7 @@ def _paste(
     behind = canvas.image[place]
     canvas.image[place] = (behind + alpha * (colours - behind)).clip(0, 255)
     canvas.objects[place][alpha[..., 0] > 0.5] = number
-    if number and canvas.boxes is not None:
-        canvas.boxes[number] = (
-            np.array([x, y, x, y]) + PADDING_PX + np.array([-width, -height, width, height]) / 2
-        )
+    return np.array([x, y, x, y]) + PADDING_PX + np.array([-width, -height, width, height]) / 2
 
 
 def _sprite(cutout: Cutout, height: int, width: int, random: Generator) -> Float32[np.ndarray, "h w 4"]:

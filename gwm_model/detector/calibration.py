@@ -5,7 +5,7 @@ from itertools import chain
 
 import numpy as np
 
-from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
+from gwm_model.detector.labels.image import IGNORED, LabelledImage
 from gwm_model.detector.metrics import Comparison, count_error, match_boxes
 from gwm_model.detector.objects import Instance
 
@@ -32,13 +32,11 @@ def _threshold(scores: Iterable[float], num_true: int, *, for_new_scenes: bool =
     return round(max(threshold, MIN_THRESHOLD), 4)
 
 
-def compare_with_frame(detections: Sequence[Instance], frame: LabelledFrame) -> Comparison:
+def compare_with_frame(detections: Sequence[Instance], frame: LabelledImage) -> Comparison:
     """Compares objects with a frame's labels. One that matches none and lies on ignored pixels does not count."""
     is_ignored = frame.objects == IGNORED
     ignored = [found.box for found in detections if is_ignored[found.place][found.mask].mean() >= 0.5]
-    true = np.reshape([*frame.all_boxes().values()], (-1, 4))
-    height, width = frame.objects.shape
-    return Comparison.of_boxes((height, width), true, np.reshape(ignored, (-1, 4)), detections)
+    return Comparison.of_boxes(frame.size_px, frame.used_boxes(), np.reshape(ignored, (-1, 4)), detections)
 
 
 def count_at(image: Comparison, threshold: float) -> int:

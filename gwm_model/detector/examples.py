@@ -22,16 +22,17 @@ from gwm_model.detector.augmentation import VIEWS, CutoutsByVideo, scaled_compos
 from gwm_model.detector.calibration import calibrated_threshold, count_error_at, expected_count_error
 from gwm_model.detector.decoding.merging import HeadViews
 from gwm_model.detector.interface import DecodingRequest, Detector
-from gwm_model.detector.labels.boxes import BoxedImage, label_boxes
-from gwm_model.detector.labels.frames import Cutout, LabelledFrame
+from gwm_model.detector.labels.boxes import BoxExample, label_boxes
+from gwm_model.detector.labels.cutouts import Cutout, cut_out
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.metrics import Comparison, ap50, average_precisions, match_boxes
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.scale import SCALE, Scale, composite_size, training_scale
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
+    HeadSample,
     HeadTrainer,
-    Sample,
     learn_prototypes,
     make_samples,
     new_head,
@@ -39,7 +40,7 @@ from gwm_model.detector.training import (
 )
 from gwm_model.images import InputSize, as_pixels, tile_zoom
 from gwm_model.networks.segmenter import Segmenter
-from gwm_model.postprocessing.boxes import area, intersections, size
+from gwm_model.postprocessing.boxes import Boxes, area, intersections, size
 from gwm_model.postprocessing.sam import QUICK_SIDE_PX, Sam, load_sam
 from gwm_model.stills import input_size
 
@@ -110,7 +111,7 @@ class Variant(NamedTuple):
 
 def fit_to_boxes(
     extractor: FeatureExtractor,
-    examples: Sequence[BoxedImage],
+    examples: Sequence[BoxExample],
     detector_of: DetectorFactory,
     report: Callable[[float], None] = lambda _: None,
     sam: Sam | None = None,
@@ -134,7 +135,7 @@ def fit_to_boxes(
     )
 
 
-def outliner_for(examples: Sequence[BoxedImage]) -> Sam | None:
+def outliner_for(examples: Sequence[BoxExample]) -> Sam | None:
     """Loads SAM 2 onto the CPU, if some boxes have no mask and if it can be had."""
     if _lack_masks(examples):
         with suppress(ValueError):
@@ -142,17 +143,17 @@ def outliner_for(examples: Sequence[BoxedImage]) -> Sam | None:
     return None
 
 
-def _lack_masks(examples: Sequence[BoxedImage]) -> bool:
+def _lack_masks(examples: Sequence[BoxExample]) -> bool:
     return any(mask is None for example in examples for mask in example.masks)
 
 
-def deal_folds(examples: Sequence[BoxedImage]) -> list[list[BoxedImage]]:
+def deal_folds(examples: Sequence[BoxExample]) -> list[list[BoxExample]]:
     """Deals examples into folds by their numbers of boxes, so that every fold has objects if that is possible."""
     fullest_first = sorted(examples, key=lambda example: -len(example.boxes))
     return [fullest_first[first :: FIT.num_folds] for first in range(min(FIT.num_folds, len(examples)))]
 
 
-def folds_to_leave_out(folds: Sequence[Sequence[BoxedImage]]) -> list[int]:
+def folds_to_leave_out(folds: Sequence[Sequence[BoxExample]]) -> list[int]:
     """Returns the folds that are scored: none unless two have objects, and always the one with the emptiest image."""
     if sum(len(fold[0].boxes) > 0 for fold in folds) < 2:
         return []
@@ -164,7 +165,7 @@ def folds_to_leave_out(folds: Sequence[Sequence[BoxedImage]]) -> list[int]:
     return sorted(chosen)
 
 
-def last_fold(examples: Sequence[BoxedImage]) -> list[int]:
+def last_fold(examples: Sequence[BoxExample]) -> list[int]:
     """Returns the indices of the examples that the last of the scored folds has; none if no fold is scored."""
     folds = deal_folds(examples)
     members = [example for index in folds_to_leave_out(folds)[-1:] for example in folds[index]]
@@ -177,7 +178,7 @@ class _Fit:
     def __init__(
         self,
         extractor: FeatureExtractor,
-        examples: Sequence[BoxedImage],
+        examples: Sequence[BoxExample],
         detector_of: DetectorFactory,
         report: Callable[[float], None],
     ) -> None:
@@ -234,7 +235,7 @@ class _Fit:
             seems_partial=_seems_partial(comparisons[best], scored),
         )
 
-    def _scores_before(self, examples: Sequence[BoxedImage]) -> Expectation:
+    def _scores_before(self, examples: Sequence[BoxExample]) -> Expectation:
         """Scores the head that the segmenter came with, if it has one."""
         if self._earlier_head is None:
             return Expectation()
@@ -244,21 +245,21 @@ class _Fit:
             count_error_before=count_error_at(comparisons, MIN_CONFIDENCE),
         )
 
-    def _samples_by_fold(self, sam: Sam | None) -> list[list[Sample]]:
+    def _samples_by_fold(self, sam: Sam | None) -> list[list[HeadSample]]:
         """Makes the samples one example at a time, so that no more than one decoded image is in memory."""
         zoom = tile_zoom(self._scale.tiles)
         per_example = math.ceil(round(FIT.num_composites * self._effort) / len(self._examples))
         num_made = 0
         samples_by_fold = []
         for fold in self._folds:
-            samples: list[Sample] = []
+            samples: list[HeadSample] = []
             # Objects of other folds are not pasted, because that would flatter the scores.
             cutouts = deque[list[Cutout]](maxlen=FIT.pasted_images)
             for example in fold:
-                frame = label_boxes(example, self._segmenter.inputs(), VIEWS.scale_jitter * zoom, sam)
-                if of_frame := frame.cutouts(frame.all_boxes(), zoom):
+                frame, drawn = label_boxes(example, self._segmenter.inputs(), VIEWS.scale_jitter * zoom, sam)
+                if of_frame := cut_out(frame, drawn, zoom):
                     cutouts.append(of_frame)
-                draw = partial(_composite, frame, [*cutouts], zoom, self._composite_px)
+                draw = partial(_composite, frame, frame.boxes[drawn], [*cutouts], zoom, self._composite_px)
                 for sample in make_samples(self._extractor, draw, range(num_made, num_made + per_example)):
                     samples.append(sample)
                     num_made += 1
@@ -266,7 +267,7 @@ class _Fit:
             samples_by_fold.append(samples)
         return samples_by_fold
 
-    def _train(self, start: InstanceHead, folds: Sequence[list[Sample]], num_steps: int) -> InstanceHead:
+    def _train(self, start: InstanceHead, folds: Sequence[list[HeadSample]], num_steps: int) -> InstanceHead:
         """Trains a copy of a head on the samples of some folds."""
         head = deepcopy(start).requires_grad_()
         samples = [sample for fold in folds for sample in fold]
@@ -296,7 +297,7 @@ class _Fit:
         return finished
 
     def _compare_variants(
-        self, head: InstanceHead, examples: Sequence[BoxedImage]
+        self, head: InstanceHead, examples: Sequence[BoxExample]
     ) -> dict[Variant, list[Comparison]]:
         """Compares the objects of each variant of a trained head with the boxes of some examples."""
         retained_shares = FIT.retained_shares if self._earlier_head else (0.0,)
@@ -312,7 +313,7 @@ class _Fit:
         return comparisons
 
     def _compare(
-        self, head: InstanceHead, example: BoxedImage, voted_shares: Sequence[float] = ()
+        self, head: InstanceHead, example: BoxExample, voted_shares: Sequence[float] = ()
     ) -> list[Comparison]:
         """Finds an example's objects as `gwm segment` would: once for each of `voted_shares`, or as the head is."""
         self._segmenter.instance_head = head
@@ -333,12 +334,17 @@ class _Fit:
 
 
 def _composite(
-    frame: LabelledFrame, cutouts: CutoutsByVideo, zoom: float, size_px: tuple[int, int], seed: int
-) -> LabelledFrame:
-    return scaled_composite(frame, cutouts, zoom, size_px, np.random.default_rng(seed))
+    frame: LabelledImage,
+    aims: Boxes,
+    cutouts: CutoutsByVideo,
+    zoom: float,
+    size_px: tuple[int, int],
+    seed: int,
+) -> LabelledImage:
+    return scaled_composite(frame, aims, cutouts, zoom, size_px, np.random.default_rng(seed))
 
 
-def _scale_of(examples: Sequence[BoxedImage], inputs: InputSize) -> tuple[Scale, tuple[int, int]]:
+def _scale_of(examples: Sequence[BoxExample], inputs: InputSize) -> tuple[Scale, tuple[int, int]]:
     """Chooses the scale at which the head learns the examples' objects, and the height and width of composites.
 
     Composites of large objects have the shape of a typical example, because a square would cut long objects off.
@@ -354,7 +360,7 @@ def _scale_of(examples: Sequence[BoxedImage], inputs: InputSize) -> tuple[Scale,
     return scale, composite_size(sizes, scale.tiles, tile_px, inputs)
 
 
-def _seems_partial(comparisons: Sequence[Comparison], examples: Sequence[BoxedImage]) -> bool:
+def _seems_partial(comparisons: Sequence[Comparison], examples: Sequence[BoxExample]) -> bool:
     """Returns whether many objects that are as confident as a typical right one lie outside all boxes."""
     matches = [match for image in comparisons for match in match_boxes(image)]
     typical_score = np.median([match.score for match in matches if match.true_index is not None] or [1.0])

@@ -1,16 +1,15 @@
 """The training targets and the loss of the instance head."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from jaxtyping import Float, Int32
+from jaxtyping import Float
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gwm_model.detector.labels.frames import places_of
+from gwm_model.detector.labels.image import ObjectMap, places_of, visible_boxes
 from gwm_model.detector.network import HeadOutput, InstanceHead
 from gwm_model.images import resize_map
 from gwm_model.postprocessing.boxes import Boxes
@@ -56,25 +55,23 @@ class Targets(NamedTuple):
         return Targets(*(field.to(device, non_blocking=True) for field in self))
 
 
-def cell_targets(
-    objects: Int32[np.ndarray, "H W"], grid: tuple[int, int], boxes: Mapping[int, Boxes] | None = None
-) -> Targets:
+def cell_targets(objects: ObjectMap, grid: tuple[int, int], boxes: Boxes | None = None) -> Targets:
     """Returns the targets on a grid for a map of object numbers. Without `boxes`, those of their pixels count."""
+    if boxes is None:
+        boxes = visible_boxes(objects)
     distances = np.ones((4, *grid), np.float32)
     box_weight = np.zeros(grid, np.float32)
-    owner_share = np.zeros(
-        grid, np.float32
-    )  # how much of each cell is covered by the object whose box it learns
+    # This is how much of each cell is covered by the object whose box it learns.
+    owner_share = np.zeros(grid, np.float32)
     grid_edges = grid[::-1] * 2
     cells_per_px = np.divide(grid_edges, objects.shape[::-1] * 2)
-    for number, (rows, columns) in places_of(objects).items():
+    for number in places_of(objects):
         mask = objects == number
         share = resize_map(mask, grid)
         y, x = np.nonzero((share >= min(LOSS.min_cell_share, share.max())) & (share > owner_share))
         if not len(y) or np.count_nonzero(mask) < LOSS.min_visible_px:
             continue
-        box_px = boxes[number] if boxes else [columns.start, rows.start, columns.stop, rows.stop]
-        left, top, right, bottom = (cells_per_px * box_px).clip(0, grid_edges)
+        left, top, right, bottom = (cells_per_px * boxes[number - 1]).clip(0, grid_edges)
         to_sides = np.stack([x - left + 0.5, y - top + 0.5, right - x - 0.5, bottom - y - 0.5])
         distances[:, y, x] = to_sides.clip(LOSS.min_distance_cells)
         box_weight[y, x] = len(y) ** -0.5
@@ -87,16 +84,26 @@ def cell_targets(
     )
 
 
+def enclosed_area(distances: Float[Tensor, "... 4"]) -> Float[Tensor, "..."]:
+    """Returns the area of boxes that are given by the distances from a point to their left, top, right and bottom."""
+    width, height = (distances[..., :2] + distances[..., 2:]).relu().unbind(-1)
+    return width * height
+
+
+def intersection_and_union(
+    distances: Float[Tensor, "... 4"], true_distances: Float[Tensor, "... 4"]
+) -> tuple[Float[Tensor, "..."], Float[Tensor, "..."]]:
+    """Returns both areas for pairs of boxes that are given by their distances from the same point."""
+    intersection = enclosed_area(torch.minimum(distances, true_distances))
+    return intersection, enclosed_area(distances) + enclosed_area(true_distances) - intersection
+
+
 def vote_losses(
     distances: Float[Tensor, "... 4"], iou_logit: Float[Tensor, "..."], true_distances: Float[Tensor, "... 4"]
 ) -> Float[Tensor, "..."]:
     """Returns the loss of each cell's box: for its IoU with the true box, and for its estimate of that IoU."""
-
-    def area(sides: Tensor) -> Tensor:
-        return (sides[..., 0] + sides[..., 2]) * (sides[..., 1] + sides[..., 3])
-
-    intersection = area(torch.minimum(distances, true_distances))
-    iou = intersection / (area(distances) + area(true_distances) - intersection)
+    intersection, union = intersection_and_union(distances, true_distances)
+    iou = intersection / union
     estimate_loss = F.binary_cross_entropy_with_logits(iou_logit, iou.detach(), reduction="none")
     return estimate_loss - ((iou + LOSS.iou_offset) / (1 + LOSS.iou_offset)).log()
 

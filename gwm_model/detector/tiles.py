@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from gwm_model.config import InferencePrecision
 from gwm_model.cores import MOST_AT_ONCE, in_lists, on_device
-from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.images import TILE_OVERLAP, Downscaled, Image, as_pixels, scaled_size, tile_zoom
 from gwm_model.memory import in_halves
 from gwm_model.networks.backbone import Backbone
@@ -88,7 +88,7 @@ class FeatureExtractor:
         for _, tiles_of_image in groupby(self._with_features(tiles), lambda pair: pair[0].image_index):
             yield self._blended(tiles_of_image)
 
-    def of_frame(self, frame: LabelledFrame, tiles: int) -> Float[Tensor, "C i j"]:
+    def of_frame(self, frame: LabelledImage, tiles: int) -> Float[Tensor, "C i j"]:
         """Returns the features of a training frame, or of a crop of one, at the scale of this many tiles."""
         inputs = self.segmenter.inputs()
         height, width = frame.objects.shape

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists, one_thread_each
-from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.loss import InstanceLoss, Targets, cell_targets
 from gwm_model.detector.network import CELLS_PER_PATCH, InstanceHead
 from gwm_model.detector.tiles import FeatureExtractor
@@ -57,7 +57,7 @@ class HeadTrainingSettings:
 TRAINING = HeadTrainingSettings()
 
 
-class Sample(NamedTuple):
+class HeadSample(NamedTuple):
     """One training image on the device: its backbone features, and its targets."""
 
     features: Float[Tensor, "i j C"]
@@ -65,29 +65,29 @@ class Sample(NamedTuple):
     targets: Targets
 
     @staticmethod
-    def of(features: Float[Tensor, "C i j"], targets: Targets) -> "Sample":
+    def of(features: Float[Tensor, "C i j"], targets: Targets) -> "HeadSample":
         """Pairs features with their targets, which it moves to the same device."""
-        return Sample(features.permute(1, 2, 0).half().contiguous(), targets.to(features.device))
+        return HeadSample(features.permute(1, 2, 0).half().contiguous(), targets.to(features.device))
 
 
-def targets_of(frame: LabelledFrame, patch_grid: Sequence[int]) -> Targets:
+def targets_of(frame: LabelledImage, patch_grid: Sequence[int]) -> Targets:
     """Returns the targets of a frame whose features have these numbers of rows and columns."""
     rows, columns = patch_grid
     return cell_targets(frame.objects, (CELLS_PER_PATCH * rows, CELLS_PER_PATCH * columns), frame.boxes)
 
 
 def make_samples(
-    extractor: FeatureExtractor, frame_of: Callable[[int], LabelledFrame], indices: Sequence[int]
-) -> Iterator[Sample]:
+    extractor: FeatureExtractor, frame_of: Callable[[int], LabelledImage], indices: Sequence[int]
+) -> Iterator[HeadSample]:
     """Yields the samples of frames of one size. Threads draw the frames ahead, while a GPU takes them in batches."""
 
     def draw(index: int) -> tuple[Image, Targets]:
         frame = frame_of(index)
         return frame.image, targets_of(frame, extractor.backbone.grid_of(frame.objects.shape))
 
-    def extract(batch: Sequence[tuple[Image, Targets]]) -> list[Sample]:
+    def extract(batch: Sequence[tuple[Image, Targets]]) -> list[HeadSample]:
         images, targets = zip(*batch, strict=True)
-        return [*map(Sample.of, extractor(images), targets)]
+        return [*map(HeadSample.of, extractor(images), targets)]
 
     with one_thread_each(torch.device("cpu")) as on_cores:
         if extractor.device.type == "cpu":
@@ -97,7 +97,7 @@ def make_samples(
                 yield from extract(batch)
 
 
-def ignore_lookalikes(samples: Sequence[Sample], sum_over_ranks: Callable[[Tensor], Tensor]) -> None:
+def ignore_lookalikes(samples: Sequence[HeadSample], sum_over_ranks: Callable[[Tensor], Tensor]) -> None:
     """Leaves background that resembles the objects out of the loss, since it may be an object at rest."""
     moments = sum_over_ranks(_objectness_moments(samples))
     slope, bias = solve_ridge(moments, TRAINING.lookalike_ridge)
@@ -113,7 +113,7 @@ def ignore_lookalikes(samples: Sequence[Sample], sum_over_ranks: Callable[[Tenso
         targets.valid.mul_(is_unlike | is_at_object)
 
 
-def _objectness_moments(samples: Sequence[Sample]) -> Tensor:
+def _objectness_moments(samples: Sequence[HeadSample]) -> Tensor:
     """Returns the moments for a ridge regression from a patch's features to its objectness."""
     first = samples[0].features
     size = first.shape[2] + 2
@@ -127,7 +127,7 @@ def _objectness_moments(samples: Sequence[Sample]) -> Tensor:
     return moments
 
 
-def object_patches(samples: Sequence[Sample], channels: int) -> Float[Tensor, "N C"]:
+def object_patches(samples: Sequence[HeadSample], channels: int) -> Float[Tensor, "N C"]:
     """Returns the last `channels` features of some patches of the samples' objects, normalised and on the CPU."""
     chosen = []
     for features, targets in samples:
@@ -169,7 +169,7 @@ class HeadTrainer:
         self._batch_size = batch_size
         self._seed = seed
 
-    def step(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> dict[str, float]:
+    def step(self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]) -> dict[str, float]:
         """Updates the head with a sample for each of this rank's slots in the batch; returns loss and gradient norm."""
         features, targets = self._batch(step, samples_by_slot)
 
@@ -182,7 +182,9 @@ class HeadTrainer:
         metrics = update_weights(self.module, self.optimizer, forward_backward, TRAINING.max_gradient_norm)
         return as_floats(metrics)
 
-    def _batch(self, step: int, samples_by_slot: Mapping[int, Sequence[Sample]]) -> tuple[Tensor, Targets]:
+    def _batch(
+        self, step: int, samples_by_slot: Mapping[int, Sequence[HeadSample]]
+    ) -> tuple[Tensor, Targets]:
         """Draws the whole batch on every rank, so that the number of ranks changes nothing, and keeps its own slots."""
         random = np.random.default_rng([self._seed, 1, step])
         draws = random.random(self._batch_size)

@@ -37,7 +37,7 @@ from gwm.training import instances
 from gwm_model import load_segmenter, save_segmenter
 from gwm_model.config import MIN_CONFIDENCE
 from gwm_model.detector import examples
-from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.networks.segmenter import general_segmenter
 from gwm_model.postprocessing.boxes import ious
 from tests import default_model
@@ -85,7 +85,7 @@ def test_a_head_learns_the_true_boxes_from_a_short_video(
     size = {"height_px": 112, "width_px": 168}
     ground = render_scene(1, num_frames=1, num_objects=0, **size).frames[0]
 
-    def with_discs(*centres: Sequence[float]) -> LabelledFrame:
+    def with_discs(*centres: Sequence[float]) -> LabelledImage:
         objects = np.zeros(ground.shape[:2], np.int32)
         for number, centre in enumerate(np.rint(centres).astype(int).tolist(), 1):
             cv2.circle(objects, centre, 14, number, cv2.FILLED)
@@ -95,7 +95,7 @@ def test_a_head_learns_the_true_boxes_from_a_short_video(
             image[rows, columns] = np.where(
                 np.hypot(columns - x, rows - y)[:, None] < 7, (250, 240, 60), (230, 40, 40)
             )
-        return LabelledFrame(image, objects)
+        return LabelledImage.of_masks(image, objects)
 
     stages = StagesOfPrepare(tmp_path)
     (tmp_path / "videos").mkdir()
@@ -113,7 +113,7 @@ def test_a_head_learns_the_true_boxes_from_a_short_video(
 
     find = gwm.load(tmp_path / "model", precision="float32")
     touching = with_discs((50, 50), (77, 54), (135, 70))  # in the video, they never do
-    assert_finds(np.array([*touching.all_boxes().values()]), find(touching.image).boxes, 0.6)
+    assert_finds(touching.boxes, find(touching.image).boxes, 0.6)
     assert not len(find(ground).boxes)
     assert_is_calibrated(tmp_path / "model", touching.image)
 

@@ -5,7 +5,9 @@ from dataclasses import dataclass, replace
 import cv2
 import numpy as np
 
-from gwm_model.detector.compact.pieces import LabelledImage, Piece
+from gwm_model.detector.augmentation import random_factor
+from gwm_model.detector.compact.pieces import Piece
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.images import Image
 from gwm_model.postprocessing.boxes import area, centre, intersections
 
@@ -34,15 +36,11 @@ AUGMENTATION = AugmentationSettings()
 PADDING = (115, 115, 115)
 
 
-def _jitter(largest: float, random: np.random.Generator) -> float:
-    return float(largest ** random.uniform(-1, 1))
-
-
 def random_crop(piece: Piece, side_px: int, target: int | None, random: np.random.Generator) -> LabelledImage:
     """Crops a square at a random scale, around the object with the index `target` or else anywhere."""
     source = piece.labelled
-    aspect = _jitter(AUGMENTATION.aspect_jitter, random)
-    zoom = piece.zoom * _jitter(AUGMENTATION.scale_jitter, random) * np.array([aspect, 1 / aspect])
+    aspect = random_factor(AUGMENTATION.aspect_jitter, random)
+    zoom = piece.zoom * random_factor(AUGMENTATION.scale_jitter, random) * np.array([aspect, 1 / aspect])
     extent = zoom * source.size_px[::-1]
     middle = random.random(2) * extent
     if target is not None:
@@ -60,40 +58,26 @@ def random_crop(piece: Piece, side_px: int, target: int | None, random: np.rando
     crop = replace(
         source,
         image=cv2.warpAffine(source.image, matrix, (side_px, side_px), borderValue=PADDING),
-        owners=cv2.warpAffine(source.owners, matrix, (side_px, side_px), flags=cv2.INTER_NEAREST),
+        objects=cv2.warpAffine(source.objects, matrix, (side_px, side_px), flags=cv2.INTER_NEAREST),
         boxes=visible,
         ignored=ignored[area(ignored) > 0],
     ).only(is_kept)
-    return _flipped(crop) if random.random() < 0.5 else crop
-
-
-def _flipped(crop: LabelledImage) -> LabelledImage:
-    def mirrored(boxes: np.ndarray) -> np.ndarray:
-        left, top, right, bottom = boxes.T
-        return np.column_stack([crop.size_px[1] - right, top, crop.size_px[1] - left, bottom])
-
-    return replace(
-        crop,
-        image=cv2.flip(crop.image, 1),
-        owners=cv2.flip(crop.owners, 1),
-        boxes=mirrored(crop.boxes),
-        ignored=mirrored(crop.ignored),
-    )
+    return crop.mirrored() if random.random() < 0.5 else crop
 
 
 def pasted(crop: LabelledImage, donor: LabelledImage, random: np.random.Generator) -> LabelledImage:
     """Copies some objects of another crop into this one, at the places that they have there."""
     covered = (intersections(donor.boxes, crop.boxes) / area(crop.boxes)).max(1, initial=0)
-    is_visible = np.bincount(donor.owners.ravel(), minlength=len(covered) + 1)[1:] > 0
+    is_visible = np.bincount(donor.objects.ravel(), minlength=len(covered) + 1)[1:] > 0
     fitting = np.flatnonzero(is_visible & (covered <= AUGMENTATION.max_pasted_overlap))
     chosen = random.permutation(fitting)[: AUGMENTATION.max_pasted]
     donor = donor.only(np.isin(np.arange(len(covered)), chosen))
-    is_pasted = donor.owners > 0
+    is_pasted = donor.objects > 0
     # Masks are rough, so a rim comes along. It fades out, or its edge would give the object away.
     opacity = cv2.blur(cv2.dilate(is_pasted.astype(np.float32), np.ones((3, 3))), (3, 3))
     return LabelledImage(
         image=cv2.blendLinear(donor.image, crop.image, opacity, 1 - opacity),
-        owners=np.where(is_pasted, donor.owners + len(crop.boxes), crop.owners),
+        objects=np.where(is_pasted, donor.objects + len(crop.boxes), crop.objects),
         boxes=np.concatenate([crop.boxes, donor.boxes]),
         classes=np.concatenate([crop.classes, donor.classes]),
         certainties=np.concatenate([crop.certainties, donor.certainties]),
@@ -103,14 +87,13 @@ def pasted(crop: LabelledImage, donor: LabelledImage, random: np.random.Generato
 
 def recoloured(crop: LabelledImage, random: np.random.Generator) -> LabelledImage:
     """Changes a crop's tones and colours, and sometimes blurs it."""
-    tones = np.linspace(0, 1, 256)[:, None] ** _jitter(AUGMENTATION.gamma_jitter, random)
-    gains = _jitter(AUGMENTATION.brightness_jitter, random) * AUGMENTATION.colour_jitter ** random.uniform(
-        -1, 1, 3
-    )
-    image = cv2.LUT(crop.image, (255 * tones * gains).clip(0, 255).astype(np.uint8)[None])
-    if random.random() < AUGMENTATION.blurred_share:
-        image = cv2.GaussianBlur(image, (5, 5), AUGMENTATION.max_blur_px * random.uniform(0.3, 1))
-    return replace(crop, image=image)
+    tones = np.linspace(0, 1, 256)[:, None] ** random_factor(AUGMENTATION.gamma_jitter, random)
+    brightness = random_factor(AUGMENTATION.brightness_jitter, random)
+    crop = crop.with_tones(tones, gains=brightness * AUGMENTATION.colour_jitter ** random.uniform(-1, 1, 3))
+    if random.random() >= AUGMENTATION.blurred_share:
+        return crop
+    blur_px = AUGMENTATION.max_blur_px * random.uniform(0.3, 1)
+    return replace(crop, image=cv2.GaussianBlur(crop.image, (5, 5), blur_px))
 
 
 def clutter(side_px: int, random: np.random.Generator) -> Image:

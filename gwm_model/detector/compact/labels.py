@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.compact.pieces import LabelledImage
-from gwm_model.detector.labels.boxes import BoxedImage, mask_in_box
+from gwm_model.detector.labels.boxes import BoxExample, largest_first, mask_in_box
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, as_pixels
-from gwm_model.postprocessing.boxes import Boxes, area, ious, pixels_of
+from gwm_model.postprocessing.boxes import Boxes, ious, pixels_of
 
 BACKGROUND_CONFIDENCE = 0.1
 """A teacher's object with a lower confidence is background."""
@@ -64,12 +64,12 @@ def pseudo_labelled(image: Image, found: Sequence[Instance], rule: LabelRule) ->
     """Labels an image with a teacher's objects, all of the first class. The more confident ones lie in front."""
     confident, doubtful = split_at(found, rule.min_confidence)
     confident.sort(key=lambda instance: instance.confidence)
-    owners = np.zeros(image.shape[:2], np.uint16)
+    objects = np.zeros(image.shape[:2], np.uint16)
     for number, instance in enumerate(confident, 1):
-        owners[instance.place][instance.mask] = number
+        objects[instance.place][instance.mask] = number
     return LabelledImage(
         image=image,
-        owners=owners,
+        objects=objects,
         boxes=boxes_of(confident),
         classes=np.zeros(len(confident), int),
         certainties=np.minimum([instance.confidence / rule.full_confidence for instance in confident], 1.0),
@@ -77,7 +77,7 @@ def pseudo_labelled(image: Image, found: Sequence[Instance], rule: LabelRule) ->
     )
 
 
-def labelled_example(example: BoxedImage, found: Sequence[Instance], names: Sequence[str]) -> LabelledImage:
+def labelled_example(example: BoxExample, found: Sequence[Instance], names: Sequence[str]) -> LabelledImage:
     """Labels an example with its boxes. Each has its given mask, or the teacher's, or else an ellipse.
 
     Args:
@@ -89,19 +89,19 @@ def labelled_example(example: BoxedImage, found: Sequence[Instance], names: Sequ
     size_px = image.shape[0], image.shape[1]
     boxes = example.boxes.astype(float)
     found_boxes = boxes_of(found)
-    owners = np.zeros(size_px, np.uint16)
-    for index in np.argsort(-area(boxes), kind="stable"):  # small objects lie in front
+    objects = np.zeros(size_px, np.uint16)
+    for index in largest_first(boxes):
         (overlaps,) = ious(boxes[index, None], found_boxes)
         if example.masks[index] is None and overlaps.max(initial=0) >= MIN_BORROWED_IOU:
             match = found[overlaps.argmax()]
-            owners[match.place][match.mask] = index + 1
+            objects[match.place][match.mask] = index + 1
         else:
             place = pixels_of(boxes[index] / (size_px[::-1] * 2), size_px)
-            owners[place][mask_in_box(place, size_px, example.masks[index], None)] = index + 1
+            objects[place][mask_in_box(place, size_px, example.masks[index], None)] = index + 1
     classes = [names.index(name) for name in example.categories] if names else [0] * len(boxes)
     return LabelledImage(
         image=image,
-        owners=owners,
+        objects=objects,
         boxes=boxes,
         classes=np.array(classes, int),
         certainties=np.ones(len(boxes)),

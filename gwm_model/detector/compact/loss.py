@@ -10,7 +10,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.detector.compact.network import STRIDE_PX, Cells
-from gwm_model.detector.compact.pieces import UNKNOWN_CLASS, LabelledImage
+from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
+from gwm_model.detector.loss import enclosed_area, intersection_and_union
 from gwm_model.images import resize_map
 from gwm_model.postprocessing.boxes import centre, size
 
@@ -66,7 +67,7 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
     """Returns one crop's values for the fields of `Batch`."""
     grid = [side // STRIDE_PX for side in crop.size_px]
     points = (np.indices(grid)[::-1].reshape(2, -1).T + 0.5) * STRIDE_PX
-    # As in `owners`, the number 0 is the background. Its box is too far away for any cell.
+    # As in `objects`, the number 0 is the background. Its box is too far away for any cell.
     boxes = np.concatenate([[[-100, -100, -99, -99]], crop.boxes])
     classes = np.concatenate([[UNKNOWN_CLASS], crop.classes])
     certainties = np.concatenate([[1.0], crop.certainties])
@@ -78,7 +79,7 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
     cell_certainties = is_near * certainties[nearest]
     cells_of_object = np.bincount(nearest)[nearest]
     distances = np.concatenate([points - boxes[nearest, :2], boxes[nearest, 2:] - points], 1)
-    shown = crop.owners[STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX].ravel()
+    shown = crop.objects[STRIDE_PX // 2 :: STRIDE_PX, STRIDE_PX // 2 :: STRIDE_PX].ravel()
     is_known = (shown > 0) | ~_is_in_any(points, crop.ignored)
     return (
         crop.image,
@@ -87,7 +88,7 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
         cell_certainties,
         cell_certainties / np.sqrt(cells_of_object),
         np.where(is_near, np.minimum(1, MAX_OBJECT_WEIGHT / cells_of_object), is_known),
-        resize_map(crop.owners > 0, grid).ravel(),
+        resize_map(crop.objects > 0, grid).ravel(),
         _is_in_any(points, crop.boxes, STRIDE_PX).astype(float),
         centre(boxes)[shown] - points,
         (shown > 0) / np.maximum(size(boxes), 2 * STRIDE_PX)[shown],
@@ -96,14 +97,8 @@ def _targets(crop: LabelledImage) -> tuple[np.ndarray, ...]:
 
 def _generalised_iou(some: Float[Tensor, "B P 4"], others: Float[Tensor, "B P 4"]) -> Float[Tensor, "B P"]:
     """Returns the GIoU of boxes that are given by their distances from the same points."""
-
-    def area(distances: Tensor) -> Tensor:
-        width, height = (distances[..., :2] + distances[..., 2:]).relu().unbind(-1)
-        return width * height
-
-    intersection = area(torch.minimum(some, others))
-    union = area(some) + area(others) - intersection
-    return intersection / union + union / area(torch.maximum(some, others)) - 1
+    intersection, union = intersection_and_union(some, others)
+    return intersection / union + union / enclosed_area(torch.maximum(some, others)) - 1
 
 
 def losses(cells: Cells, batch: Batch) -> dict[str, Tensor]:

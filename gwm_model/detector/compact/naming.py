@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gwm_model.cores import in_lists
-from gwm_model.detector.compact.pieces import UNKNOWN_CLASS, LabelledImage
-from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.boxes import BoxExample
+from gwm_model.detector.labels.image import UNKNOWN_CLASS, LabelledImage
 from gwm_model.images import Image, as_pixels, resize_image
 from gwm_model.networks.backbone import Backbone
 from gwm_model.networks.precision import autocast
@@ -61,7 +61,7 @@ class ClassProbe:
         return replace(labelled, classes=classes)
 
 
-def fit_class_probe(backbone: Backbone, examples: Sequence[BoxedImage], names: Sequence[str]) -> ClassProbe:
+def fit_class_probe(backbone: Backbone, examples: Sequence[BoxExample], names: Sequence[str]) -> ClassProbe:
     """Fits the probe to jittered crops of the examples' objects. All classes weigh the same."""
     random = np.random.default_rng(0)
     counts = Counter(name for example in examples for name in example.categories)

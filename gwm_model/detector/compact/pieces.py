@@ -1,4 +1,4 @@
-"""Labelled images for the compact detector, and their division into pieces that are quick to read in training."""
+"""Divides a labelled image into pieces of its pyramid, which are quick to read in the compact detector's training."""
 
 import math
 from collections.abc import Iterator
@@ -7,13 +7,13 @@ from itertools import product
 
 import cv2
 import numpy as np
-from jaxtyping import Bool, Float, Int, UInt16
+from jaxtyping import Bool
 
 from gwm_model.detector.compact.scale import LEVEL_FACTOR, Pyramid, longer_sides, resize_smoothly, zoom_of
-from gwm_model.images import Image, scaled_size
+from gwm_model.detector.labels.image import LabelledImage
+from gwm_model.images import scaled_size
 from gwm_model.postprocessing.boxes import area, centre, intersections
 
-UNKNOWN_CLASS = -1
 PIECE_PX = 1024
 """The longest side of a piece."""
 OVERLAP_PX = 256
@@ -21,76 +21,6 @@ SPARE_RESOLUTION = 1.25
 """A piece keeps this many times the resolution of its level, for the crops that enlarge it."""
 MIN_OBJECT_PX = 4
 """On a coarse level, a smaller object is background."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LabelledImage:
-    """An image with its objects, all in its own pixels. Boxes may reach beyond it."""
-
-    image: Image
-    owners: UInt16[np.ndarray, "H W"]
-    """The index of the object at each pixel plus one, or 0 for background."""
-    boxes: Float[np.ndarray, "N 4"]
-    classes: Int[np.ndarray, " N"]
-    """The index of each object's class, or UNKNOWN_CLASS."""
-    certainties: Float[np.ndarray, " N"]
-    """The factor of each object's target score: 1 for a user's box, and less where the teacher is unsure."""
-    ignored: Float[np.ndarray, "M 4"]
-    """Regions that are neither objects nor background."""
-
-    @staticmethod
-    def empty(image: Image) -> "LabelledImage":
-        """Returns an image without objects."""
-        owners = np.zeros(image.shape[:2], np.uint16)
-        no_boxes = np.zeros((0, 4))
-        return LabelledImage(
-            image=image,
-            owners=owners,
-            boxes=no_boxes,
-            classes=np.zeros(0, int),
-            certainties=np.zeros(0),
-            ignored=no_boxes,
-        )
-
-    @property
-    def size_px(self) -> tuple[int, int]:
-        """The image's height and width."""
-        return self.image.shape[0], self.image.shape[1]
-
-    def only(self, is_kept: Bool[np.ndarray, " N"]) -> "LabelledImage":
-        """Returns the image with some of its objects. The others become background."""
-        numbers = np.concatenate([[0], is_kept.cumsum() * is_kept]).astype(np.uint16)
-        return replace(
-            self,
-            owners=numbers[self.owners],
-            boxes=self.boxes[is_kept],
-            classes=self.classes[is_kept],
-            certainties=self.certainties[is_kept],
-        )
-
-    def resized(self, height_px: int, width_px: int) -> "LabelledImage":
-        """Returns the image and its labels at another size."""
-        factors = np.tile(np.divide((width_px, height_px), self.size_px[::-1]), 2)
-        return replace(
-            self,
-            image=resize_smoothly(self.image, height_px, width_px),
-            owners=cv2.resize(self.owners, (width_px, height_px), interpolation=cv2.INTER_NEAREST_EXACT),
-            boxes=self.boxes * factors,
-            ignored=self.ignored * factors,
-        )
-
-    def cut(self, rows: slice, columns: slice) -> "LabelledImage":
-        """Returns a part of the image, with the labels that reach into it."""
-        window = np.array([[columns.start, rows.start, columns.stop, rows.stop]], float)
-        origin = np.tile(window[0, :2], 2)
-        part = replace(
-            self,
-            image=self.image[rows, columns],
-            owners=self.owners[rows, columns],
-            boxes=self.boxes - origin,
-            ignored=self.ignored[intersections(window, self.ignored)[0] > 0] - origin,
-        )
-        return part.only(intersections(window, self.boxes)[0] > 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,14 +45,40 @@ def pieces_of(labelled: LabelledImage, pyramid: Pyramid) -> Iterator[Piece]:
             is_kept &= lengths_px >= MIN_OBJECT_PX
         if level < pyramid.num_levels - 1:
             is_kept &= lengths_px <= pyramid.longest_px
-        stored = labelled.resized(*scaled_size(labelled.size_px, stored_zoom, 1)).only(is_kept)
+        stored = resized(labelled, *scaled_size(labelled.size_px, stored_zoom, 1)).only(is_kept)
         zoom = level_zoom / stored_zoom
         for rows, columns in product(*map(_spans, stored.size_px)):
-            part = stored.cut(rows, columns)
+            part = _cut(stored, rows, columns)
             centres = centre(part.boxes)
             is_inside = ((centres >= 0) & (centres < part.size_px[::-1])).all(1)
             suits_level = longer_sides(part.boxes) * zoom >= pyramid.shortest_px(level)
             yield Piece(labelled=part, zoom=zoom, is_target=is_inside & suits_level)
+
+
+def resized(labelled: LabelledImage, height_px: int, width_px: int) -> LabelledImage:
+    """Returns an image and its labels at another size, with the filter that the detector's inference uses."""
+    factors = np.tile(np.divide((width_px, height_px), labelled.size_px[::-1]), 2)
+    return replace(
+        labelled,
+        image=resize_smoothly(labelled.image, height_px, width_px),
+        objects=cv2.resize(labelled.objects, (width_px, height_px), interpolation=cv2.INTER_NEAREST_EXACT),
+        boxes=labelled.boxes * factors,
+        ignored=labelled.ignored * factors,
+    )
+
+
+def _cut(labelled: LabelledImage, rows: slice, columns: slice) -> LabelledImage:
+    """Returns a part of an image, with the labels that reach into it."""
+    window = np.array([[columns.start, rows.start, columns.stop, rows.stop]], float)
+    origin = np.tile(window[0, :2], 2)
+    part = replace(
+        labelled,
+        image=labelled.image[rows, columns],
+        objects=labelled.objects[rows, columns],
+        boxes=labelled.boxes - origin,
+        ignored=labelled.ignored[intersections(window, labelled.ignored)[0] > 0] - origin,
+    )
+    return part.only(intersections(window, labelled.boxes)[0] > 0)
 
 
 def _spans(length_px: int) -> list[slice]:

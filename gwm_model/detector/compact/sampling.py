@@ -8,7 +8,8 @@ from typing import NamedTuple
 import numpy as np
 
 from gwm_model.detector.compact.augmentation import clutter, pasted, random_crop, recoloured
-from gwm_model.detector.compact.pieces import LabelledImage, Piece
+from gwm_model.detector.compact.pieces import Piece
+from gwm_model.detector.labels.image import LabelledImage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +41,7 @@ class PieceEntry(NamedTuple):
     def of(name: str, piece: Piece, weight: float = 1.0) -> "PieceEntry":
         """Describes a piece."""
         counts = Counter(piece.labelled.classes[piece.is_target].tolist())
-        return PieceEntry(name, piece.labelled.owners.size * piece.zoom**2, sorted(counts.items()), weight)
+        return PieceEntry(name, piece.labelled.objects.size * piece.zoom**2, sorted(counts.items()), weight)
 
 
 class _WeightedNames:

@@ -29,7 +29,7 @@ DECODED_FACTOR = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScaleSettings:
+class PyramidSettings:
     """The tuned values that choose a pyramid. An object's size is the square root of its box's area."""
 
     usual_px: float = 32
@@ -47,7 +47,7 @@ class ScaleSettings:
     """Levels are added until the objects at this quantile fit."""
 
 
-SCALE = ScaleSettings()
+SCALE = PyramidSettings()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

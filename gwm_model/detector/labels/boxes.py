@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, Float
 
-from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
+from gwm_model.detector.labels.image import IGNORED, LabelledImage
 from gwm_model.images import Downscaled, InputSize, as_pixels, resize_image, resize_map, scaled_size
 from gwm_model.postprocessing.boxes import Boxes, area, pixels_of, size
 from gwm_model.postprocessing.sam import Outline, Sam
@@ -23,8 +23,8 @@ ELLIPSE_RADIUS = 1.03
 """An ellipse is slightly larger than its box, so that it reaches all four sides."""
 
 
-class BoxedImage(NamedTuple):
-    """An example: an image, and the boxes of its objects as x1, y1, x2, y2 in its pixels."""
+class BoxExample(NamedTuple):
+    """An example as the user has annotated it, without drawn masks. Boxes are x1, y1, x2, y2 in the image's pixels."""
 
     image: Downscaled
     boxes: Float[np.ndarray, "N 4"]
@@ -38,8 +38,15 @@ class BoxedImage(NamedTuple):
     """The name of each box's class. The instance head ignores it."""
 
 
-def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sam | None) -> LabelledFrame:
-    """Draws an example's objects, the small ones in front.
+def largest_first(boxes: Boxes) -> list[int]:
+    """Returns the indices of some boxes in the order in which they are drawn, so that small objects lie in front."""
+    return [int(index) for index in np.argsort(-area(boxes), kind="stable")]
+
+
+def label_boxes(
+    example: BoxExample, inputs: InputSize, max_zoom: float, sam: Sam | None
+) -> tuple[LabelledImage, list[int]]:
+    """Draws an example's objects; returns the frame, and the indices of the drawn objects from back to front.
 
     Args:
         example: the image and its boxes.
@@ -54,8 +61,8 @@ def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sa
         return (np.reshape(boxes, (-1, 4)) / ([width, height] * 2)).clip(0, 1)
 
     input_px = input_size(inputs, height, width)
-    own_zoom = (height * width / (input_px[0] * input_px[1])) ** 0.5
-    shape = scaled_size(input_px, min(own_zoom, max_zoom), 1)
+    native_zoom = (height * width / (input_px[0] * input_px[1])) ** 0.5
+    shape = scaled_size(input_px, min(native_zoom, max_zoom), 1)
     objects = np.zeros(shape, np.int32)
     for region in as_fractions(example.ignored):
         objects[pixels_of(region, shape)] = IGNORED
@@ -63,23 +70,22 @@ def label_boxes(example: BoxedImage, inputs: InputSize, max_zoom: float, sam: Sa
         objects[pixels_of(region, shape)] = 0
 
     boxes = as_fractions(example.boxes)
-    largest_first = [
-        int(index) for index in np.argsort(-area(boxes), kind="stable") if area(boxes[index]) > 0
-    ]
+    drawn = [index for index in largest_first(boxes) if area(boxes[index]) > 0]
     outlines: dict[int, Outline] = {}
     if sam is not None:
-        unmasked = [index for index in largest_first if example.masks[index] is None]
+        unmasked = [index for index in drawn if example.masks[index] is None]
         prompted = [index for index in unmasked if size(example.boxes[index]) >= MIN_OUTLINED_PX]
         outlines = dict(zip(prompted, sam.outlines(image, boxes[prompted]), strict=True))
-    for index in largest_first:
+    for index in drawn:
         place = pixels_of(boxes[index], shape)
         objects[place][mask_in_box(place, shape, example.masks[index], outlines.get(index))] = index + 1
-    return LabelledFrame(
-        image=resize_image(image, *shape),
-        objects=objects,
-        boxes={index + 1: boxes[index] * (shape[::-1] * 2) for index in largest_first},
+    frame = LabelledImage.of_boxes(
+        resize_image(image, *shape),
+        objects,
+        boxes * (shape[::-1] * 2),
         scale=inputs.side_px / objects.size**0.5,
     )
+    return frame, drawn
 
 
 def mask_in_box(

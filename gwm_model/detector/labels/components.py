@@ -4,7 +4,8 @@ import cv2
 import numpy as np
 from jaxtyping import Float, Int8
 
-from gwm_model.detector.labels.frames import CUTOUTS, Cutout, LabelledFrame, touches_border
+from gwm_model.detector.labels.cutouts import CUTOUTS, Cutout, touches_border
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.images import Image
 from gwm_model.learning.pseudo_labels import SURE
 from gwm_model.postprocessing.components import around, split_components
@@ -33,7 +34,7 @@ def component_sizes(pseudo_label: Int8[np.ndarray, "h w"]) -> list[float]:
 
 def label_components(
     image: Image, pseudo_label: Int8[np.ndarray, "h w"]
-) -> tuple[LabelledFrame, list[Cutout]]:
+) -> tuple[LabelledImage, list[Cutout]]:
     """Returns a frame with its components as objects, and cut-outs of those that are fit to be pasted."""
     probability = motion_probability(pseudo_label, image)
     objects = split_components(probability > 0.5, MIN_OBJECT_PX / probability.size)
@@ -46,4 +47,4 @@ def label_components(
         is_certain = probability[place][mask].mean() > CUTOUTS.min_component_probability
         if is_certain and mask.mean() > CUTOUTS.min_component_fill:
             cutouts.append(Cutout(image[place].copy(), mask))
-    return LabelledFrame(image, objects), cutouts
+    return LabelledImage.of_masks(image, objects), cutouts

@@ -15,7 +15,7 @@ from numpy.random import Generator
 from torch import Tensor
 
 from gwm_model.detector.labels.components import motion_probability
-from gwm_model.detector.labels.frames import IGNORED, places_of
+from gwm_model.detector.labels.image import IGNORED, places_of
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image
 from gwm_model.postprocessing.components import Labels, main_parts, split_components

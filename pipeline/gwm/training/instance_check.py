@@ -12,7 +12,7 @@ from gwm.training.batches import BatchLoader
 from gwm.training.instance_labels import Labels
 from gwm_model.detector.calibration import calibrated_threshold, compare_with_frame
 from gwm_model.detector.inference import detect_in_frame
-from gwm_model.detector.labels.frames import IGNORED, LabelledFrame, sizes_of
+from gwm_model.detector.labels.image import IGNORED, LabelledImage, sizes_of
 from gwm_model.detector.metrics import Comparison, ap50
 from gwm_model.detector.network import InstanceHead
 from gwm_model.detector.objects import Instance
@@ -67,7 +67,7 @@ def _from_worst_to_best(comparisons: Sequence[Comparison], count: int) -> list[i
     return [ranking[rank] for rank in anchor_positions(len(ranking), count)]
 
 
-def _pictures(frame: LabelledFrame, detections: Sequence[Instance]) -> tuple[bytes, bytes]:
+def _pictures(frame: LabelledImage, detections: Sequence[Instance]) -> tuple[bytes, bytes]:
     """Returns a JPEG of a frame's labels, and one of the head's objects."""
     detected = np.zeros_like(frame.objects)
     for number, found in enumerate(detections, 1):

@@ -24,7 +24,8 @@ from gwm.training.batches import BatchLoader, Share, without_bars
 from gwm.training.ranks import gathered
 from gwm_model.cores import in_lists, one_thread_each
 from gwm_model.detector.labels.components import component_sizes, label_components
-from gwm_model.detector.labels.frames import Cutout, LabelledFrame
+from gwm_model.detector.labels.cutouts import Cutout, cut_out
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.labels.sam import (
     Agreement,
     Crop,
@@ -60,14 +61,14 @@ class LabellingSettings:
 
 LABELLING = LabellingSettings()
 
-FrameDetector = Callable[[LabelledFrame], list[Instance]]
+FrameDetector = Callable[[LabelledImage], list[Instance]]
 
 
 class Labels(NamedTuple):
     """The instance labels of some frames."""
 
     frame_ids: list[int]
-    frames: list[LabelledFrame]
+    frames: list[LabelledImage]
     cutouts: list[list[Cutout]]
     """The objects that are fit to be pasted, by video."""
 
@@ -166,10 +167,11 @@ class InstanceLabeller:
         labelled = {}
         for frame_id, crop in crops.items():
             frame = self._frame(crop, outlines[frame_id])
-            numbered_scores = enumerate(outlines[frame_id].scores, 1)
-            pasted = [number for number, score in numbered_scores if score >= min_pasted_score]
+            pasted = [
+                index for index, score in enumerate(outlines[frame_id].scores) if score >= min_pasted_score
+            ]
             if frame.objects.max() > 0:
-                labelled[frame_id] = frame, frame.cutouts(pasted, zoom)
+                labelled[frame_id] = frame, cut_out(frame, pasted, zoom)
         return self._grouped(labelled)
 
     def sam_labels_for_scoring(self, frame_ids: Sequence[int]) -> Labels:
@@ -182,7 +184,7 @@ class InstanceLabeller:
         ]
         return Labels([*crops], frames, cutouts=[])
 
-    def _grouped(self, labelled: dict[int, tuple[LabelledFrame, list[Cutout]]]) -> Labels:
+    def _grouped(self, labelled: dict[int, tuple[LabelledImage, list[Cutout]]]) -> Labels:
         videos = self._loader.videos_of([*labelled]).tolist()
         cutouts_by_video = defaultdict[int, list[Cutout]](list)
         for (_, cutouts), video in zip(labelled.values(), videos, strict=True):
@@ -238,9 +240,9 @@ class InstanceLabeller:
         typical_size = float(np.median(sizes_in_video))
         return crop_around_motion(image, pseudo_label, watched, typical_size, np.random.default_rng(frame_id))
 
-    def _frame(self, crop: Crop, outlines: Outlines) -> LabelledFrame:
+    def _frame(self, crop: Crop, outlines: Outlines) -> LabelledImage:
         scale = self._loader.segmenter.inputs().side_px / crop.frame_side_px
-        return LabelledFrame(crop.image, outlines.objects, scale=scale)
+        return LabelledImage.of_masks(crop.image, outlines.objects, scale)
 
     def _outlines(
         self, crops: dict[int, Crop], round_number: int = 0, detect: FrameDetector | None = None

@@ -31,13 +31,13 @@ from gwm.training.ranks import Ranks, gathered, summed
 from gwm_model.cores import in_lists
 from gwm_model.detector.augmentation import composite, scaled_composite
 from gwm_model.detector.inference import detect_in_frame
-from gwm_model.detector.labels.frames import LabelledFrame, sizes_of
+from gwm_model.detector.labels.image import LabelledImage, sizes_of
 from gwm_model.detector.scale import Scale, training_scale
 from gwm_model.detector.settings import Calibration, HeadSettings
 from gwm_model.detector.tiles import FeatureExtractor
 from gwm_model.detector.training import (
+    HeadSample,
     HeadTrainer,
-    Sample,
     ignore_lookalikes,
     learn_prototypes,
     make_samples,
@@ -87,7 +87,7 @@ NO_OBJECTS = (
     f"move apart from each other, and lie wholly inside the frame, or give a few images with boxes ({GUIDE})."
 )
 
-SamplesBySlot = dict[int, list[Sample]]
+SamplesBySlot = dict[int, list[HeadSample]]
 """The samples from which each of a rank's slots in the batch is filled."""
 
 
@@ -311,23 +311,27 @@ class InstanceTraining:
             ignore_lookalikes(samples, partial(summed, share=self._share))
         return {slot: samples[first :: len(slots)] for first, slot in enumerate(slots)}
 
-    def _whole_frame_samples(self, labels: Labels, indices: Sequence[int]) -> Iterator[Sample]:
+    def _whole_frame_samples(self, labels: Labels, indices: Sequence[int]) -> Iterator[HeadSample]:
         """Yields the samples of unchanged frames, whose features the segmenter's training has cached."""
         for batch_indices in in_lists(indices, self._config.batch_size):
             batch = self._loader.batch([labels.frame_ids[index] for index in batch_indices])
             for index, features in zip(
                 batch_indices, joined(batch.features).to(self._loader.device), strict=True
             ):
-                yield Sample.of(features, targets_of(labels.frames[index], features.shape[1:]))
+                yield HeadSample.of(features, targets_of(labels.frames[index], features.shape[1:]))
 
-    def _composite(self, labels: Labels, round_number: int, index: int) -> LabelledFrame:
+    def _composite(self, labels: Labels, round_number: int, index: int) -> LabelledImage:
         random = np.random.default_rng([self._config.seed, 2, round_number, index])
         scale = self._sam_scale
         if scale is None:
             return composite(labels.frames, labels.cutouts, random)
         frame = labels.frames[index % len(labels.frames)]
         size_px = scale.side_px, scale.side_px
-        return scaled_composite(frame, labels.cutouts, tile_zoom(scale.tiles), size_px, random)
+        made = scaled_composite(
+            frame, frame.used_boxes(), labels.cutouts, tile_zoom(scale.tiles), size_px, random
+        )
+        # SAM outlines only what is visible, so the boxes of covered and pasted objects follow that rule too.
+        return LabelledImage.of_masks(made.image, made.objects)
 
     def _report(self, round_number: int, *, samples_made: float, steps_taken: float) -> None:
         """Reports the progress from the shares of a round's samples and steps that are done, which count alike."""

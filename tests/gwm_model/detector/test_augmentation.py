@@ -5,19 +5,31 @@ import numpy as np
 
 from gwm_model.detector.augmentation import composite, scaled_composite
 from gwm_model.detector.labels.components import label_components
-from gwm_model.detector.labels.frames import LabelledFrame
+from gwm_model.detector.labels.cutouts import cut_out
+from gwm_model.detector.labels.image import IGNORED, LabelledImage, places_of, visible_boxes
 from gwm_model.postprocessing.components import iou
 from tests.gwm_model.detector.test_decoding import COLOURS, scene
 
 
 def test_the_boxes_of_scaled_composites_stay_around_their_objects() -> None:
     objects = scene((400, 300, 90, 50))
-    frame = LabelledFrame(COLOURS[objects], objects, scale=0.3)
-    frame = frame._replace(boxes=frame.all_boxes())
+    frame = LabelledImage.of_masks(COLOURS[objects], objects, scale=0.3)
+    cutouts = [cut_out(frame, [0], 1)]
     for seed in range(12):
-        made = scaled_composite(frame, [frame.cutouts([1], 1)], 1, (140, 196), np.random.default_rng(seed))
-        for number, visible in made._replace(boxes=None).all_boxes().items():
-            assert ((visible - made.boxes[number]) * [1, 1, -1, -1] > -6).all()
+        made = scaled_composite(frame, frame.boxes, cutouts, 1, (140, 196), np.random.default_rng(seed))
+        visible = visible_boxes(made.objects)
+        for number in places_of(made.objects):
+            assert ((visible[number - 1] - made.boxes[number - 1]) * [1, 1, -1, -1] > -6).all()
+
+
+def test_unused_numbers_have_empty_boxes_and_ignored_pixels_stay_ignored() -> None:
+    objects = np.array([[1, 0, 3, 3, IGNORED]], np.int32)
+    labelled = LabelledImage.of_masks(np.zeros((1, 5, 3), np.uint8), objects)
+    assert labelled.boxes.tolist() == [[0, 0, 1, 1], [0, 0, 0, 0], [2, 0, 4, 1]]
+    assert labelled.used_boxes().tolist() == [[0, 0, 1, 1], [2, 0, 4, 1]]
+    last = labelled.only(np.array([False, False, True])).mirrored()
+    assert last.objects.tolist() == [[IGNORED, 1, 1, 0, 0]]
+    assert last.boxes.tolist() == [[1, 0, 3, 1]]
 
 
 def test_composites_have_touching_objects_that_lie_where_their_labels_say() -> None:

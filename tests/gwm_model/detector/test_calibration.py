@@ -7,7 +7,7 @@ import pytest
 
 from gwm_model.detector.calibration import calibrated_threshold, expected_count_error
 from gwm_model.detector.examples import deal_folds, folds_to_leave_out
-from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.metrics import Comparison
 from gwm_model.detector.objects import Instance
 
@@ -45,7 +45,7 @@ def test_each_image_is_counted_at_the_threshold_of_the_others() -> None:
 @pytest.mark.parametrize("num_examples", [3, 4, 5, 40, 199, 200])
 def test_the_empty_example_is_always_scored(num_examples: int) -> None:
     counts = [0, *range(1, num_examples)]
-    examples = [BoxedImage(b"", np.zeros((count, 4)), [], NO_BOXES, NO_BOXES) for count in counts]
+    examples = [BoxExample(b"", np.zeros((count, 4)), [], NO_BOXES, NO_BOXES) for count in counts]
     folds = deal_folds(examples)
     scored = [len(example.boxes) for index in folds_to_leave_out(folds) for example in folds[index]]
     assert 0 in scored

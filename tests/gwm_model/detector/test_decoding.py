@@ -124,7 +124,7 @@ def test_the_calibrated_threshold_becomes_the_default_confidence() -> None:
 
 def test_a_box_that_examples_have_taught_may_reach_beyond_the_mask() -> None:
     box = np.array([220, 180, 580, 430])
-    targets = cell_targets(scene((400, 300, 150, 110)), GRID, {1: box})
+    targets = cell_targets(scene((400, 300, 150, 110)), GRID, box[None])
     (found,) = head_views(view_of(targets), voted_share=1).decode(DecodingRequest(size_px=SIZE))
     assert found.box == tuple(box)
     assert found.whole_mask(SIZE).any(0).argmax() > 235

@@ -8,7 +8,7 @@ from gwm.formats.instance_record import InstanceRecord
 from gwm.training.instance_labels import prefers_sam
 from gwm_model.detector.labels.sam import Crop, agreement
 from gwm_model.detector.loss import cell_targets
-from gwm_model.detector.training import Sample, ignore_lookalikes
+from gwm_model.detector.training import HeadSample, ignore_lookalikes
 
 SIDE_PX = 100
 
@@ -46,7 +46,7 @@ def test_background_that_looks_like_the_objects_is_left_out_of_the_loss() -> Non
     features[0, 1:5, 1:5] = 3.0  # a labelled object
     features[0, 7:9, 7:9] = 3.0  # its like, at rest
     features[1, 7:9, 1:3] = 3.0  # something else
-    sample = Sample.of(features, cell_targets(squares((10, 10, 40)), (20, 20)))
+    sample = HeadSample.of(features, cell_targets(squares((10, 10, 40)), (20, 20)))
     ignore_lookalikes([sample], lambda moments: moments)
     valid = sample.targets.valid
     assert not valid[15:17, 15:17].any()

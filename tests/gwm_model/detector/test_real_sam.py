@@ -15,7 +15,7 @@ from gwm_model import load_object_finder, save_segmenter
 from gwm_model.config import RefineConfig
 from gwm_model.detector import examples
 from gwm_model.detector.examples import fit_to_boxes
-from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.labels.sam import Crop, CropLabeller, agreement
 from gwm_model.detector.objects import Instance
 from gwm_model.inference.object_finder import default_finder
@@ -55,9 +55,9 @@ def test_sam_divides_a_group_and_adds_an_object_at_rest(device: str) -> None:
         assert iou(found == np.median(found[truth == number]), truth == number) > 0.85
 
 
-def boxed_discs(seed: int) -> BoxedImage:
+def boxed_discs(seed: int) -> BoxExample:
     image, discs, squares = discs_and_squares(seed, side_px=180, radius_px=15)
-    return BoxedImage(image, discs, [None] * len(discs), NONE, squares)
+    return BoxExample(image, discs, [None] * len(discs), NONE, squares)
 
 
 def test_boxes_teach_which_objects_are_meant(
@@ -66,7 +66,7 @@ def test_boxes_teach_which_objects_are_meant(
     monkeypatch.setattr(examples, "FIT", replace(examples.FIT, num_composites=90, num_steps=100))
     start, new = general_segmenter().to(device), boxed_discs(9)
     start.config = replace(start.config, height_px=140, width_px=140)
-    empty = BoxedImage(np.full((90, 200, 3), 110, np.uint8), NONE, [], NONE, NONE)
+    empty = BoxExample(np.full((90, 200, 3), 110, np.uint8), NONE, [], NONE, NONE)
     given = [empty, *map(boxed_discs, range(2))]
     fitted, expected = fit_to_boxes(
         default_finder(start).extractor,

@@ -17,9 +17,9 @@ from gwm_model.config import BackboneConfig, ObjectiveConfig, OptimizerConfig, S
 from gwm_model.detector.compact import training as compact_training
 from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.network import CompactNetwork
-from gwm_model.detector.compact.pieces import LabelledImage
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.loss import cell_targets
-from gwm_model.detector.training import HeadTrainer, Sample, new_head
+from gwm_model.detector.training import HeadSample, HeadTrainer, new_head
 from gwm_model.extras.cameras.fitting import fit
 from gwm_model.extras.tracks.separator import Separator
 from gwm_model.learning.optimisation import make_adamw, set_gradients, update_weights
@@ -62,7 +62,7 @@ def instance_head_training() -> Training:
     targets = cell_targets(np.pad(np.ones((16, 16), np.int32), 8), (8, 8))
 
     def step(number: int, factor: float) -> object:
-        return trainer.step(number, {0: [Sample.of(factor * torch.randn(8, 4, 4), targets)]})
+        return trainer.step(number, {0: [HeadSample.of(factor * torch.randn(8, 4, 4), targets)]})
 
     return trainer.head, step
 

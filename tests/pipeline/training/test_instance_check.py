@@ -10,7 +10,7 @@ from gwm.formats.instance_record import InstanceRecord
 from gwm.training import instance_check
 from gwm.training.instance_labels import Labels
 from gwm_model.config import MIN_CONFIDENCE
-from gwm_model.detector.labels.frames import IGNORED, LabelledFrame
+from gwm_model.detector.labels.image import IGNORED, LabelledImage
 from gwm_model.detector.labels.sam import Outlines, labels_for_scoring
 from gwm_model.detector.objects import Instance
 from gwm_model.detector.settings import Calibration, HeadSettings
@@ -22,14 +22,14 @@ Found = dict[tuple[int, int, int], float]
 """The confidence of each square that the head detects."""
 
 
-def scored_frame(outlined: np.ndarray) -> LabelledFrame:
+def scored_frame(outlined: np.ndarray) -> LabelledImage:
     """A crop in which one square moves, with SAM's outlines of it."""
     crop = crop_of(squares(MOVING))
-    return LabelledFrame(crop.image, labels_for_scoring(crop, Outlines(outlined, [])).objects)
+    return LabelledImage.of_masks(crop.image, labels_for_scoring(crop, Outlines(outlined, [])).objects)
 
 
 def checked(
-    monkeypatch: pytest.MonkeyPatch, *images: tuple[LabelledFrame, Found]
+    monkeypatch: pytest.MonkeyPatch, *images: tuple[LabelledImage, Found]
 ) -> tuple[InstanceRecord, float]:
     """The record and the threshold of a head that detects these squares."""
     detections = iter(

@@ -38,7 +38,7 @@ from gwm.inputs.sandbox import sandboxed
 from gwm.io import storage
 from gwm_model.config import CONFIG_FILE, InferencePrecision, Supervision
 from gwm_model.detector.examples import Expectation, fit_to_boxes, outliner_for
-from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.detector.network import InstanceHead
 from gwm_model.extras.adapt.examples import Example, ExampleLearner
 from gwm_model.images import as_pixels, encode_image
@@ -70,7 +70,7 @@ class BoxedExamples(NamedTuple):
     """The labels of the examples, their images, and the inputs that they show."""
 
     truth: ObjectTruth
-    images: list[BoxedImage]
+    images: list[BoxExample]
     inputs: list[Picture]
 
     def longest_side_px(self) -> int:
@@ -135,7 +135,7 @@ def read_boxed_examples(
         prefers_input = not labels.url or (same_input is not None and ROBOFLOW.search(labels.path))
         picture = same_input if prefers_input else Picture(image_at(labels.url))
         if picture is not None:
-            examples.images.append(_boxed_image(labels, picture, config.decode, side_px))
+            examples.images.append(_box_example(labels, picture, config.decode, side_px))
         elif labels.objects or labels.others:
             raise GwmError(
                 f"The example {printable(labels.path)} has no image near its labels or in {config.images}."
@@ -157,7 +157,7 @@ def _input_like(labels: ImageObjects, pairing: Pairing, limits: DecodeLimits) ->
     return None
 
 
-def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits, side_px: int) -> BoxedImage:
+def _box_example(labels: ImageObjects, picture: Picture, limits: DecodeLimits, side_px: int) -> BoxExample:
     """Reads an example's image, and sorts its boxes into objects, crowds and objects of other classes."""
     kinds = ["crowd" if labelled.is_crowd else "object" for labelled in labels.objects]
     kinds += ["other"] * len(labels.others)
@@ -168,7 +168,7 @@ def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits, s
         box_fractions, masks = sandboxed(limits, cropped_objects, all_labels, size_px)
     boxes = (box_fractions * np.tile(image.shape[1::-1], 2)).astype(np.float32)
     kind_of_box = np.array(kinds, str)
-    return BoxedImage(
+    return BoxExample(
         image=encode_image(image),
         boxes=boxes[kind_of_box == "object"],
         masks=[mask for mask, kind in zip(masks, kinds, strict=True) if kind == "object"],
@@ -178,14 +178,14 @@ def _boxed_image(labels: ImageObjects, picture: Picture, limits: DecodeLimits, s
     )
 
 
-class FitToBoxes(Stage[Sequence[BoxedImage], tuple[InstanceHead | None, Expectation]]):
+class FitToBoxes(Stage[Sequence[BoxExample], tuple[InstanceHead | None, Expectation]]):
     """The stage that fits an instance head. It brings its networks along, so that no worker downloads weights."""
 
     has_network = True
     placed_as = "see_photographs"
 
     def __init__(
-        self, start: Segmenter, examples: Sequence[BoxedImage], precision: InferencePrecision
+        self, start: Segmenter, examples: Sequence[BoxExample], precision: InferencePrecision
     ) -> None:
         self._start = start
         self._sam = outliner_for(examples)
@@ -199,7 +199,7 @@ class FitToBoxes(Stage[Sequence[BoxedImage], tuple[InstanceHead | None, Expectat
             self._start = deepcopy(self._start).to(device)
             self._sam = self._sam and deepcopy(self._sam).to(device)
 
-    def work(self, unit: Sequence[BoxedImage]) -> Iterator[tuple[InstanceHead | None, Expectation]]:
+    def work(self, unit: Sequence[BoxExample]) -> Iterator[tuple[InstanceHead | None, Expectation]]:
         """Yields the head for these examples, and what to expect of it."""
         with as_gwm_error(ValueError):
             extractor = self._finder_of(self._start).extractor

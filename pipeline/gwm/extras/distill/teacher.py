@@ -22,7 +22,7 @@ from gwm.masks.routing import Router
 from gwm.resume.to_do import JobInputs
 from gwm_model.config import CONFIG_FILE, RefineConfig
 from gwm_model.detector.compact.labels import BACKGROUND_CONFIDENCE
-from gwm_model.detector.labels.boxes import BoxedImage
+from gwm_model.detector.labels.boxes import BoxExample
 from gwm_model.images import Image, anchor_positions, as_pixels, decode_image, encode_image
 
 HELD_OUT_SHARE = 1 / 8
@@ -38,7 +38,7 @@ class LabelledSample:
     folder: str
     titles: Mapping[str, str]
     """The name for people of each copy of an input, by the name of its file."""
-    examples: Mapping[str, BoxedImage]
+    examples: Mapping[str, BoxExample]
     """The examples, by the names of their copies."""
     labels: Dataset
     shards: Sequence[str]

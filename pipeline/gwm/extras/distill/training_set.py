@@ -31,9 +31,10 @@ from gwm_model.detector.compact.labels import (
 )
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.naming import fit_class_probe
-from gwm_model.detector.compact.pieces import LabelledImage, Piece, pieces_of
+from gwm_model.detector.compact.pieces import Piece, pieces_of
 from gwm_model.detector.compact.sampling import PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.objects import Instance
 from gwm_model.images import Image, decode_image, encode_image, encode_pixels
 from gwm_model.inference.compact_finder import CompactFinder
@@ -59,7 +60,7 @@ class TrainingSet:
         arrays = load(storage.read_bytes(storage.join(self.folder, name)))
         labelled = LabelledImage(
             image=decode_image(arrays["jpeg"].tobytes()),
-            owners=np.asarray(cv2.imdecode(arrays["owners_png"], cv2.IMREAD_UNCHANGED)),
+            objects=np.asarray(cv2.imdecode(arrays["owners_png"], cv2.IMREAD_UNCHANGED)),
             boxes=arrays["boxes"],
             classes=arrays["classes"],
             certainties=arrays["certainties"],
@@ -72,7 +73,7 @@ def _encode(piece: Piece) -> bytes:
     labelled = piece.labelled
     arrays = {
         "jpeg": np.frombuffer(encode_image(labelled.image), np.uint8),
-        "owners_png": np.frombuffer(encode_pixels(".png", labelled.owners), np.uint8),
+        "owners_png": np.frombuffer(encode_pixels(".png", labelled.objects), np.uint8),
         "boxes": labelled.boxes,
         "classes": labelled.classes,
         "certainties": labelled.certainties,

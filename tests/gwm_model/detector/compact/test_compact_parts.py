@@ -16,11 +16,12 @@ from gwm_model.detector.compact.loss import Batch
 from gwm_model.detector.compact.masks import CompactOutput
 from gwm_model.detector.compact.model import CompactDetector
 from gwm_model.detector.compact.network import Cells, CompactNetwork
-from gwm_model.detector.compact.pieces import PIECE_PX, LabelledImage, pieces_of
+from gwm_model.detector.compact.pieces import PIECE_PX, pieces_of, resized
 from gwm_model.detector.compact.sampling import CropSampler, PieceEntry
 from gwm_model.detector.compact.scale import Pyramid, choose_pyramid
 from gwm_model.detector.compact.training import make_optimizer, train_step
 from gwm_model.detector.interface import DecodingRequest
+from gwm_model.detector.labels.image import LabelledImage
 from gwm_model.detector.metrics import Comparison
 from gwm_model.detector.objects import Category, Instance
 from gwm_model.inference import compact_finder
@@ -33,12 +34,12 @@ CLASSES = (Category(3, "cell"), Category(7, "platelet"))
 
 def discs(side_px: int, *circles: tuple[int, int, int, int]) -> LabelledImage:
     """Draws white discs, each given by its x, y, radius and class."""
-    owners = np.zeros((side_px, side_px), np.uint16)
+    objects = np.zeros((side_px, side_px), np.uint16)
     for number, (x, y, radius, _) in enumerate(circles, 1):
-        cv2.circle(owners, (x, y), radius, number, cv2.FILLED)
+        cv2.circle(objects, (x, y), radius, number, cv2.FILLED)
     return LabelledImage(
-        image=np.repeat(np.uint8(255) * (owners[..., None] > 0), 3, 2),
-        owners=owners,
+        image=np.repeat(np.uint8(255) * (objects[..., None] > 0), 3, 2),
+        objects=objects,
         boxes=np.array(
             [(x - radius, y - radius, x + radius + 1, y + radius + 1) for x, y, radius, _ in circles], float
         ),
@@ -53,7 +54,7 @@ def perfect_output(labelled: LabelledImage, pyramid: Pyramid) -> CompactOutput:
     levels = []
     for level, piece in enumerate(pieces_of(labelled, pyramid)):
         side_px = pyramid.side_px // 3**level
-        batch = Batch.of([piece.labelled.resized(side_px, side_px)])
+        batch = Batch.of([resized(piece.labelled, side_px, side_px)])
         scores = torch.where(batch.box_weights > 0, 2.0 - 2 * batch.classes, -9)
         class_logits = torch.stack([1 - batch.classes, batch.classes], 2).float()
         values = batch.distances, scores, batch.masks - 0.5, batch.offsets, class_logits
@@ -88,7 +89,7 @@ def test_targets_decode_to_their_boxes_masks_and_classes(circles: list[tuple[int
     for index, box in enumerate(labelled.boxes):
         instance = by_box[tuple(box)]
         assert instance.category == CLASSES[labelled.classes[index]]
-        assert iou(instance.whole_mask((768, 768)), labelled.owners == index + 1) > 0.7
+        assert iou(instance.whole_mask((768, 768)), labelled.objects == index + 1) > 0.7
     assert sum(instance.whole_mask((768, 768)).astype(int) for instance in found).max() == 1
 
 
@@ -121,9 +122,9 @@ def test_crops_of_a_large_image_keep_their_labels_and_show_a_rare_class_as_often
     assert 0.35 < np.concatenate([crop.classes for crop in crops]).mean() < 0.6
     for crop in crops:
         for number, box in enumerate(crop.boxes, 1):
-            points = np.argwhere(crop.owners == number)[:, ::-1]
+            points = np.argwhere(crop.objects == number)[:, ::-1]
             assert ((points >= box[:2] - 1) & (points <= box[2:])).all()
-            assert np.median(crop.image[crop.owners == number]) > 150
+            assert np.median(crop.image[crop.objects == number]) > 150
 
 
 def square(left: int, confidence: float, side_px: int = 20) -> Instance:
@@ -151,7 +152,7 @@ def test_the_same_confidence_is_a_label_only_if_the_teacher_is_rarely_surer() ->
 def test_a_doubtful_duplicate_takes_neither_the_pixels_nor_the_centre_of_a_certain_object() -> None:
     found = [square(0, 0.9, 40), square(4, 0.15, 30)]
     labelled = pseudo_labelled(np.zeros((64, 64, 3), np.uint8), found, WITH_EXAMPLES)
-    assert (labelled.certainties[labelled.owners[:40, :40] - 1] == 1).all()
+    assert (labelled.certainties[labelled.objects[:40, :40] - 1] == 1).all()
     assert (Batch.of([labelled]).certainties.view(16, 16)[4:6, 4:6] == 1).all()
 
 
