@@ -30,16 +30,28 @@ Flow = Float[np.ndarray, "h w 2"]
 WEIGHTS_FILE = Path(__file__).with_name("labeller.safetensors")
 OUTDOORS_FILE = WEIGHTS_FILE.with_stem("labeller_outdoors")
 """A second labeller, trained with fewer small and resting objects. It is better on water, and worse in a lab dish."""
-NUM_CUES, KNOWN_CUE, PRIOR_CUE = 16, 8, 9
-CHANGE_CUE, LEAST_CHANGE = 3, 0.9
-"""Index of the cue log(1 + background difference / noise), and its threshold; noise alone averages below 0.7."""
+NUM_CUES = 16
+KNOWN_CUE = 8
+"""The index of the cue that says where the background is known."""
+PRIOR_CUE = 9
+"""The index of the cue with the built-in model's logits."""
+CHANGE_CUE = 3
+"""The index of the cue log(1 + background difference / noise)."""
+LEAST_CHANGE = 0.9
+"""The threshold of that cue; noise alone averages below 0.7."""
 SCALE = 2
 """The resolution of the labeller's input cues, as a multiple of the mask grid's."""
 FLOW_NOISE_PX = 0.15
-BIAS, SHARPNESS, MOST_LOGIT = 0.8, 2.0, 7.0
-"""Bias, gain and limit of the labeller's logits. It under-segments real videos; a bias of 1.2 makes waves objects."""
-PRIOR_WEIGHT, PRIOR_RANGE = 0.7, (-1.0, 2.0)
-"""Weight and range of the built-in model's added logits: enough to complete an uncertain object, not to choose one."""
+BIAS = 0.8
+"""This is added to the labeller's logits, since it under-segments real videos. With 1.2, waves become objects."""
+SHARPNESS = 2.0
+"""The factor of the logits before they become probabilities."""
+MOST_LOGIT = 7.0
+"""The labeller's logits are clipped to this, in both directions."""
+PRIOR_WEIGHT = 0.7
+"""The weight of the built-in model's added logits: enough to complete an uncertain object, not to choose one."""
+PRIOR_RANGE = (-1.0, 2.0)
+"""Those logits are first clipped to this range."""
 NO_OPINION = -1.0
 """The constant that replaces the built-in model's logits if the backbone does not fit that model."""
 
@@ -92,9 +104,9 @@ def cues(
     tint = largest(abs(pixels / (grey[..., None] + 8) - median / (usual[..., None] + 8)))
 
     cameras = np.stack([*map(camera_flow, flows)])
-    own = flows - cameras
+    relative = flows - cameras
     speed, camera_speed, whole = (
-        np.hypot(each[..., 0], each[..., 1]).mean(0) for each in (own, cameras, flows)
+        np.hypot(each[..., 0], each[..., 1]).mean(0) for each in (relative, cameras, flows)
     )
     fastest = np.quantile(speed[::2, ::2], 0.995) + FLOW_NOISE_PX
     maps = [
@@ -105,7 +117,7 @@ def cues(
         known,
         prior / 3,
         *(np.log1p(each / FLOW_NOISE_PX) / 2 for each in (speed, camera_speed, whole)),
-        *((each / fastest).clip(-2, 2) for each in (speed, own[0, ..., 0], own[0, ..., 1])),
+        *((each / fastest).clip(-2, 2) for each in (speed, relative[0, ..., 0], relative[0, ..., 1])),
     ]
     return np.stack(maps, dtype=np.float32)
 

@@ -10,12 +10,18 @@ from torch.nn import functional as F
 
 from gwm_model.flow.motion import NOISE_PX, unexplained_energy
 
-NO_LABEL, SURE = -1, 100
-"""The value that fills the pseudo-label of a frame without flow, and the largest value: labels are in per cent."""
-WEIGHT, LEAST_WEIGHT = 1.5, 0.2
-"""Weight of the pseudo-label loss in frames whose flow is only noise, and in frames with clear motion."""
-DICE_WEIGHT, DICE_CELLS = 0.5, 8.0
-"""Weight of the Dice loss, without which small objects are learned last; and its smoothing, for empty frames."""
+NO_LABEL = -1
+"""The value that fills the pseudo-label of a frame without flow."""
+SURE = 100
+"""The largest value, since labels are in per cent."""
+WEIGHT = 1.5
+"""The weight of the pseudo-label loss in frames whose flow is only noise."""
+LEAST_WEIGHT = 0.2
+"""Its weight in frames with clear motion."""
+DICE_WEIGHT = 0.5
+"""The weight of the Dice loss, without which small objects are learned last."""
+DICE_CELLS = 8.0
+"""The smoothing of the Dice loss, for empty frames."""
 
 
 def pseudo_label_loss(

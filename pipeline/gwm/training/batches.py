@@ -165,11 +165,11 @@ class BatchLoader:
         self, ids: list[int], step: int = 0, share: Share = ALL, frames: Frames = NO_FRAMES
     ) -> TrainBatch:
         """Returns one rank's part of the batch of `step`, on the CPU; reads any frame not prefetched in `frames`."""
-        own = share.part(ids)
-        missing = [id_ for id_ in dict.fromkeys(own) if not self.cache.holds(id_)]
+        rank_ids = share.part(ids)
+        missing = [id_ for id_ in dict.fromkeys(rank_ids) if not self.cache.holds(id_)]
         ready = dict(zip(missing, self._made(missing, frames), strict=True)) if missing else {}
-        samples = [self.cache.get(id_, ready.__getitem__) for id_ in own]
-        for id_ in own:
+        samples = [self.cache.get(id_, ready.__getitem__) for id_ in rank_ids]
+        for id_ in rank_ids:
             self._reading.pop(id_, None)
             self._cues.pop(id_, None)
         flow = [
@@ -184,7 +184,7 @@ class BatchLoader:
             flow=torch.from_numpy(np.stack(flow)),
             progress=step / self.config.num_steps,
             pseudo_labels=torch.from_numpy(np.stack([each.pseudo_label for each in samples])),
-            probe_weights=None if weights is None else torch.from_numpy(weights[self.videos_of(own)]),
+            probe_weights=None if weights is None else torch.from_numpy(weights[self.videos_of(rank_ids)]),
         )
 
     def shown_flow(
@@ -248,8 +248,8 @@ class BatchLoader:
                 label[(cv2.resize(inside, label.shape[::-1]) < 0.5) & (label != NO_LABEL)] = 0
                 outside = cv2.resize(inside, (flow.shape[3], flow.shape[2])) < 0.5
                 flow = torch.from_numpy(np.stack([without_overlays(each, outside) for each in flow.numpy()]))
-            own = [each[place] for each in features]
-            samples.append(Sample(pixels[place], own, flow.half().numpy(), frame.has_flow, label))
+            frame_features = [maps[place] for maps in features]
+            samples.append(Sample(pixels[place], frame_features, flow.half().numpy(), frame.has_flow, label))
         return samples
 
     def _gets_label(self, frame: Frame, frame_id: int) -> bool:

@@ -17,14 +17,21 @@ from gwm_model.networks.appearance import unit_patches
 from gwm_model.networks.heads import joined
 from gwm_model.networks.residual_head import ResidualHead
 
-GATE_FRAMES, GATE_PATCHES = 192, 128
-"""Number of frames to which the gates are fitted, and of patches per frame for the scene gate."""
-ONE_FRAME_IN, MAX_GATE_FRAMES = 16, 4096
-"""A large training samples more frames, so that rare kinds of objects get prototypes; each then gives less scenery."""
-OBJECT_PATCHES, OBJECT_LABEL = 16, 0.5
-"""Most object patches sampled per frame, and the pseudo-label value above which a patch counts as object."""
-SCENERY_PATCHES, SCENERY_LABEL = 48, 0.05
-"""Most background patches sampled per frame, and the pseudo-label value below which a patch counts as background."""
+GATE_FRAMES = 192
+"""The usual number of frames to which the gates are fitted."""
+GATE_PATCHES = 128
+"""The number of patches per frame for the scene gate."""
+ONE_FRAME_IN = 16
+"""A large training samples every n-th frame, so that rare objects get prototypes; each then gives less scenery."""
+MAX_GATE_FRAMES = 4096
+OBJECT_PATCHES = 16
+"""The most object patches that are sampled per frame."""
+OBJECT_LABEL = 0.5
+"""The pseudo-label above which a patch counts as object."""
+SCENERY_PATCHES = 48
+"""The most background patches that are sampled per frame."""
+SCENERY_LABEL = 0.05
+"""The pseudo-label below which a patch counts as background."""
 
 
 def gate_frames(loader: BatchLoader) -> list[int]:
@@ -68,8 +75,11 @@ def fit_gates(
             means[place] = joined(maps).float().mean((0, 2, 3)).to(loader.device)
             if batch.pseudo_labels is not None:
                 covered = _covered(batch.pseudo_labels[row], maps[-1])
-                for sample, is_own in ((objects, covered > OBJECT_LABEL), (scenery, covered < SCENERY_LABEL)):
-                    chosen = generator.permutation(np.flatnonzero(is_own))[: sample.shape[1]]
+                for sample, is_eligible in (
+                    (objects, covered > OBJECT_LABEL),
+                    (scenery, covered < SCENERY_LABEL),
+                ):
+                    chosen = generator.permutation(np.flatnonzero(is_eligible))[: sample.shape[1]]
                     sample[place, : len(chosen)] = patches[chosen].to(loader.device)
     for tensor in (scenes, objects, scenery, means):
         summed(tensor, share)
@@ -119,8 +129,8 @@ def _fit_object_gates(
         head.validation_probes.centre.copy_(head.probe.centre)
         for number, is_seen in enumerate(split.probe_weights.T > 0):
             if is_new and is_seen[videos].any():
-                own = means[torch.from_numpy(is_seen[videos]).to(means.device)]
-                head.validation_probes.centre[number] = own.mean(0)
+                seen_means = means[torch.from_numpy(is_seen[videos]).to(means.device)]
+                head.validation_probes.centre[number] = seen_means.mean(0)
             head.validation_probes.learn_prototypes(
                 number, *patches_of(is_seen[videos]), split.probe_videos[number]
             )

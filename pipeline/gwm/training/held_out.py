@@ -80,7 +80,9 @@ class HeldOutVideos:
             loader.held_out = frozenset(ids.tolist())  # so they get pseudo-labels with any head
         folds = self._split.fold[loader.videos_of(ids.tolist())]
         of_folds = (ids[folds == fold].tolist() for fold in np.unique(folds))
-        return [(some, loader.batch(some)) for own in of_folds for some in in_lists(own, BATCH_FRAMES)]
+        return [
+            (part, loader.batch(part)) for of_fold in of_folds for part in in_lists(of_fold, BATCH_FRAMES)
+        ]
 
     def compare(self) -> Comparison | None:
         """Compares the current model with the built-in one; returns None if nothing moves in the held-out frames."""
@@ -100,7 +102,7 @@ class HeldOutVideos:
             trained=trained,
             num_frames=len(frames),
             is_cross_validated=not self._split.holds_out,
-            videos={name: (own[0], own[1]) for name, own in means.items()},
+            videos={name: (scores[0], scores[1]) for name, scores in means.items()},
             by_num_videos=[
                 (round(mean(counts)), value) for counts, value in zip(num_videos, by_share, strict=False)
             ],

@@ -39,5 +39,5 @@ def initial_segmenter(config: TrainConfig, model: Model | None) -> Segmenter:
         return segmenter
     of_backbone = {key.partition(".")[2]: given.pop(key) for key in [*given] if "." in key}
     with as_gwm_error(ValueError, f"initial_model={model.url} does not fit the options under segmenter"):
-        own = segmenter.config
-        return reconfigured(segmenter, replace(own, **given, backbone=replace(own.backbone, **of_backbone)))
+        backbone = replace(segmenter.config.backbone, **of_backbone)
+        return reconfigured(segmenter, replace(segmenter.config, **given, backbone=backbone))

@@ -21,8 +21,10 @@ PHASES = {
 }
 """The events that report the work around the segmenter's steps, with its name and unit."""
 LEAST_LOSS = 0.05
-LOGS_AVERAGED, DIVERGED = 3, 2.0
-"""The loss has diverged if the median of its last 3 logged values is twice its lowest, and above the first value."""
+LOGS_AVERAGED = 3
+"""The loss is smoothed by the median of this many logged values."""
+DIVERGED = 2.0
+"""The loss has diverged if it ends at this many times its lowest value, and above its first one."""
 
 
 def divergence_warning(history: Sequence[Mapping[str, float]]) -> str:

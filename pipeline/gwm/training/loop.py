@@ -72,7 +72,8 @@ def training_picture(segmenter: Segmenter, loader: BatchLoader) -> bytes:
 
 APPEARANCE_FRAMES = 64
 """Number of frames to which the feature whitening (`Appearance`) is fitted."""
-VALIDATE_EVERY_LOGS, MAX_VALIDATIONS = 5, 20
+VALIDATE_EVERY_LOGS = 5
+MAX_VALIDATIONS = 20
 """Rank 0 validates while the others wait, so a long training validates less often."""
 METRICS_FILE = "metrics.json"
 """The file in the output that holds the metrics logged during training."""

@@ -110,9 +110,9 @@ class RayRanks(Ranks):
 
 def train_rank(job: "WorkerJob | ray.ObjectRef[WorkerJob]") -> None:
     """Trains one rank. The index and the initial segmenter come through Ray's object store, once for each machine."""
-    own = job if isinstance(job, WorkerJob) else ray.get(job)
-    own.events.put({"placed": True})
-    own.train(RayRanks(own.events))
+    fetched = job if isinstance(job, WorkerJob) else ray.get(job)
+    fetched.events.put({"placed": True})
+    fetched.train(RayRanks(fetched.events))
 
 
 def _placement_groups() -> set[str]:

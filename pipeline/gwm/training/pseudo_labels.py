@@ -26,8 +26,10 @@ from gwm_model.scene.background import (
     temporal_variation,
 )
 
-VIDEO_FRAMES, CLIP_FRAMES = 16, 8
-"""Frames sampled for a background from the whole video, and from the clip in case the camera has moved."""
+VIDEO_FRAMES = 16
+"""The number of frames that are sampled from the whole video for a background."""
+CLIP_FRAMES = 8
+"""The number that are sampled from the clip, in case the camera has moved."""
 MOST_VIDEO_FRAMES = 24
 """Most frames sampled from a long video, one per clip; they must include the few that show an empty scene."""
 KNOWN_VIDEOS = 128
@@ -139,9 +141,9 @@ class PseudoLabels:
     def _of_clip(self, shard: int) -> tuple[Image, Background, Map]:
         """Returns a clip's middle frame, the background aligned to it, and the video's temporal variation map."""
         frames, variation = self.of_video(int(self.reader.flow.index.videos[shard]))
-        own = self._pictures(np.array([shard]), CLIP_FRAMES)
-        view = own[len(own) // 2]
-        return view.picture, Background.around(view, frames, own), variation
+        clip_frames = self._pictures(np.array([shard]), CLIP_FRAMES)
+        view = clip_frames[len(clip_frames) // 2]
+        return view.picture, Background.around(view, frames, clip_frames), variation
 
     def _of_video(self, video: int) -> tuple[list[NumberedFrame], Map]:
         videos = self.reader.flow.index.videos

@@ -51,19 +51,19 @@ class Ranks:
         return False
 
 
-def gathered(own: dict[int, T], share: Share) -> dict[int, T]:
+def gathered(of_this_rank: dict[int, T], share: Share) -> dict[int, T]:
     """Returns the union of all ranks' dictionaries."""
-    of_ranks = [own] * share.world_size
+    of_ranks = [of_this_rank] * share.world_size
     if share.world_size > 1:
-        torch.distributed.all_gather_object(of_ranks, own)
+        torch.distributed.all_gather_object(of_ranks, of_this_rank)
     return {key: value for each in of_ranks for key, value in each.items()}
 
 
-def summed(own: torch.Tensor, share: Share) -> torch.Tensor:
+def summed(tensor: torch.Tensor, share: Share) -> torch.Tensor:
     """Replaces a tensor by its sum over all ranks, and returns it."""
     if share.world_size > 1:
-        torch.distributed.all_reduce(own)
-    return own
+        torch.distributed.all_reduce(tensor)
+    return tensor
 
 
 def mean_over_ranks(values: dict[str, float], share: Share) -> dict[str, float]:

@@ -21,7 +21,8 @@ from gwm.io import storage
 
 MANY_VIDEOS = 64
 """From this many videos on, some are held out of training, which then costs little."""
-HELD_OUT_SHARE, MAX_HELD_OUT = 1 / 8, 128
+HELD_OUT_SHARE = 1 / 8
+MAX_HELD_OUT = 128
 NUM_FOLDS = 4
 SHARES = (0.25, 0.5, 1.0)
 """The fractions of a fold's training videos on which its validation probes are trained."""

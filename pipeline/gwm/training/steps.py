@@ -1,4 +1,4 @@
-"""What the training of every network shares on one rank: steps, logs, checkpoints, and stopping in time."""
+"""The resumable loop of the segmenter and both detectors on one rank: steps, logs, checkpoints, stopping in time."""
 
 import math
 import signal

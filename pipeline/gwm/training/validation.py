@@ -18,8 +18,10 @@ from gwm_model.learning.motion_agreement import motion_agreement
 from gwm_model.learning.training import TrainBatch
 from gwm_model.networks.segmenter import Segmenter
 
-MOST_HELD_OUT, ONE_IN = 64, 8
-"""Most frames held out for validation, and the limit on their share of the dataset (one in ONE_IN)."""
+MOST_HELD_OUT = 64
+"""The most frames that are held out for validation."""
+ONE_IN = 8
+"""At most one in this many frames of the dataset is held out."""
 BATCH_FRAMES = 16
 """Validation passes this many frames through the network at once."""
 
@@ -51,11 +53,11 @@ class Validation:
         for row, frame_id in enumerate(sorted(loader.held_out)):
             rows[loader.flow.sources([frame_id])[0]].append(row)
         scores = {
-            video: self._scores(object_masks(segmenter, regions[own], features[own]), own)
-            for video, own in rows.items()
+            video: self._scores(object_masks(segmenter, regions[of_video], features[of_video]), of_video)
+            for video, of_video in rows.items()
         }
         segmenter.train(was_training)
-        means = {video: mean(own) for video, own in scores.items() if own}
+        means = {video: mean(values) for video, values in scores.items() if values}
         return summarised(means, is_residual=segmenter.residual_head is not None)
 
     def _scores(self, masks: Tensor, rows: Sequence[int]) -> list[float]:
