@@ -1,6 +1,7 @@
 """The compact detector's training step, and the tuned values of its optimiser."""
 
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -39,7 +40,10 @@ def make_optimizer(network: CompactNetwork) -> torch.optim.Optimizer:
     """Returns the optimiser, with one group for the backbone and one for the rest."""
     backbone = [weight for weight in network.backbone.parameters() if weight.requires_grad]
     head = [weight for name, weight in network.named_parameters() if not name.startswith("backbone.")]
-    groups = [{"params": backbone, RATE_FACTOR: TRAINING.backbone_rate_factor}, {"params": head}]
+    groups: list[dict[str, Any]] = [
+        {"params": backbone, RATE_FACTOR: TRAINING.backbone_rate_factor},
+        {"params": head},
+    ]
     return make_adamw(groups, TRAINING.learning_rate, weight_decay=TRAINING.weight_decay, fused=True)
 
 
