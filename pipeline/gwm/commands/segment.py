@@ -14,10 +14,10 @@ from gwm.extras.recordings.report.section import recording_sections
 from gwm.extras.recordings.steps import VideoSteps
 from gwm.extras.recordings.students.job import Students
 from gwm.extras.render.cutout_writer import CutoutWriter, say_missing_cutouts
+from gwm.formats import ownership
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.model import Model, write_cached_logits
 from gwm.formats.validation import read_validation
-from gwm.io import storage
 from gwm.masks.flagged import flagged_summary
 from gwm.masks.image_files import FileWriter
 from gwm.masks.job import own_model, tidy_output, write_masks
@@ -81,7 +81,7 @@ def train_and_segment(run: Run, plan: SegmentPlan) -> dict[str, Any]:
     videos = VideoSteps(run, plan.config, plan.inputs)
     job, registration = obtain_model(run, plan, videos.students)
     summary = segment_with_model(run, plan, job, videos, registration)
-    storage.delete_folder(storage.join(own_model(plan.config), "work"))
+    ownership.delete_temporary_files(own_model(plan.config), "adapt")
     return summary
 
 

@@ -23,6 +23,7 @@ from gwm.formats.record import read_record
 from gwm.io import storage
 from gwm.masks.auto_tiles import with_chosen_tiles
 from gwm.masks.job import begins_with_video, masks_job, own_model
+from gwm.masks.users_files import check_files_of_inputs
 from gwm.resume.to_do import JobInputs
 from gwm.resume.videos import videos_of
 from gwm.roi import RegionsOfInterest
@@ -77,6 +78,7 @@ def plan_segment(config: SegmentConfig, inputs: JobInputs | None = None) -> Segm
     model = _existing_model(config, inputs, has_served=begun is not None)
     job = job_with_model(config, inputs, model, contents)
     job.check_output(inputs.root, unknown=() if model else decided_by_learning(job, begun))
+    check_files_of_inputs(job, inputs)
     learning = None if model else learning_plan(config, inputs, needs_flow="direct" not in contents)
     start = learning.job.model if learning else model
     check_finder(config, merges=lambda: start is not None and start.needs_anchors)

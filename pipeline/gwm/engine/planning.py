@@ -11,6 +11,7 @@ from gwm.common.console import counted
 from gwm.common.errors import NothingToDoError, UnitError
 from gwm.config import DecodeLimits, FrameSelection
 from gwm.engine.stage import failed
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, checked_url, input_key, input_versions
 from gwm.inputs.checksums import checksum
@@ -18,7 +19,6 @@ from gwm.inputs.files import Contents, read_contents
 from gwm.inputs.kinds import Source
 from gwm.inputs.layouts import FRAMES_SUFFIX
 from gwm.inputs.sandbox import sandboxed
-from gwm.io import storage
 from gwm.media.ffmpeg.index import SLOWEST_BYTES_PER_S, VideoIndex
 from gwm.media.runs import Numbers, continued
 from gwm.media.video import probe
@@ -84,7 +84,7 @@ def remove_outdated(output: Dataset, video: Input, plans: Sequence[Plan[U]]) -> 
     for failure in unchecked:  # what is done of it stays, and the next run looks again
         failure.is_passing = True
     if not unchecked:
-        storage.write_bytes(checked_url(output.url, video.name), b"\n")
+        ownership.write_bytes(checked_url(output.url, video.name), b"\n")
     return len(outdated)
 
 

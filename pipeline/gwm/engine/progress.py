@@ -12,6 +12,7 @@ from typing import Any, Literal
 from gwm.common.console import Field, Progress, Rate, say_once, version
 from gwm.common.local_ray import is_running
 from gwm.engine.job import Job
+from gwm.formats import ownership
 from gwm.io import storage
 from gwm.resume.units import Input, Outcome
 
@@ -39,7 +40,7 @@ def write_summary(
         "rates": _rates({"units": units["done"]} | extra, seconds.get("total", 0.0)),
     }
     for name in {"summary.json", _of_part("summary.json", job.part)}:
-        storage.write_json(storage.join(job.output.url, name), summary)
+        ownership.write_json(storage.join(job.output.url, name), summary)
     return summary
 
 
@@ -312,4 +313,4 @@ class JobProgress(Progress):
             **self._pace(),
         }
         totals = {} if self._totals is None else self._totals.progress()
-        storage.write_json(self._url, values | totals | {"shown": self._fields})
+        ownership.write_json(self._url, values | totals | {"shown": self._fields})

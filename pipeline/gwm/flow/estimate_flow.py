@@ -16,6 +16,7 @@ from gwm.config import EstimateFlowConfig, PrepareConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import Stage
 from gwm.flow.flow_files import FlowFiles, FlowPx
+from gwm.formats import ownership
 from gwm.formats.flow_record import encode_flow
 from gwm.io import storage
 from gwm.media.video import Frames, fitted_size
@@ -62,7 +63,7 @@ def with_shared_weights(job: Job[PrepareConfig]) -> Job[PrepareConfig]:
     if not is_raft or not (file := downloaded_checkpoint(cast("RaftName", config.estimator), config.weights)):
         return job
     if not storage.exists(copy := storage.join(job.output.url, "models", file.name)):
-        storage.write_bytes(copy, file.read_bytes())
+        ownership.write_bytes(copy, file.read_bytes())
     return replace(job, config=replace(job.config, estimate_flow=replace(config, weights=copy)))
 
 

@@ -20,6 +20,7 @@ from torch.nn import Module
 
 from gwm.common.errors import GwmError
 from gwm.common.load_config import as_overrides, load_config
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.io import storage
@@ -87,10 +88,10 @@ class Checkpoints:
         """Adds a checkpoint, and removes all but the newest two."""
         content = to_bytes(segmenter, optimizer, state)
         name = f"step_{state.step:09d}-{hashlib.sha256(content).hexdigest()}.safetensors"
-        storage.write_bytes(storage.join(self.url, name), content)
+        ownership.write_bytes(storage.join(self.url, name), content)
         self.trusted = [*(kept for kept in self.trusted if kept != name), name][-CHECKPOINTS_KEPT:]
         for other in set(self._names()) - set(self.trusted):
-            storage.delete(storage.join(self.url, other))
+            ownership.delete(storage.join(self.url, other))
 
     def _names(self) -> Iterator[str]:
         names = (url.rsplit("/", 1)[-1] for url in storage.list_files(self.url))

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gwm.common.errors import parsing
+from gwm.formats import ownership
 from gwm.io import storage
 
 FILE = "held_out.json"
@@ -67,8 +68,8 @@ def write_comparison(url: str, comparison: Comparison, frames: Iterable[HeldOutF
     for number, frame in enumerate(frames):
         shown.append([frame.video, frame.frame_index])
         for place, picture in enumerate(frame.pictures):
-            storage.write_bytes(_picture_url(url, number, place), picture)
-    storage.write_json(storage.join(url, FILE), asdict(comparison) | {"frames": shown})
+            ownership.write_bytes(_picture_url(url, number, place), picture)
+    ownership.write_json(storage.join(url, FILE), asdict(comparison) | {"frames": shown})
 
 
 def read_comparison(url: str) -> Comparison | None:

@@ -31,7 +31,7 @@ import pyarrow.parquet as pq
 from gwm.common.console import Progress, say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.common.fingerprint import Scalar
-from gwm.formats import manifest
+from gwm.formats import manifest, ownership
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, shard_entry, unit_of, with_rows
 from gwm.formats.record import (
@@ -150,7 +150,7 @@ class Dataset:
 
     def add_chunk_size(self, chunk_images: int) -> None:
         """Records that a resumed job uses a chunk size other than the one in dataset.json."""
-        storage.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n")
+        ownership.write_bytes(storage.join(self.url, CHUNK_SIZES, str(chunk_images)), b"\n")
 
     def added_chunk_sizes(self) -> list[int]:
         """Returns the chunk sizes that resumed jobs have used besides the one in dataset.json."""
@@ -164,7 +164,7 @@ class Dataset:
         an earlier version quarantined through no fault of their input are always retried.
         """
         if retry:
-            storage.delete_all(self._quarantine_urls())
+            ownership.delete_all(self._quarantine_urls())
         return Ledger(rows=self._updated_rows())
 
     def read_ledger(self, *, retry: bool = False) -> Ledger:
@@ -190,7 +190,7 @@ class Dataset:
             for rows in self._new_rows(folders):
                 new_part()(rows)
                 yield rows
-        storage.delete_all(parts if merges else ())
+        ownership.delete_all(parts if merges else ())
 
     def _folders(self, *, has_quarantine: bool = True) -> list[ListedUnits]:
         """Lists the done, the skipped and the failed work units."""
@@ -315,16 +315,15 @@ class Dataset:
         """Deletes inputs from a work unit. Returns its new manifest row (blank if deleted), or None if unchanged."""
         gone = ShardEntry(unit=unit, source="")
         if names is None:
-            storage.delete_all(
-                [self.shard_url(unit), self.quarantine_url(unit), self.shard_url(unit, SKIPPED)]
-            )
+            urls = [self.shard_url(unit), self.quarantine_url(unit), self.shard_url(unit, SKIPPED)]
+            ownership.delete_all(urls, ownership.recorded)
             return gone
         if not storage.exists(self.shard_url(unit)):
             return None
         table = self.read_shard(unit)
         is_kept = [manifest.name_hash(source) not in names for source in table["source"].to_pylist()]
         if not any(is_kept):
-            storage.delete(self.shard_url(unit))
+            ownership.delete(self.shard_url(unit), ownership.recorded)
             return gone
         return None if all(is_kept) else self.write_shard(unit, with_rows(table, is_kept))
 
@@ -347,7 +346,7 @@ class Dataset:
         """
         options = {"compression": "zstd", "write_page_checksum": True} | parquet_options
         data = manifest.parquet_bytes(table, **options)
-        storage.write_bytes(self.shard_url(unit), data)
+        ownership.write_bytes(self.shard_url(unit), data, ownership.recorded)
         return shard_entry(unit, data)
 
     def skip(self, entry: ShardEntry, reason: str) -> ShardEntry:
@@ -357,7 +356,7 @@ class Dataset:
             "reason": reason,
         }
         data = manifest.parquet_bytes(pa.schema({"source": pa.string()}, metadata).empty_table())
-        storage.write_bytes(self.shard_url(entry.unit, SKIPPED), data)
+        ownership.write_bytes(self.shard_url(entry.unit, SKIPPED), data)
         return shard_entry(entry.unit, data)
 
     def quarantine(
@@ -369,7 +368,7 @@ class Dataset:
         record |= {"inputs": base64.b64encode(entry.keys).decode(), "video_units": entry.video_units}
         record |= {"checksums": manifest.encode_checksums(entry.versions)} if entry.versions else {}
         text = without_secrets(json.dumps(record, indent=1, sort_keys=True)) + "\n"
-        storage.write_bytes(self.quarantine_url(entry.unit), text.encode())
+        ownership.write_bytes(self.quarantine_url(entry.unit), text.encode())
 
     def shards(self) -> Iterator[str]:
         """URLs of all shards, sorted by name."""
@@ -419,7 +418,7 @@ def _read_record(url: str, *, deletes: bool = True) -> ShardEntry | None:
         if OWN_FAULT in record["traceback"]:
             return quarantine_entry(record)
     if deletes:
-        storage.delete(url)
+        ownership.delete(url)
     return None
 
 

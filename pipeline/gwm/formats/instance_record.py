@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from gwm.common.errors import parsing
+from gwm.formats import ownership
 from gwm.formats.validation import GUIDE
 from gwm.io import storage
 
@@ -83,7 +84,7 @@ class InstanceRecord:
 
     def write(self, model: str) -> None:
         """Saves the record in a training's output."""
-        storage.write_json(storage.join(model, FILE), asdict(self))
+        ownership.write_json(storage.join(model, FILE), asdict(self))
 
 
 def read_instance_record(model: str) -> InstanceRecord | None:

@@ -24,6 +24,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.errors import GwmError, UnitError
 from gwm.common.fingerprint import digest
+from gwm.formats import ownership
 from gwm.inputs.checksums import stamp_of
 from gwm.inputs.files import present
 from gwm.inputs.kinds import ARCHIVE_SUFFIXES, Source, suffix_of
@@ -353,7 +354,7 @@ def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
     """Yields a function that adds rows to a new manifest part, which becomes visible when the context exits."""
     name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}.parquet"
     with (
-        storage.open_write(storage.join(url, FOLDER, name)) as file,
+        ownership.open_write(storage.join(url, FOLDER, name)) as file,
         pq.ParquetWriter(file, SCHEMA, compression="zstd") as writer,
     ):
         yield writer.write_batch
@@ -362,7 +363,7 @@ def new_part(url: str) -> Iterator[Callable[[pa.RecordBatch], None]]:
 def replace_parts(url: str, parts: Iterable[str], entries: Collection[ShardEntry]) -> None:
     """Writes `entries` as one manifest part, and deletes the old `parts`."""
     write_part(url, entries)
-    storage.delete_all(parts)
+    ownership.delete_all(parts)
 
 
 def checked_url(url: str, name: str) -> str:

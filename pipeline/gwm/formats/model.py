@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError, as_gwm_error, parsing
 from gwm.config import EvaluateConfig, SegmentConfig
+from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
 from gwm.formats.record import DatasetRecord
 from gwm.inputs.kinds import Source, member_at
@@ -286,7 +287,7 @@ def write_typical(url: str, images: str, sources: Sequence[Source]) -> None:
         | ({"archive": name[: -len(member.name) - 1], "position": member.position} if member else {})
         for name, member in members
     ]
-    storage.write_json(storage.join(url, TYPICAL), {"images": images, "rows": rows})
+    ownership.write_json(storage.join(url, TYPICAL), {"images": images, "rows": rows})
 
 
 def read_typical(url: str, images: str) -> list[MaskRow]:
@@ -309,7 +310,7 @@ def write_cached_logits(url: str, logits: "Mapping[str, Tensor]") -> None:
     """Saves, beside a model, its logits for the images that it was trained on (`ObjectFinder.cached_logits`)."""
     from safetensors.torch import save
 
-    storage.write_bytes(
+    ownership.write_bytes(
         storage.join(url, CACHED_LOGITS), save({name: each.half() for name, each in logits.items()})
     )
 
@@ -327,7 +328,7 @@ def write_segmenter(segmenter: "Network", url: str) -> str:
     with tempfile.TemporaryDirectory(prefix="gwm-") as folder:
         segmenter.save_pretrained(folder)
         for name in (WEIGHTS_FILE, CONFIG_FILE):
-            storage.write_bytes(storage.join(url, name), Path(folder, name).read_bytes())
+            ownership.write_bytes(storage.join(url, name), Path(folder, name).read_bytes())
         return _sha256(Path(folder))
 
 
@@ -381,7 +382,7 @@ def with_shared_weights(merge: MergeConfig, output: str) -> MergeConfig:
         return merge
     copy = storage.join(output, "models", f"{name}.safetensors")
     if not storage.exists(copy):
-        storage.write_bytes(copy, Path(published_dinov2(name)).read_bytes())
+        ownership.write_bytes(copy, Path(published_dinov2(name)).read_bytes())
     return replace(merge, backbone=replace(merge.backbone, weights=copy))
 
 

@@ -3,17 +3,24 @@
 import hashlib
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, partial
 from io import BytesIO
 from itertools import groupby, product
 from pathlib import PurePosixPath
-from typing import TypeVar
+from typing import Any, TypeVar
 
+import numpy as np
 from PIL import Image
 
+from gwm.common.console import printable, say
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
+from gwm.formats.own_files import is_encoded_as_by_gwm
 from gwm.formats.record import Naming
+from gwm.formats.rle import decode_mask
 from gwm.inputs.kinds import IMAGE_SUFFIXES, VIDEO_SUFFIXES, Source, is_web
 from gwm.io import storage
 from gwm.media.images import Mask
@@ -140,18 +147,23 @@ def write_mask(source: str, mask: Mask, output: str, naming: Naming) -> None:
 
 
 def write_png(source: str, png: bytes, output: str, naming: Naming) -> None:
-    """Writes a PNG that is named after its source image.
+    """Writes a PNG that is named after its source image. A user's file of that name stays, with a warning.
 
     With `naming="stem"`, the PNG records its source, so that another image with that stem finds the name taken.
     """
     url = file_url(source, output, ".png", naming)
-    if naming != "stem":
-        storage.write_bytes(url, png)
-        return
-    png = with_text(png, SOURCE, source)
-    if not storage.create_bytes(url, png):
-        is_taken = owner(url) != source
-        storage.write_bytes(file_url(source, output, ".png", naming, is_alone=not is_taken), png)
+    if naming == "stem":
+        png = with_text(png, SOURCE, source)
+        if storage.create_bytes(url, png):
+            return
+        url = file_url(source, output, ".png", naming, is_alone=owner(url) == source)
+    try:
+        ownership.write_bytes(url, png, partial(_names_its_source, source))
+    except ownership.InTheWayError:
+        say(
+            f"gwm: {printable(url)} stays as it is, because gwm cannot recognise it as its own: to get gwm's file for "
+            f"{printable(source)}, move it away and run the command again."
+        )
 
 
 def with_text(png: bytes, keyword: str, text: str) -> bytes:
@@ -160,26 +172,72 @@ def with_text(png: bytes, keyword: str, text: str) -> bytes:
 
 
 def owner(url: str) -> str:
-    """Returns the name of the source image that is recorded in a PNG."""
-    with Image.open(BytesIO(storage.read_bytes(url))) as png:
+    """Returns the name of the source image that is recorded in a PNG; empty for any other file."""
+    with suppress(OSError, ValueError), Image.open(BytesIO(storage.read_bytes(url))) as png:
         return str(png.info.get(SOURCE, ""))
+    return ""
+
+
+def _names_its_source(source: str, url: str) -> bool:
+    """Whether a PNG records this image as its source, and has not been saved by another program since."""
+    return owner(url) == source and is_encoded_as_by_gwm(storage.read_bytes(url))
+
+
+def _shows_mask(row: Mapping[str, Any], url: str) -> bool:
+    """Whether a PNG is the mask in a shard's row, or a cut-out of its size that no other program has saved."""
+    content = storage.read_bytes(url)
+    with suppress(OSError, ValueError), Image.open(BytesIO(content), formats=["PNG"]) as png:
+        if png.size != (row["width_px"], row["height_px"]):
+            return False
+        if png.mode == "RGBA":
+            return is_encoded_as_by_gwm(content)
+        mask = decode_mask(row["mask_rle"], row["height_px"], row["width_px"])
+        return png.mode == "L" and np.array_equal(np.asarray(png), mask * np.uint8(255))
+    return False
 
 
 def delete_files(source: str, output: str, naming: Naming, *, is_video: bool) -> None:
     """Deletes an input's mask, overlay and cut-out files. Another video's overlay may go too; it is redrawn."""
-    if not is_video:
-        delete_image_files([source], output, naming)
+    if is_video:
+        for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
+            names = (source, f"{source}.video")
+            ownership.delete_all({file_url(name, folder, suffix, naming) for name in names})
         return
-    for folder, suffix in ((output, ".mp4"), (storage.join(output, CUTOUTS), ".mov")):
-        storage.delete_all({file_url(name, folder, suffix, naming) for name in (source, f"{source}.video")})
+    masks = Dataset(url=storage.absolute(output), naming=naming)
+    delete_image_files([source], masks, [entry.unit for entry in masks.table() if not entry.is_video])
 
 
-def delete_image_files(sources: Iterable[str], output: str, naming: Naming) -> None:
-    """Deletes the PNG masks and cut-outs of still images. A folder without any files costs only one request."""
-    is_folder, found = cache(storage.is_folder), dict[str, None]()
-    for source, folder in product(sources, (output, storage.join(output, CUTOUTS))):
-        urls = [file_url(source, folder, ".png", naming, is_alone=is_alone) for is_alone in (True, False)]
-        if is_folder(posixpath.dirname(urls[0])):
-            is_taken = naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source
-            found |= dict.fromkeys(urls[is_taken:])
-    storage.delete_all(found)
+def delete_image_files(sources: Iterable[str], masks: Dataset, units: Iterable[str]) -> None:
+    """Deletes the PNG masks and cut-outs of still images, whose rows are in the shards of `units`.
+
+    A file that differs from its row was edited or put there by the user, and stays. A folder without any files costs
+    only one request.
+    """
+    is_folder = cache(storage.is_folder)
+    source_of: dict[str, str] = {}
+    for source, folder in product(sources, (masks.url, storage.join(masks.url, CUTOUTS))):
+        urls = [
+            file_url(source, folder, ".png", masks.naming, is_alone=is_alone) for is_alone in (True, False)
+        ]
+        if not is_folder(posixpath.dirname(urls[0])):
+            continue
+        is_taken = masks.naming == "stem" and storage.exists(urls[0]) and owner(urls[0]) != source
+        source_of |= dict.fromkeys(urls[1:] if is_taken else urls, source)
+    existing = storage.existing(source_of)
+    rows = _mask_rows(masks, units, {source_of[url] for url in existing}) if existing else {}
+
+    def is_unedited(url: str) -> bool:
+        source = source_of[url]
+        return _names_its_source(source, url) or any(_shows_mask(row, url) for row in rows.get(source, ()))
+
+    ownership.delete_all(existing, is_unedited)
+
+
+def _mask_rows(masks: Dataset, units: Iterable[str], sources: set[str]) -> dict[str, list[dict[str, Any]]]:
+    """Reads the masks of these images from the shards of `units`."""
+    rows = defaultdict(list)
+    for unit in filter(masks.is_done, units):
+        for row in masks.read_shard(unit, ["source", "height_px", "width_px", "mask_rle"]).to_pylist():
+            if row["source"] in sources and row["mask_rle"] is not None:
+                rows[row["source"]].append(row)
+    return rows

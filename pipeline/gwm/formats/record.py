@@ -9,6 +9,7 @@ from gwm.common.console import without_secrets
 from gwm.common.errors import GwmError, parsing
 from gwm.common.fingerprint import Scalar, digest
 from gwm.config import DecodeLimits
+from gwm.formats import ownership
 from gwm.io import storage
 from gwm_model.detector.objects import Category
 
@@ -238,7 +239,7 @@ def parse_record(encoded: bytes) -> DatasetRecord:
 def read_record(output: str) -> DatasetRecord | None:
     """Reads an output's dataset.json. Returns None if there is none, and raises GwmError if it is damaged."""
     url = storage.join(storage.absolute(output), FILE)
-    with parsing(url):
+    with parsing(url, "if it is a file of yours, move it away or choose another output"):
         return None if (content := storage.read_if_present(url)) is None else parse_record(content)
 
 
@@ -247,7 +248,7 @@ def update_record(output: str, values: Mapping[str, Scalar], **fields: Scalar) -
     url = storage.join(storage.absolute(output), FILE)
     content = storage.read_json(url) | {"config": {**values}, **fields}
     content["fingerprint"] = digest(_without(values, INPUTS if content.get("root") else ()))
-    storage.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
+    ownership.write_bytes(url, (json.dumps(content, indent=1, sort_keys=True) + "\n").encode())
 
 
 def _without(values: Mapping[str, Scalar], ignored: Collection[str]) -> dict[str, Scalar]:

@@ -19,6 +19,7 @@ from functools import cache, cached_property
 from itertools import starmap
 
 from gwm.common.errors import GwmError, parsing
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import READERS, ShardEntry, name_digest
 from gwm.formats.names import delete_files, overlay_url
@@ -50,7 +51,7 @@ def remove_pages(output_url: str, but: Collection[str] = ()) -> None:
     """Deletes the report's subpages, except `but`. Other files in their folder may belong to inputs, and stay."""
     for url in storage.list_folder(storage.join(output_url, PAGES)):
         if url not in but and PAGE.fullmatch(storage.relative(url, output_url)):
-            storage.delete(url)
+            ownership.delete(url)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,29 +125,29 @@ class SideFiles:
 
     def remove_parts(self, videos: Iterable[str]) -> None:
         """Deletes the overlay parts of these videos, once they have been joined."""
-        storage.delete_all(url for name in videos for url in self.parts_of(name))
+        ownership.delete_all(url for name in videos for url in self.parts_of(name))
 
     def remove(self, entries: Collection[ShardEntry]) -> None:
         """Deletes the overlays, tracks and other side files of these shards' videos. Call it before deleting shards."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
         for name in names:
             delete_files(name, self._output.url, self._output.naming, is_video=True)
-            storage.delete_all(self._by_hash.pop(name_digest(name), ()))
+            ownership.delete_all(self._by_hash.pop(name_digest(name), ()))
         self.remove_students(lambda _, record: (record.source, record.keys) in versions)
         keep_videos(self._output.url, lambda name: name not in names)
-        storage.delete(storage.join(self._output.url, "report.html"))
+        ownership.delete(storage.join(self._output.url, "report.html"))
         remove_pages(self._output.url)
 
     def remove_drawings(self, video: Source) -> None:
         """Deletes the overlay, event files and report that show a video's track IDs, before the IDs change."""
         drawn = (url for url in self.of(video.name) if url.split("/")[-2] != TRACKS)
         for url in (*drawn, overlay_url(video, self._output), storage.join(self._output.url, "report.html")):
-            storage.delete(url)
+            ownership.delete(url)
 
     def sweep(self, entries: Collection[ShardEntry], is_mine: Callable[[str], bool]) -> None:
         """Deletes side files of videos without shards. Other jobs' per-camera networks stay, as shards may follow."""
         names, versions = {e.source for e in entries}, {(e.source, e.keys.hex()) for e in entries}
-        storage.delete_all(self._orphans(names))
+        ownership.delete_all(self._orphans(names))
         self.remove_students(
             lambda _, each: (each.source, each.keys) not in versions and is_mine(each.source)
         )
@@ -167,9 +168,11 @@ class SideFiles:
         """Deletes the frame assignments (JSON) that `goes` selects, and per-camera neural networks left unused."""
         records = {url: record for url, record in self.students.items() if record}
         gone = {url: records.pop(url) for url in [*records] if goes(url, records[url])}
-        storage.delete_all({*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())})
+        ownership.delete_all(
+            {*starmap(_weights_url, gone.items())} - {*starmap(_weights_url, records.items())}
+        )
         for url in gone:
-            storage.delete(url)
+            ownership.delete(url)
             del self.students[url]
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from gwm.common.console import counted
 from gwm.common.errors import parsing
+from gwm.formats import ownership
 from gwm.io import storage
 
 VALIDATION = "validation.json"
@@ -27,7 +28,7 @@ CORRECT_THEM = f"inspect them, and correct a few with gwm review or with boxes (
 def write_validation(url: str, result: Mapping[str, Any]) -> None:
     """Writes a model's validation scores to validation.json in the folder `url`, unless they are empty."""
     if result:
-        storage.write_json(storage.join(url, VALIDATION), result)
+        ownership.write_json(storage.join(url, VALIDATION), result)
 
 
 def read_validation(url: str) -> dict[str, Any]:
@@ -81,7 +82,7 @@ def read_validation_images(url: str) -> str | None:
 
 def write_validation_images(url: str, data: str) -> None:
     """Records a training's `validation` in its folder `url`."""
-    storage.write_bytes(storage.join(url, IMAGES_FILE), f"{data}\n".encode(errors="surrogateescape"))
+    ownership.write_bytes(storage.join(url, IMAGES_FILE), f"{data}\n".encode(errors="surrogateescape"))
 
 
 def _content(url: str) -> dict[str, Any]:
@@ -129,7 +130,7 @@ class Checks:
         if content:
             write_validation(url, content)
         else:
-            storage.delete(storage.join(url, VALIDATION))
+            ownership.delete(storage.join(url, VALIDATION))
 
 
 def judged(scores: dict[str, float], advice: str) -> dict[str, Any]:

@@ -418,7 +418,10 @@ def delete_all(urls: Iterable[str]) -> None:
 
 def delete_folder(url: str) -> None:
     """Removes a folder, or all that lies below a prefix; a missing one is no error."""
-    _ask(url, lambda filesystem, path: filesystem.exists(path) and filesystem.rm(path, recursive=True))
+    if is_local(url):
+        _ask(url, lambda filesystem, path: filesystem.exists(path) and filesystem.rm(path, recursive=True))
+    else:  # there, `rm` would take brackets in the URL for a pattern
+        delete_all([*list_files(url)])
 
 
 @contextlib.contextmanager

@@ -26,6 +26,7 @@ from gwm.engine.planning import (
     whole_unit,
 )
 from gwm.engine.stage import Stage
+from gwm.formats import ownership
 from gwm.formats.dataset import unit_id
 from gwm.formats.manifest import ShardEntry, input_key, input_versions, write_part
 from gwm.formats.names import cutout_url, delete_image_files, overlay_url
@@ -107,7 +108,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         if not failed and (gone := [entry for entry in outdated if entry.unit not in members]):
             output = self._output
             for entry in (entry for entry in gone if not entry.is_video):
-                delete_image_files(output.photographs_in(entry), output.url, output.naming)
+                delete_image_files(output.photographs_in(entry), output, [entry.unit])
             output.remove(dict.fromkeys(entry.unit for entry in gone))
 
     def _plans_as_begun(self, source: Source, whole: Unit, begun: Sequence[ShardEntry]) -> list[Plan[Chunk]]:
@@ -232,7 +233,7 @@ class PlanChunks(Stage[Input, UnitGroup[Chunk]]):
         """Deletes a video's overlay and cut-out before more of its masks are computed, so that they are redrawn."""
         for url in (overlay_url(source, self._output), cutout_url(source, self._output)):
             if storage.exists(url):
-                storage.delete(url)
+                ownership.delete(url)
 
 
 def input_unit(sources: Sequence[Source], fingerprint: str) -> str:

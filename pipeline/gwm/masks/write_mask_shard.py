@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from gwm.config import SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.stage import LastStage
+from gwm.formats import ownership
 from gwm.formats.manifest import shard_metadata, with_errors
 from gwm.formats.masks import (
     mask_table,
@@ -14,7 +15,6 @@ from gwm.formats.masks import (
 from gwm.inputs.columns import misfit_notes
 from gwm.inputs.kinds import Source
 from gwm.inputs.web import SKIPPED_FOR_NOAI
-from gwm.io import storage
 from gwm.masks.chunks import MaskedChunk, VideoChunk
 from gwm.masks.image_files import FileWriter, write_image_files
 from gwm.resume.units import Outcome
@@ -55,7 +55,7 @@ class WriteMaskShard(LastStage[MaskedChunk]):
         if video and video.clock and self.output.record.has_times:
             metadata |= video.clock.as_metadata()
         for url, content in unit.files.items():
-            storage.write_bytes(url, content)
+            ownership.write_bytes(url, content)
         entry = self.output.write_shard(chunk.unit, table.replace_schema_metadata(metadata))
         num_noai = sum(error.endswith(SKIPPED_FOR_NOAI) for error in filter(None, errors))
         yield Outcome.of(chunk, "done", entry, reason=next(filter(None, errors), ""), num_noai=num_noai)

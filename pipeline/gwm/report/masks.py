@@ -11,6 +11,7 @@ from gwm.common.fingerprint import digest
 from gwm.config import SegmentConfig
 from gwm.engine.executor import Executor
 from gwm.engine.job import Job
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import Inputs, MaskRow
@@ -162,7 +163,7 @@ def _to_label(job: Job[SegmentConfig], rows: Sequence[MaskRow], inputs: Inputs) 
         return rows[:NUM_TO_LABEL]
     rows = varied_rows(rows, NUM_TO_CORRECT)
     lines = "".join(f"{inputs.file_names([row])[0]}\n" for row in rows)
-    storage.write_bytes(storage.join(job.output.url, TO_CORRECT), lines.encode(errors="replace"))
+    ownership.write_bytes(storage.join(job.output.url, TO_CORRECT), lines.encode(errors="replace"))
     return rows
 
 

@@ -16,6 +16,7 @@ import jinja2
 from markupsafe import Markup
 
 from gwm.common.console import printable, without_secrets
+from gwm.formats import ownership
 from gwm.formats.objects import ObjectList
 from gwm.io import storage
 from gwm.media.legend import Colour
@@ -161,7 +162,7 @@ def _shows(url: str, state: str) -> bool:
 
 def write_report(url: str, report: Report, state: str = "") -> None:
     """Writes the report as HTML. `state` is a digest of its content, excluding timings."""
-    storage.write_bytes(url, render(report, state).encode())
+    ownership.write_bytes(url, render(report, state).encode())
 
 
 def render(report: Report, state: str = "") -> str:

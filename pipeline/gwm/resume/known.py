@@ -192,7 +192,7 @@ class Known:
         for name in gone.values():
             self._take_out(name, entry)
         if not entry.video_units:
-            delete_image_files(gone.values(), self._dataset.url, self._dataset.naming)
+            delete_image_files(gone.values(), self._dataset, [entry.unit])
         return {*gone}
 
     def flush(self, *, tidy: bool) -> Iterator[Outcome]:
@@ -215,9 +215,10 @@ class Known:
         output = self._dataset
         if videos := [entry for entry in self._outdated_inputs if entry.is_video]:
             self._side_files.remove(videos)
-        of_archives = (output.photographs_in(entry) for entry in self._outdated_inputs if not entry.is_video)
-        for names in chain([self._outdated_images], of_archives):
-            delete_image_files(names, output.url, output.naming)
+        of_images = [unit for unit, names in self._outdated.items() if names is not None]
+        delete_image_files(self._outdated_images, output, of_images)
+        for entry in (entry for entry in self._outdated_inputs if not entry.is_video):
+            delete_image_files(output.photographs_in(entry), output, [entry.unit])
         output.remove(self._outdated, self._ledger)
 
     def _count(self, entries: Sequence[ShardEntry], *, num_inputs: int, num_errors: int) -> None:

@@ -11,6 +11,7 @@ from tifffile import COMPRESSION, PHOTOMETRIC, PLANARCONFIG, TiffPage
 from gwm.common.console import say
 from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import FOLDER, READERS, name_digest
@@ -86,7 +87,7 @@ class MisreadTiffs:
         digests = [name_digest(name) for name in names]
         content = b"".join(digests)
         url = storage.join(self._output.url, FOLDER, CHECKED_FOLDER, hashlib.sha256(content).hexdigest())
-        storage.write_bytes(url, content)
+        ownership.write_bytes(url, content)
         self._checked.update(digests)
 
     def _is_unchecked(self, source: Source) -> bool:

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 
 from gwm.common.console import Progress, print_result
 from gwm.common.errors import GwmError
-from gwm.formats import manifest
+from gwm.formats import manifest, ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.input_index import Ledger
 from gwm.formats.manifest import READERS, ShardEntry, is_unit, shard_entry, unit_of
@@ -24,6 +24,7 @@ OURS = re.compile(
     r"ledger/checked(-tiffs)?/[0-9a-f]+|dataset\.json|ledger/[^/]+\.parquet"
     r"|(summary|progress)[-\w]*\.json|(shards|skipped)/[^/]+\.parquet"
     r"|quarantine/[^/]+\.json|mlflow\.db(-\w+)?|mlflow_artifacts/.+|report\.html|(model|models)/.+|.+\.(png|mp4|mov)"
+    r"|(.*/)?\.gwm_(export|replaced).*"
     rf"|to_correct\.txt|(object-limit|unfamiliar-images)/[^/]+|chunk-sizes/\d+|(validation|regions)\.json|{PATHS.pattern}"
 )
 """Paths that gwm writes into a dataset."""
@@ -90,12 +91,14 @@ def verify(url: str, *, repair: bool = False) -> list[str]:
 
 
 def _repair(problems: list[Problem]) -> list[Problem]:
-    """Deletes the files whose remedy is removal, and returns the problems that have no remedy."""
+    """Deletes gwm's own files whose remedy is removal, and returns the problems that remain."""
+    remaining = []
     for problem in problems:
-        if problem.remedy == "remove":
-            storage.delete(problem.url)
+        if problem.remedy == "remove" and ownership.delete(problem.url):
             print_result(f"{problem.url}: removed\n")
-    return [problem for problem in problems if problem.remedy == "none"]
+        elif problem.remedy != "rewrite the ledger":
+            remaining.append(problem)
+    return remaining
 
 
 def _expected(parts: Sequence[str]) -> tuple[dict[str, list[ShardEntry]], list[Problem]]:

@@ -16,6 +16,7 @@ import numpy as np
 from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError, parsing
 from gwm.config import DecodeLimits, FrameSelection
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -73,7 +74,7 @@ class RegionsOfInterest:
                     f"decode.ignore{changed[0] and f' for {changed[0]}'}: choose another output, or use the original "
                     "regions."
                 )
-            storage.write_json(url, self._by_option)
+            ownership.write_json(url, self._by_option)
 
     def watched(
         self, name: str, source_px: tuple[int, int], size_px: tuple[int, int] | None = None

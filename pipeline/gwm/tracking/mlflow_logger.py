@@ -16,6 +16,7 @@ from gwm.common.console import inform, say, say_once, version, without_secrets
 from gwm.common.errors import GwmError, causes_of, missing_package
 from gwm.common.fingerprint import flatten
 from gwm.config import EvaluateConfig, TrackingConfig, TrainTrackingConfig
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.model import Model
@@ -96,6 +97,11 @@ class MlflowLogger:
                 say(
                     "gwm: not tracked: the output is not on this machine, so name an MLflow server "
                     "with tracking.uri=."
+                )
+                return MlflowLogger(None)
+            if not ownership.is_own(store := storage.join(output, OWN_STORE)):
+                say(
+                    f"gwm: not tracked: gwm did not write {store}, so name a store or a server with tracking.uri=."
                 )
                 return MlflowLogger(None)
             os.makedirs(output, exist_ok=True)  # noqa: PTH103

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeGuard
 from gwm.common.console import say_once, without_secrets
 from gwm.common.errors import GwmError
 from gwm.config import ExportConfig, TrackingConfig
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.record import read_record
 from gwm.io import storage
@@ -123,7 +124,7 @@ def copy_segmenter(url: str, to: str) -> str:
     for name in FILES:
         source = storage.join(url, name)
         if name in (WEIGHTS_FILE, CONFIG_FILE) or storage.exists(source):
-            storage.write_bytes(storage.join(to, name), storage.read_bytes(source))
+            ownership.write_bytes(storage.join(to, name), storage.read_bytes(source))
     return to
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import numpy as np
 
+from gwm.formats import ownership
 from gwm.formats.instance_record import InstanceRecord, picture_urls
-from gwm.io import storage
 from gwm.media.pictures import encode_jpeg, overlay_objects
 from gwm.training.batches import BatchLoader
 from gwm.training.instance_labels import Labels
@@ -52,7 +52,7 @@ def calibrate_head(
         kept = [found for found in detections[index] if found.confidence >= threshold]
         urls = picture_urls(loader.config.output, number)
         for url, picture in zip(urls, _pictures(held_out.frames[index], kept), strict=True):
-            storage.write_bytes(url, picture)
+            ownership.write_bytes(url, picture)
         frame_id = held_out.frame_ids[index]
         (video,) = loader.flow.sources([frame_id])
         _, frame_index, *_ = loader.reader.read_image(frame_id)

@@ -18,6 +18,7 @@ from torch import Tensor
 from gwm.common.console import say
 from gwm.common.errors import GwmError
 from gwm.config import TrainConfig
+from gwm.formats import ownership
 from gwm.formats.instance_record import InstanceRecord, read_instance_record
 from gwm.io import storage
 from gwm.training.batches import BatchLoader, Share, without_bars
@@ -312,4 +313,4 @@ def _read_outlines(url: str, crop: Crop) -> Outlines | None:
 
 def _write_outlines(url: str, outlines: Outlines) -> None:
     content = json.dumps(outlines.scores).encode() + b"\n" + outlines.objects.tobytes()
-    storage.write_bytes(url, zlib.compress(content))
+    ownership.write_bytes(url, zlib.compress(content))

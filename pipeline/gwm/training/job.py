@@ -10,6 +10,7 @@ from gwm.engine.job import Job
 from gwm.engine.resolve import resolve
 from gwm.engine.run import Run, SharedOptions, uses_ray
 from gwm.engine.workload import Workload
+from gwm.formats import ownership
 from gwm.formats.checkpoints import CHECKPOINTS, INITIAL_MODEL, Checkpoints, TrainingState, step_of
 from gwm.formats.flow_reader import (
     STEP_FRAMES,
@@ -24,7 +25,6 @@ from gwm.formats.model import Model, with_original_architecture, write_segmenter
 from gwm.formats.record import DatasetRecord, read_record, update_record
 from gwm.io import config_paths, storage
 from gwm.tracking.registered_model import copy_segmenter, is_builtin, is_named, model_folder
-from gwm.training import instances, label_store
 from gwm.training.initial import initial_segmenter
 from gwm.training.instance_labels import load_sam_for_labels
 from gwm.training.label_job import compute_labels
@@ -189,7 +189,7 @@ def _reopen(job: Job[TrainConfig]) -> None:
             f"{output} has no checkpoint to continue from: train into another output with initial_model={output}."
         )
     earlier = copy_segmenter(output, storage.join(output, f"step-{step_of(checkpoint.name)}"))
-    storage.delete(storage.join(output, CONFIG_FILE))
+    ownership.delete(storage.join(output, CONFIG_FILE))
     say(f"gwm: training continues to step {job.config.num_steps:,}; the model so far is kept in {earlier}.")
 
 
@@ -263,6 +263,5 @@ def train_segmenter(run: Run, training: Training) -> TrainingState:
             else:
                 train_worker(work, Ranks())
         log.check_finished()
-    for folder in (label_store.FOLDER, instances.FOLDER, INITIAL_MODEL):
-        storage.delete_folder(storage.join(job.output.url, folder))
+    ownership.delete_temporary_files(job.output.url, "train")
     return log.state

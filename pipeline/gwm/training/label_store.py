@@ -17,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from gwm.formats import ownership
 from gwm.formats.manifest import parquet_bytes
 from gwm.io import storage
 from gwm.io.listing import in_order
@@ -90,8 +91,8 @@ class LabelStore:
             table = pa.table({"frame_id": [*self._unwritten], "size": [*map(len, self._unwritten.values())]})
             index = parquet_bytes(table, write_page_checksum=True)
             url = storage.join(self._url, f"{hashlib.sha256(index + labels).hexdigest()[:32]}.parquet")
-            storage.write_bytes(_labels_url(url), labels)
-            storage.write_bytes(url, index)
+            ownership.write_bytes(_labels_url(url), labels)
+            ownership.write_bytes(url, index)
             self._index([self._places_in(url, table)])
             self._unwritten = {}
 

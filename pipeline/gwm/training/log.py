@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from gwm.common.console import Progress, inform, say
 from gwm.common.errors import GwmError
+from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.io import storage
 from gwm.tracking.mlflow_logger import MlflowLogger
@@ -91,7 +92,7 @@ class TrainingLog:
             inform(f"gwm: saved a checkpoint at step {event['saved']}.")
         elif "picture" in event:
             name = f"pictures/step_{event['step']:06d}.jpg"
-            storage.write_bytes(storage.join(self.output, name), event["picture"])
+            ownership.write_bytes(storage.join(self.output, name), event["picture"])
             self.logger.log_picture("regions", event["picture"], step=event["step"])
 
     def check_finished(self) -> None:

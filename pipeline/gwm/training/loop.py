@@ -13,13 +13,13 @@ import torch
 
 from gwm.config import TrainConfig
 from gwm.engine.resources import torch_device
+from gwm.formats import ownership
 from gwm.formats.checkpoints import TrainingState
 from gwm.formats.comparison import write_comparison
 from gwm.formats.flow_reader import FlowDataset
 from gwm.formats.model import Model, write_segmenter
 from gwm.formats.validation import write_validation
 from gwm.io import storage
-from gwm.io.storage import write_json
 from gwm.media.pictures import colour_flow, colour_regions, encode_jpeg, resize, side_by_side
 from gwm.training.batches import BatchLoader
 from gwm.training.gates import fit_gates
@@ -310,7 +310,7 @@ def add_validation_probes(segmenter: Segmenter, split: VideoSplit | None) -> Non
 
 def publish(segmenter: Segmenter, state: TrainingState, output: str) -> None:
     """Writes the history and the finished segmenter to `output`; segmenter.json comes last and marks it as done."""
-    write_json(storage.join(output, METRICS_FILE), state.history)
+    ownership.write_json(storage.join(output, METRICS_FILE), state.history)
     write_segmenter(segmenter, output)
 
 

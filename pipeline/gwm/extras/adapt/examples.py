@@ -20,6 +20,7 @@ from gwm.engine.job import Job
 from gwm.engine.resources import torch_device
 from gwm.engine.stage import Stage
 from gwm.extras.adapt.example_images import some_pictures
+from gwm.formats import ownership
 from gwm.formats.model import (
     LABELLED,
     TYPICAL,
@@ -254,9 +255,9 @@ def _record_fit(job: Job[AdaptConfig], validation: Mapping[str, Any], examples: 
     """Writes a fit's scores and the names of the labelled inputs beside the model, and says what to expect."""
     url = job.output.url
     write_validation(url, validation)
-    storage.write_json(
+    ownership.write_json(
         storage.join(url, LABELLED), [(each.source.name, each.frame_index) for each in examples]
     )
     if job.model is not None and storage.exists(typical := storage.join(job.model.url, TYPICAL)):
-        storage.write_bytes(storage.join(url, TYPICAL), storage.read_bytes(typical))
+        ownership.write_bytes(storage.join(url, TYPICAL), storage.read_bytes(typical))
     inform(f"gwm: {what_to_expect(validation['examples'])}")

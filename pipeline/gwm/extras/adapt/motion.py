@@ -22,6 +22,7 @@ from gwm.extras.adapt.photographs import Measured
 from gwm.extras.adapt.plan import CLIP_FRAMES, LearningPlan, flow_estimator
 from gwm.extras.adapt.sampled_motion import LARGER_SCALE, has_small_objects, lengths
 from gwm.flow.job import compute_flow, flow_job
+from gwm.formats import ownership
 from gwm.formats.dataset import SKIPPED, Dataset
 from gwm.formats.flow_reader import FlowDataset, open_flow_dataset
 from gwm.formats.model import Model, fresh_segmenter, write_segmenter
@@ -115,7 +116,7 @@ def flow_of_videos(
         )
     )
     if is_useless(prepare, videos):
-        storage.delete_folder(work)
+        ownership.delete_own_files(work, ["videos.txt", "flow/", "model/", "start/"])
     if Dataset.found(storage.join(work, "model")):  # a training goes on with the flow that it began with
         return open_flow_dataset(prepare.output)
     if begun := Dataset.found(prepare.output):  # an earlier version had fewer candidates, and longer clips
@@ -124,11 +125,11 @@ def flow_of_videos(
         clips = {"clip_frames": CLIP_FRAMES // 2} if are_sampled(videos, config) else {}
     prepare = replace(prepare, decode=replace(prepare.decode, **clips))
     max_frames = max(1, config.max_frames * prepare.decode.clip_frames // CLIP_FRAMES)
-    storage.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
+    ownership.write_bytes(prepare.videos, "\n".join(public_url(video.url) for video in videos).encode())
 
     # Unlike that file, `videos` have their clips' times, and the signatures that no file may hold.
     add_flow(run, replace(prepare, max_frames=max(1, round(MOVING_SHARE * max_frames))), videos)
-    storage.delete_folder(storage.join(prepare.output, SKIPPED))  # these clips come first now
+    ownership.delete_own_files(prepare.output, [f"{SKIPPED}/"])  # these clips come first now
     output = add_flow(run, replace(prepare, skip_motionless=False, max_frames=max_frames), videos)
     if next(output.shards(), None) is None:
         first = "".join(f" ({record['reason']})" for record in output.quarantined()[:1])

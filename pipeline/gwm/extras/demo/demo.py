@@ -34,6 +34,7 @@ from gwm.extras.demo.scenes import (
 )
 from gwm.extras.evaluate.evaluate import evaluate
 from gwm.extras.export.times import arrow_table
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs
 from gwm.io import storage
@@ -46,6 +47,8 @@ from gwm_model.config import RAFT_VARIABLE
 NEW_SCENES = "new-scenes"
 """The folder with images of scenes that training does not see, their true masks, and both models' masks."""
 NUM_NEW_SCENES = 6
+JOBS = {"flow": "prepare", "model": "train", "masks": "segment", "scores": "evaluate"}
+"""The folders of the demo's outputs, with the commands that write them."""
 
 
 def demo(output: str, videos: str | None = None) -> dict[str, Any]:
@@ -57,6 +60,7 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
         raise GwmError(f"The demo writes to a local folder, not to {output}.")
     began = time.monotonic()
     below = partial(storage.join, storage.absolute(output))
+    _check_folder(output, renders_scenes=videos is None)
     source = storage.absolute(videos) if videos else below("videos")
     preparing = prepare_config([f"videos={source}", f"output={below('flow')}"])
     training = train_config([f"flow={below('flow')}", f"output={below('model')}"])
@@ -98,14 +102,25 @@ def demo(output: str, videos: str | None = None) -> dict[str, Any]:
     return demo_summary(summaries, below, time.monotonic() - began, recording, new_scenes)
 
 
+def _check_folder(output: str, *, renders_scenes: bool) -> None:
+    """Raises InTheWayError if a user's file has a name that the demo or one of its jobs needs."""
+    ownership.check_output(output, "demo")
+    for folder, command in JOBS.items():
+        ownership.check_output(storage.join(output, folder), command)
+    if renders_scenes and Dataset.found(storage.join(output, "flow")) is None:  # these come after the flow
+        for folder in (NEW_SCENES, RECORDING):
+            for url in storage.list_files(storage.join(output, folder)):
+                raise ownership.InTheWayError(url)
+
+
 def compare_on_new_scenes(folder: str, model: str) -> tuple[dict[str, float], Block]:
     """Segments one image of each new scene with both models; returns their J, and their masks side by side."""
     images = f"{folder}/images"
     for number in range(NUM_NEW_SCENES):
         scene = render_scene(NUM_SCENES + number, num_frames=1, num_objects=NUM_FISH, fish=True)
         name = f"scene-{NUM_SCENES + number:02d}"
-        storage.write_bytes(f"{folder}/masks/{name}.png", encode_mask_png(scene.masks[0]))
-        storage.write_bytes(f"{images}/{name}.jpg", encode_jpeg(scene.frames[0], quality=95))
+        storage.create_bytes(f"{folder}/masks/{name}.png", encode_mask_png(scene.masks[0]))
+        storage.create_bytes(f"{images}/{name}.jpg", encode_jpeg(scene.frames[0], quality=95))
     no_report = ReportConfig(num_samples=0)
     segmenting = SegmentConfig(images=images, output="", frames=False, write_objects=True, report=no_report)
     j, samples = {}, dict[str, Sample]()
@@ -135,7 +150,7 @@ def demo_recording(folder: str) -> dict[str, float]:
     video, truth, found = (Path(folder, name) for name in ("visitors.mp4", "visitors.txt", "found"))
     if not video.exists():
         scene = render_recording()
-        storage.write_bytes(str(truth), mot_text(scene.object_ids).encode())
+        ownership.write_bytes(str(truth), mot_text(scene.object_ids).encode())
         write_video(video, scene.frames, RECORDING_FPS)
     segment(SegmentConfig(images=str(video), output=str(found), write_objects=True))
     scores = evaluate(EvaluateConfig(masks=str(found), data=str(truth), output=f"{folder}/scores"))

@@ -7,6 +7,7 @@ from typing import Any
 from gwm.config import DecodeLimits
 from gwm.extras.demo.networks import SEGMENTERS
 from gwm.extras.evaluate.report import frame_scores, read_score_table, score_tables
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs
 from gwm.formats.names import sequence_name
@@ -98,5 +99,5 @@ def demo_summary(
         **({RECORDING: recording} if recording else {}),
         **({"new_scenes": new_scenes} if new_scenes else {}),
     }
-    storage.write_json(below("summary.json"), summary)
+    ownership.write_json(below("summary.json"), summary)
     return summary

@@ -14,7 +14,7 @@ import cv2
 import numpy as np
 from jaxtyping import Bool, Float32, Float64, UInt8
 
-from gwm.io import storage
+from gwm.formats import ownership
 from gwm.media.pictures import encode_jpeg, encode_mask_png
 from gwm_model.postprocessing.components import around
 
@@ -111,15 +111,17 @@ def _render(layers: list[Layer], height_px: int, width_px: int) -> Scene:
 
 def write_video(path: str | Path, frames: UInt8[np.ndarray, "T H W 3"], fps: int = 24) -> None:
     """Writes an H.264 mp4 of high quality; height and width must be even. A kill leaves no part of it at `path`."""
-    temporary = Path(path).with_name(storage.TEMPORARY_PREFIX + Path(path).name)
-    with av.open(str(temporary), "w") as container:
+    # The demo renders only the videos that are missing.
+    with (
+        ownership.open_write(str(path), ownership.recorded) as file,
+        av.open(file.name, "w", "mp4") as container,
+    ):
         stream = container.add_stream("libx264", rate=Fraction(fps), options={"crf": "12"})
         stream.height, stream.width = frames.shape[1:3]
         stream.pix_fmt = "yuv420p"
         for frame in frames:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
         container.mux(stream.encode(None))
-    temporary.replace(path)
 
 
 def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
@@ -127,8 +129,8 @@ def write_davis_layout(root: str | Path, scenes: Mapping[str, Scene]) -> None:
     for name, scene in scenes.items():
         for index, (frame, mask) in enumerate(zip(scene.frames, scene.masks, strict=True)):
             stem = f"480p/{name}/{index:05d}"
-            storage.write_bytes(f"{root}/JPEGImages/{stem}.jpg", encode_jpeg(frame, quality=95))
-            storage.write_bytes(f"{root}/Annotations/{stem}.png", encode_mask_png(mask))
+            ownership.write_bytes(f"{root}/JPEGImages/{stem}.jpg", encode_jpeg(frame, quality=95))
+            ownership.write_bytes(f"{root}/Annotations/{stem}.png", encode_mask_png(mask))
 
 
 def _draw_layers(

@@ -32,6 +32,7 @@ from gwm.extras.distill.teacher import existing_teacher, label_sample, obtain_te
 from gwm.extras.distill.training import initial_network, train_detector, training_config
 from gwm.extras.distill.training_set import pyramid_for
 from gwm.extras.distill.validation import ValidationBoxes
+from gwm.formats import ownership
 from gwm.formats.model import LABELLED, Model, read_labelled, write_segmenter
 from gwm.formats.validation import read_validation
 from gwm.io import storage
@@ -57,7 +58,7 @@ def distill(config: DistillConfig) -> dict[str, Any]:
             _make_detector(run, plan, training)
         else:
             say_if_outdated(plan.config, plan.first_inputs)
-        storage.delete_folder(plan.work_url())
+        ownership.delete_temporary_files(output, "distill")
         detector = Model.open(output)
         record = _validated_record(plan, detector, validation)
         run.logger.log_metrics(_metrics(record), step=record["steps"])
@@ -106,9 +107,9 @@ def _make_detector(run: Run, plan: DistillPlan, training: TrainConfig) -> None:
         **assessment.figures,
     }
     write_pictures(output, assessment.differences)
-    storage.write_json(storage.join(output, LABELLED), read_labelled(teacher.url))
-    storage.write_json(storage.join(output, METRICS_FILE), state.history)
-    storage.write_json(storage.join(output, RECORD), record)
+    ownership.write_json(storage.join(output, LABELLED), read_labelled(teacher.url))
+    ownership.write_json(storage.join(output, METRICS_FILE), state.history)
+    ownership.write_json(storage.join(output, RECORD), record)
     write_segmenter(assessment.detector, output)
 
 
@@ -125,7 +126,7 @@ def _validated_record(
                 f"The teacher in {record['teacher']} is gone: score the detector alone with gwm evaluate."
             )
         record["validation"] = validation.score(both_finders(teacher, plan.config.tiles, detector, "cpu"))
-        storage.write_json(url, record)
+        ownership.write_json(url, record)
     return record
 
 

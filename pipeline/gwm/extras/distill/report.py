@@ -5,6 +5,7 @@ from typing import Any
 
 from gwm.common.console import counted
 from gwm.extras.distill.differences import Difference
+from gwm.formats import ownership
 from gwm.formats.validation import FEW_OBJECTS
 from gwm.io import storage
 from gwm.report.curves import read_losses
@@ -70,7 +71,7 @@ def write_pictures(output: str, differences: Sequence[Difference]) -> None:
     """Keeps the report's pictures, so that a rerun with `validation=` can write it again."""
     for number, difference in enumerate(differences):
         for role in ROLES:
-            storage.write_bytes(_picture_url(output, number, role), getattr(difference, role))
+            ownership.write_bytes(_picture_url(output, number, role), getattr(difference, role))
 
 
 def write_distillation_report(output: str, inputs: str, summary: Summary) -> None:

@@ -16,6 +16,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DistillConfig, FrameSelection
 from gwm.engine.planning import check_size
 from gwm.engine.stage import Stage
+from gwm.formats import ownership
 from gwm.formats.truth.pictures import Picture
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
@@ -132,7 +133,7 @@ class CopySample(Stage[Draw, Copied]):
             ):
                 if picture.title not in self._example_titles:
                     name = f"input-{unit.number:07d}-{len(titles):07d}.jpg"
-                    storage.write_bytes(storage.join(self._folder, name), encode_image(image))
+                    ownership.write_bytes(storage.join(self._folder, name), encode_image(image))
                     titles[name] = printable(without_secrets(picture.title))
         except UnitError as error:
             yield Copied(titles, printable(without_secrets(str(error))))

@@ -12,6 +12,7 @@ from gwm.extras.adapt.examples import SIDE_PX, BoxedExamples, fit_instance_head,
 from gwm.extras.adapt.plan import check_takes_boxes, inputs_of, open_job
 from gwm.extras.distill.plan import TEACHER, DistillPlan
 from gwm.extras.distill.sample import CopySample, choose_sample
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, mask_rows
 from gwm.formats.model import Model, builtin_segmenter, write_segmenter
@@ -98,13 +99,13 @@ def label_sample(
         f"example-{index:03d}.jpg": image for index, image in enumerate(examples.images if examples else ())
     }
     if not storage.exists(titles_url := plan.work_url("sample.json")):
-        storage.delete_folder(folder)  # a run that was killed may have listed other inputs
+        ownership.delete_own_files(plan.work_url(), ["sample/"])  # a killed run may have listed other inputs
         side_px = max(
             SIDE_PX, teacher.inputs.downscaled_side_px(tiles), examples.longest_side_px() if examples else 0
         )
         for name, example in by_name.items():
-            storage.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
-        storage.write_json(titles_url, _copy_inputs(run, plan, folder, side_px, examples))
+            ownership.write_bytes(storage.join(folder, name), encode_image(as_pixels(example.image)))
+        ownership.write_json(titles_url, _copy_inputs(run, plan, folder, side_px, examples))
     config = SegmentConfig(
         images=folder,
         output=plan.work_url("labels"),

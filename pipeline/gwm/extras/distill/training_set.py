@@ -15,6 +15,7 @@ from gwm.engine.stage import Stage
 from gwm.engine.workload import Workload
 from gwm.extras.distill.sample import training_weights
 from gwm.extras.distill.teacher import LabelledSample
+from gwm.formats import ownership
 from gwm.formats.masks import MaskRow
 from gwm.formats.model import Model
 from gwm.formats.rle import decode_in_box
@@ -121,7 +122,7 @@ class WritePieces(Stage[str, EntriesByImage]):
             labelled = self._pseudo_labelled(self.sample.image(row.source), instances_of(row))
         for number, piece in enumerate(pieces_of(labelled, self.target.pyramid)):
             name = f"{row.source}-{number}.safetensors"
-            storage.write_bytes(storage.join(self.target.folder, name), _encode(piece))
+            ownership.write_bytes(storage.join(self.target.folder, name), _encode(piece))
             yield PieceEntry.of(name, piece, self._weights.get(row.source, 1.0))
 
     def _pseudo_labelled(self, image: Image, of_teacher: Sequence[Instance]) -> LabelledImage:
@@ -171,7 +172,7 @@ def store_training_set(run: Run, stage: WritePieces) -> TrainingSet:
         for of_shard in running.executor.run([stage], shards):
             entries |= of_shard
             running.progress.advance()
-    storage.write_json(index_url, {"entries": entries})
+    ownership.write_json(index_url, {"entries": entries})
     return replace(target, entries=entries)
 
 

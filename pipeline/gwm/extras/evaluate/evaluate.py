@@ -30,6 +30,7 @@ from gwm.extras.evaluate.table import (
     score_table,
     write_scores,
 )
+from gwm.formats import ownership
 from gwm.formats.dataset import kind_of
 from gwm.io import storage
 from gwm.report.page import NAME
@@ -124,7 +125,7 @@ def evaluate_tracks(config: EvaluateConfig) -> dict[str, Any]:
             found = read_mot(files[other]) if files else parse_mot(b"".join(lines[other]), other)
             rows.append({"sequence": name, **track_scores(*counted(true, found))})
             running.progress.advance()
-        storage.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation
+        ownership.delete(storage.join(job.output.url, NAME))  # of an earlier evaluation
         means: dict[str, Any] = {name: fmean(row[name] for row in rows) for name in SCORES}
         write_scores(running, pa.Table.from_pylist(rows), means)
         sequences = {row["sequence"]: row["hota"] for row in rows}

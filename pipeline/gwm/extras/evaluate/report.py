@@ -15,6 +15,7 @@ from gwm.engine.executor import Executor
 from gwm.extras.evaluate.layouts import IMAGES
 from gwm.extras.evaluate.plan import ScoredFrames
 from gwm.extras.evaluate.table import FIGURES
+from gwm.formats import ownership
 from gwm.io import storage
 from gwm.report.curves import j_curve
 from gwm.report.draw import draw_samples
@@ -42,7 +43,7 @@ def write_evaluate_report(
     """Writes report.html beside the scores. If none is wanted, that of earlier scores is removed."""
     url = storage.join(config.output, NAME)
     if config.report.num_samples == 0:
-        storage.delete(url)
+        ownership.delete(url)
         return
     flow = config.flow if config.refine.use_flow else None
     samples = extreme_samples(scored, table, config.report.num_samples)

@@ -15,9 +15,9 @@ from gwm.common.errors import GwmError
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, file_names, find_objects, object_outlines
 from gwm.extras.export.shards import export_classes
+from gwm.extras.export.single_file import open_single_file
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import NO_TRACK, ObjectRecord
-from gwm.io import storage
 
 CATEGORY = {"id": 1, "name": "object", "supercategory": "object"}
 """The category of objects without a class. Other categories have its `supercategory` too."""
@@ -114,7 +114,7 @@ def _open_annotation_file(
     """
     categories = [CATEGORY | category._asdict() for category in export_classes(config)]
     with (
-        storage.open_write(config.output) as file,
+        open_single_file(config.output) as file,
         TemporaryFile() as annotations,
     ):
         # Some readers insist on these two keys.

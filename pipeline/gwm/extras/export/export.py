@@ -31,6 +31,7 @@ from gwm.extras.export.labels import write_cvat, write_label_studio, write_yolo
 from gwm.extras.export.mot import write_cvat_mot, write_mot
 from gwm.extras.export.prompts import write_prompts
 from gwm.extras.export.shards import CheckedExport, mask_dataset
+from gwm.extras.export.single_file import check_single_file, open_single_file
 from gwm.extras.export.times import TABLES, write_table
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.dataset import Dataset
@@ -61,7 +62,8 @@ def write_network(config: ExportConfig) -> Counter[str]:
         raise GwmError(
             f"format=onnx needs two more packages: pip install onnx onnxscript ({error})."
         ) from error
-    storage.write_bytes(config.output, content)
+    with open_single_file(config.output) as file:
+        file.write(content)
     return Counter()
 
 
@@ -117,6 +119,8 @@ def export(config: ExportConfig) -> dict[str, Any]:
     start_s = time.monotonic()
     write = _choose_writer(config)
     _check_min_confidence_applies(config)
+    if storage.exists(config.output) and not storage.is_folder(config.output):
+        check_single_file(config.output)
     if config.masks is not None and (record := read_record(config.masks)):
         config = replace(config, decode=record.list_options(config.decode))
     if config.model is None:

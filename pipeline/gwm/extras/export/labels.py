@@ -47,6 +47,7 @@ from gwm.extras.export.shards import (
     single_class_name,
     why_left_out,
 )
+from gwm.extras.export.single_file import open_single_file
 from gwm.extras.export.written import ExportFolder
 from gwm.formats.input_index import Ledger
 from gwm.formats.masks import Inputs, MaskRow, readable_mask
@@ -192,7 +193,7 @@ def write_label_studio(config: ExportConfig) -> Counter[str]:
     served_folder = posixpath.dirname(input_root(str(config.images)))
     addresses_of = partial(_label_studio_addresses, inputs, served_folder)
     convert = partial(_label_studio_regions, default_label=single_class_name(config))
-    with storage.open_write(config.output) as file:
+    with open_single_file(config.output) as file:
         file.write(b"[")
         separator = b"\n"
         for row, address, regions in converted_images(config, addresses_of, counts, convert):
@@ -289,7 +290,7 @@ def write_cvat(config: ExportConfig) -> Counter[str]:
     convert = partial(_cvat_shapes, default_label=single_class_name(config), polygons=config.polygons)
     images = []
     has_confidences = False
-    with storage.open_write(config.output) as file, TemporaryFile() as shapes_file:
+    with open_single_file(config.output) as file, TemporaryFile() as shapes_file:
         for row, name, shapes in converted_images(config, file_names(config), counts, convert):
             frame_index = row.frame_index if sources == {row.source} else None
             offset = shapes_file.tell()

@@ -19,9 +19,9 @@ import numpy as np
 
 from gwm.config import ExportConfig
 from gwm.extras.export.objects import converted_images, cropped_mask, objects_or_components
+from gwm.extras.export.single_file import open_single_file
 from gwm.formats.masks import MaskRow
 from gwm.formats.objects import ObjectRecord
-from gwm.io import storage
 from gwm_model.postprocessing.components import GRID, NUM_POINTS, inner_points
 
 __all__ = ["GRID", "NUM_POINTS", "write_prompts"]
@@ -33,7 +33,7 @@ FOREGROUND = 1
 def write_prompts(config: ExportConfig) -> Counter[str]:
     """Writes one file with a line for each object of all images, and returns the counts for the summary."""
     counts: Counter[str] = Counter()
-    with storage.open_write(config.output) as file:
+    with open_single_file(config.output) as file:
         for _, _, prompts in converted_images(config, _empty_names, counts, _image_prompts):
             file.writelines(json.dumps(prompt).encode() + b"\n" for prompt in prompts)
             counts["prompts"] += len(prompts)

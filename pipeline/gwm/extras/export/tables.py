@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from gwm.config import ExportConfig
-from gwm.io import storage
+from gwm.extras.export.single_file import open_single_file
 
 Row = Mapping[str, Any]
 """A row's values by the names of their columns."""
@@ -49,7 +49,7 @@ class Table(NamedTuple):
 
     def write(self, config: ExportConfig) -> None:
         """Writes the table to the export's output: as Parquet if its name ends in .parquet, and else as CSV."""
-        with storage.open_write(config.output) as file:
+        with open_single_file(config.output) as file:
             if config.output.lower().endswith(".parquet"):
                 self._write_parquet(file)
             else:

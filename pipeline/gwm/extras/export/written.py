@@ -12,12 +12,13 @@ import uuid
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
 from gwm.common.console import counted, say
 from gwm.common.errors import GwmError, UnitError
+from gwm.formats import ownership
 from gwm.formats.names import SOURCE, file_url, with_text
+from gwm.formats.ownership import recorded
 from gwm.formats.record import Naming
 from gwm.inputs.files import present
 from gwm.inputs.kinds import SIDE_FILES
@@ -41,6 +42,7 @@ class ExportFolder:
 
     def __init__(self, url: str) -> None:
         self._url, self._lock = storage.absolute(url), threading.Lock()
+        ownership.check_replaceable(storage.join(self._url, LIST))
         self._found = self._listing()
         self._parts = [self._found.pop(name).url for name in [*self._found] if _is_list(name)]
         self._before = _read_lists(self._parts)
@@ -76,11 +78,15 @@ class ExportFolder:
         """Opens a file that may be too large for memory. It appears on success, and never after an error."""
         if storage.is_local(self._url) and all(part.endswith(LIST) for part in self._parts):
             self._note({})  # after a kill, the next export then removes the temporary file
-        with suppress(_NotWrittenError), storage.open_write(storage.join(self._url, name)) as file:
+        # `_takes` decides before the file gets its name.
+        with (
+            suppress(_NotWrittenError),
+            ownership.open_write(storage.join(self._url, name), recorded) as file,
+        ):
             yield file
             file.flush()
             self._claim(name)
-            if not self._takes(name, md5 := _md5_of(file.name)):
+            if not self._takes(name, md5 := md5_of(file.name)):
                 raise _NotWrittenError
             self._note({name: md5})
 
@@ -94,8 +100,9 @@ class ExportFolder:
         self._flush(self._waiting)
         left = self._found.keys() - self._names
         others = sorted(name for name in left - self._remove(left) if not SIDE_FILES.search(name))
-        storage.write_bytes(whole := storage.join(self._url, LIST), _encoded(self._listed))
-        storage.delete_all(part for part in self._parts if part != whole)
+        whole = storage.join(self._url, LIST)
+        ownership.write_bytes(whole, _encoded(self._listed))
+        ownership.delete_all(part for part in self._parts if part != whole)
         sentences = {
             "could not be written, because files of yours or of an earlier version's export already have their "
             "names: delete these and export again, or export into a new folder": self._in_the_way,
@@ -134,7 +141,7 @@ class ExportFolder:
         if new := {name: sums[name] for name, takes in zip(sums, is_taken, strict=True) if takes}:
             self._note(new)
             for _ in in_order(
-                lambda name: storage.write_bytes(storage.join(self._url, name), files[name]), new
+                lambda name: ownership.write_bytes(storage.join(self._url, name), files[name], recorded), new
             ):
                 pass
 
@@ -160,12 +167,12 @@ class ExportFolder:
         if (file := self._found.get(name)) is None:
             return None
         with suppress(UnitError), present(file.url):
-            return file.version if file.version in expected else _md5_of(file.url)
+            return file.version if file.version in expected else md5_of(file.url)
         return "unreadable"
 
     def _note(self, sums: Mapping[str, str]) -> None:
         self._parts.append(part := storage.join(self._url, f"{LIST}.{uuid.uuid4().hex}"))
-        storage.write_bytes(part, _encoded(sums))
+        ownership.write_bytes(part, _encoded(sums))
 
     def _remove(self, names: Iterable[str]) -> set[str]:
         """Deletes those of these files that are gwm's, and the folders that are empty then; returns their names."""
@@ -174,7 +181,7 @@ class ExportFolder:
         listed = [name for name in listed if now.get(name) == self._found[name]]
         sums = in_order(lambda name: self._md5_now(name, self._before[name]), listed)
         own = {name for name, md5 in zip(listed, sums, strict=True) if md5 in self._before[name]}
-        storage.delete_all(self._found[name].url for name in own)
+        ownership.delete_all((self._found[name].url for name in own), recorded)
         if storage.is_local(self._url):
             self._tidy()
         return own
@@ -184,12 +191,9 @@ class ExportFolder:
             used = {posixpath.dirname(name) for name in (*self._before, *self._names, LIST)}
             for url in [*storage.list_temporary_files(self._url, older_than_s=-1)]:
                 if posixpath.dirname(storage.relative(url, self._url)) in used:
-                    storage.delete(url)
+                    ownership.delete(url)
         gone = self._before.keys() - self._names
-        folders = {folder for name in gone for folder in PurePosixPath(name).parents[:-1]}
-        for folder in sorted(folders, reverse=True):
-            with suppress(OSError):  # it is not empty
-                Path(self._url, folder).rmdir()
+        ownership.delete_empty_folders(self._url, map(posixpath.dirname, gone))
 
     def _listing(self) -> dict[str, File]:
         start = len(self._url.rstrip("/")) + 1
@@ -220,7 +224,8 @@ def _read_lists(urls: Iterable[str]) -> dict[str, tuple[str, ...]]:
     return {**sums}
 
 
-def _md5_of(url: str) -> str:
+def md5_of(url: str) -> str:
+    """Returns the MD5 of a file in hex."""
     with storage.open_read(url) as file:
         md5 = hashlib.md5(usedforsecurity=False)
         while piece := file.read(2**22):

@@ -14,6 +14,7 @@ from gwm.extras.render.write_overlay import (
     WriteOverlay,
     small_mark,
 )
+from gwm.formats import ownership
 from gwm.formats.names import CUTOUTS, cutout_url, overlay_url
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import Source
@@ -53,8 +54,8 @@ def write_overlays(
             url: (small_mark(job.output, each), side_files.of(each.name)) for url, each in videos.items()
         }
         small = {url: mark for url, (mark, own) in marks.items() if mark in own}
-        storage.delete_all(small.keys())
-        storage.delete_all(small.values())
+        ownership.delete_all(small.keys())
+        ownership.delete_all(small.values())
     there = storage.existing(videos)
     missing = [source for url, source in videos.items() if url not in there]
     outcomes["skipped"] = len(videos) - len(missing)

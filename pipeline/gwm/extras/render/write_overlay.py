@@ -41,6 +41,7 @@ from gwm.extras.render.video_writer import (
     small_size,
     video_size,
 )
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import MaskRow, decode_mask, mask_rows
 from gwm.formats.names import cutout_url, overlay_url
@@ -116,7 +117,7 @@ class Part:
         frames = self.frames.pick(places).stream(self.size_px, limits, at_once)
         encoded = encode_part(frames, rows, self.look, output.record.classes)
         if keeps:
-            storage.write_bytes(url, encoded)
+            ownership.write_bytes(url, encoded)
         return encoded
 
 
@@ -259,7 +260,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
         """Writes the overlay in one piece; yields the number of frames of each run."""
         index, units = self._done_units(source)
         size_px, limits = self._size_px(index), self._config.decode
-        with storage.open_write(url) as file:
+        with ownership.open_write(url) as file:
             if self._cuts_out:
                 renderer = VideoRenderer(file.name, source, index, limits, TRANSPARENT[".mov"])
                 shards = map(self._output.read_shard, units)
@@ -270,7 +271,7 @@ class WriteOverlay(_OverlayStage[Overlay]):
                 parts = (Part(source.name, unit, frames, 0, size_px, index.look) for unit in units)
                 yield from renderer.join((part.drawn(self._output, limits) for part in parts), size_px)
                 if size_px != video_size(index.height_px, index.width_px):
-                    storage.write_bytes(small_mark(self._output, source), b"\n")
+                    ownership.write_bytes(small_mark(self._output, source), b"\n")
         losses += renderer.losses
 
 

@@ -20,6 +20,7 @@ from gwm.extras.adapt.example_images import (
     read_with_full_mask,
 )
 from gwm.extras.adapt.examples import example_learner, without_examples
+from gwm.formats import ownership
 from gwm.formats.annotations import MOST_EXAMPLES, ExampleMask
 from gwm.formats.dataset import Dataset
 from gwm.formats.masks import Inputs, MaskRow
@@ -63,6 +64,7 @@ class ReviewSession:
         self.pictures: dict[str, Picture] = {}
         """By names that stay the same when the server starts again."""
         self.examples: dict[str, ExampleMask] = {}
+        self._written: dict[str, bytes] = {}
 
     def search(self) -> ExampleSearch:
         """A search for the images of the examples that are there."""
@@ -92,7 +94,7 @@ class ReviewSession:
         """Copies examples that lie elsewhere, as in a COCO file, into the folder."""
         for picture, mask in search.pictures(self._images).items():
             png = encode_mask_png(read_with_full_mask(picture, mask, self._limits)[1])
-            storage.write_bytes(storage.join(self.folder, picture.mask_path), png)
+            ownership.write_bytes(storage.join(self.folder, picture.mask_path), png)
 
     def mask(self, name: str) -> Mask:
         """The example's mask, or else that of the latest model, at the size of the downscaled image."""
@@ -119,15 +121,21 @@ class ReviewSession:
         """Writes an example at its image's full size, in one piece."""
         before = self.examples.get(name)
         path = before.path if before and suffix_of(before.path) == ".png" else self.pictures[name].mask_path
-        storage.write_bytes(
-            storage.join(self.folder, path), encode_mask_png(resized_mask(mask, self.read(name)[1]))
-        )
+        png = encode_mask_png(resized_mask(mask, self.read(name)[1]))
+        ownership.write_bytes(storage.join(self.folder, path), png, self._keep_copy)
+        self._written[storage.join(self.folder, path)] = png
         self.examples[name] = read_example_mask(self.folder, path)
 
     def forget(self, name: str) -> None:
         """Deletes an example."""
         if saved := self.examples.pop(name, None):
-            storage.delete(storage.join(self.folder, saved.path))
+            ownership.delete(storage.join(self.folder, saved.path), self._keep_copy)
+
+    def _keep_copy(self, url: str) -> bool:
+        """Allows the page to replace or delete an example, after copying it aside unless this session wrote it."""
+        if self._written.get(url) != storage.read_bytes(url):
+            ownership.set_aside(url)
+        return True
 
     def get_ready(self) -> tuple[ExampleLearner, list[Example]]:
         """Computes the features that learning needs; what was computed before is kept."""

@@ -23,6 +23,7 @@ from gwm.extras.evaluate.predictions import Paired, Place, Predictions, find_pre
 from gwm.extras.evaluate.report import extreme_frames
 from gwm.extras.evaluate.seen_examples import seen_examples
 from gwm.extras.evaluate.table import write_scores
+from gwm.formats import ownership
 from gwm.formats.confidences import written_min_confidence
 from gwm.formats.record import read_record
 from gwm.formats.truth.objects import ObjectTruth
@@ -92,7 +93,7 @@ def evaluate_objects(config: EvaluateConfig, truth: ObjectTruth) -> dict[str, An
         if config.report.num_samples:
             _write_report(job, compared, rows, summary, classes.names, running.executor)
         else:
-            storage.delete(storage.join(job.output.url, NAME))  # of earlier scores
+            ownership.delete(storage.join(job.output.url, NAME))  # of earlier scores
     return summary
 
 

@@ -19,6 +19,7 @@ from gwm.engine.stage import Stage
 from gwm.extras.recordings.events import Activity, Event, activity_of
 from gwm.extras.recordings.videos import VideoMasks
 from gwm.extras.render.write_overlay import VideoRenderer, draw_mask, palette_index
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.masks import MaskRow, mask_rows
@@ -106,7 +107,7 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
         content = asdict(summary)
         for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them
             del content["first_row"][column]
-        storage.write_json(unit.summary, content)
+        ownership.write_json(unit.summary, content)
         yield summary
 
 
@@ -135,7 +136,7 @@ class DrawEvents(Stage[Drawings, str]):
         with closing_video(self._limits), suppress(UnitError):
             video = VideoMasks(self._output, unit.files.entries, self._limits)
             if not unit.frames:
-                storage.write_bytes(unit.files.scene, encode_jpeg(self._scene(video, frames), JPEG_QUALITY))
+                ownership.write_bytes(unit.files.scene, encode_jpeg(self._scene(video, frames), JPEG_QUALITY))
                 yield unit.files.scene
             for number, has_clip in unit.frames:
                 shards = (self._output.read_shard(entry.unit) for entry in video.shards_around(number))
@@ -158,7 +159,7 @@ class DrawEvents(Stage[Drawings, str]):
                 else:
                     frame = self._frame(video, frames, number, PICTURE_PX)
                     picture = draw_mask(frame, rows[place], self._output.record.classes)
-                storage.write_bytes(unit.files.picture(number), encode_jpeg(picture, JPEG_QUALITY))
+                ownership.write_bytes(unit.files.picture(number), encode_jpeg(picture, JPEG_QUALITY))
                 yield unit.files.picture(number)
 
     def _frame(self, video: VideoMasks, frames: FrameList, number: int, side_px: int) -> Image:
@@ -173,7 +174,7 @@ class DrawEvents(Stage[Drawings, str]):
             drawn[row.frame_index] = picture = draw_mask(image, row, self._output.record.classes)
             return picture
 
-        with storage.open_write(unit.files.clip(number)) as file:
+        with ownership.open_write(unit.files.clip(number)) as file:
             for _ in VideoRenderer(file.name, unit.source, small, self._limits).write([rows], draw):
                 pass
         return drawn[number]

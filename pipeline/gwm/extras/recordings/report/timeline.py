@@ -21,6 +21,7 @@ from gwm.extras.recordings.status import Statuses
 from gwm.extras.recordings.time_of_day import StartTime, start_times
 from gwm.extras.recordings.videos import shards_by_video
 from gwm.extras.render.video_writer import LONGEST_PAUSE_S
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry
 from gwm.formats.masks import Inputs, MaskRow
@@ -172,7 +173,7 @@ class Timelines:
                     progress.advance(int(url.endswith(".jpg")))
         prefixes = {posixpath.basename(each.prefix) for each in self._files.values()}
         unwanted = {url: HASHED.fullmatch(posixpath.basename(url)) for url in self._there - self._wanted}
-        storage.delete_all(url for url, found in unwanted.items() if found and f"{found[1]}-" in prefixes)
+        ownership.delete_all(url for url, found in unwanted.items() if found and f"{found[1]}-" in prefixes)
 
     def _with_paths(self, line: Timeline) -> Timeline:
         """With paths from the output for its URLs, and none for what could not be drawn."""

@@ -24,6 +24,7 @@ from gwm.extras.recordings.students.cameras import group_by_view, record_url
 from gwm.extras.recordings.students.records import load_student, section_edges, serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
 from gwm.extras.render.video_writer import small_size
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, write_segmenter
 from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
@@ -241,9 +242,9 @@ class PseudoLabelTeacher:
             return ""
         encoded = serialise_student(result.student)
         name = hashlib.sha256(encoded).hexdigest()[:32]
-        storage.write_bytes(f"{self._student_url(name)}.safetensors", encoded)
+        ownership.write_bytes(f"{self._student_url(name)}.safetensors", encoded)
         if group.examples_url:
-            storage.write_bytes(group.examples_url, save(stack_examples(result.examples)))
+            ownership.write_bytes(group.examples_url, save(stack_examples(result.examples)))
         return name
 
     def _student_url(self, name: str) -> str:

@@ -10,6 +10,7 @@ from gwm.common.console import Progress
 from gwm.engine.run import Run
 from gwm.extras.adapt.plan import LearningPlan
 from gwm.extras.adapt.steps import Learned
+from gwm.formats import ownership
 from gwm.formats.model import QUICK_MARK, Model, fresh_segmenter
 from gwm.io import storage
 from gwm_model.extras.cameras.fallback_model import fit_head, num_steps
@@ -29,5 +30,7 @@ def train_fallback_model(
     cameras = [load(storage.read_bytes(url)) for url in example_files]
     with Progress("quick model", unit="steps", total=num_steps(len(cameras))) as progress:
         fit_head(cast("ResidualHead", segmenter.head), cameras, progress.advance)
-    storage.write_bytes(storage.join(plan.job.output.url, QUICK_MARK), b"gwm adapt learns a better model.\n")
+    ownership.write_bytes(
+        storage.join(plan.job.output.url, QUICK_MARK), b"gwm adapt learns a better model.\n"
+    )
     return Learned(model=Model.of(segmenter, "", ""))

@@ -35,6 +35,7 @@ from gwm.extras.recordings.students.stages import (
     TeacherProtocol,
 )
 from gwm.extras.render.overlays import MAX_FRAMES
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.model import Model, fresh_segmenter
 from gwm.formats.side_files import STUDENTS, SideFiles, StudentRecord
@@ -188,7 +189,7 @@ class Students:
         untried = [segment for segment in segments if segment.url not in self._out_of_memory]
         for segment, record in zip(untried, in_order(Segment.record, untried), strict=True):
             if record and record.reason == OUT_OF_MEMORY:  # of an earlier command; no mask depends on it yet
-                storage.delete(f"{segment.url}.json")
+                ownership.delete(f"{segment.url}.json")
         groups = teacher.groups_to_train(segments)
         if groups:
             self._train_groups(teacher, groups, running)

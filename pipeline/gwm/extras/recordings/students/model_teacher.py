@@ -21,7 +21,7 @@ from gwm.engine.job import Job
 from gwm.engine.planning import check_size
 from gwm.extras.recordings.students.records import distilled_input_size, distilled_segments, serialise_student
 from gwm.extras.recordings.students.stages import CandidateFrame, Segment, SegmentGroup
-from gwm.io import storage
+from gwm.formats import ownership
 from gwm.io.listing import in_order
 from gwm.masks.plan_chunks import index_of, input_unit, numbered_unit
 from gwm.media.frames import all_frames
@@ -141,5 +141,5 @@ class ModelTeacher:
         result = distil(frame_at, thumbnails, sections, label, finder.device, show_progress)
         if result.student is None:
             return {}
-        storage.write_bytes(f"{segment.url}.safetensors", serialise_student(result.student))
+        ownership.write_bytes(f"{segment.url}.safetensors", serialise_student(result.student))
         return segment.validation_fields(result.agreements, result.num_training_frames)

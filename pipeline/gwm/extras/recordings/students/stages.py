@@ -14,9 +14,9 @@ import numpy as np
 
 from gwm.engine.stage import Stage
 from gwm.extras.recordings.students.records import read_segment_record
+from gwm.formats import ownership
 from gwm.formats.dataset import unit_id
 from gwm.formats.side_files import StudentRecord
-from gwm.io import storage
 from gwm.media.frames import FrameList
 from gwm.resume.units import InputVideo, Timed
 from gwm_model.extras.cameras.views import Thumbnail
@@ -76,7 +76,7 @@ class Segment:
             is_last=self.is_last,
             **fields,
         )
-        storage.write_json(f"{self.url}.json", asdict(record))
+        ownership.write_json(f"{self.url}.json", asdict(record))
 
 
 @dataclass(slots=True, kw_only=True)

@@ -26,6 +26,7 @@ from gwm.common.fingerprint import digest, flatten
 from gwm.config import TracksConfig
 from gwm.extras.recordings.tracks.head_objects import UNTRACKED_OBJECTS_KEY
 from gwm.extras.recordings.videos import shards_by_video
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import ShardEntry, content_digest, parquet_bytes
 from gwm.formats.objects import ID_COLUMN, has_all_ids
@@ -132,7 +133,9 @@ class DetectionParameters:
 
     def write(self, url: str) -> None:
         """Writes the parameters atomically, as safetensors."""
-        storage.write_bytes(url, save({**self.weights, "sizes": np.array([self.object_px, self.max_scale])}))
+        ownership.write_bytes(
+            url, save({**self.weights, "sizes": np.array([self.object_px, self.max_scale])})
+        )
 
     @staticmethod
     def read(url: str) -> "DetectionParameters":
@@ -160,7 +163,7 @@ def write_detections(url: str, frames: Mapping[int, FrameDetections]) -> None:
         [frame.rles for frame in frames.values()],
     ]
     table = pa.table(columns, schema=DETECTIONS_SCHEMA)
-    storage.write_bytes(url, parquet_bytes(table, compression="zstd", write_page_checksum=True))
+    ownership.write_bytes(url, parquet_bytes(table, compression="zstd", write_page_checksum=True))
 
 
 def read_detections(url: str) -> dict[int, FrameDetections]:
@@ -182,7 +185,7 @@ def _deleting_if_damaged(url: str) -> Iterator[bytes]:
     except MemoryError:  # Arrow's is also an ArrowException, but says nothing about the file
         raise
     except (pa.ArrowException, SafetensorError, OSError, KeyError, ValueError) as error:
-        storage.delete(url)
+        ownership.delete(url)
         raise UnitError(f"{url} was damaged; rerun the command to write it again") from error
 
 

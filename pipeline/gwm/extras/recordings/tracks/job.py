@@ -19,11 +19,11 @@ from gwm.extras.recordings.tracks.stages import (
     TeachSeparator,
     TrackObjects,
 )
+from gwm.formats import ownership
 from gwm.formats.dataset import Dataset
 from gwm.formats.manifest import PartWriter
 from gwm.formats.side_files import SideFiles
 from gwm.inputs.kinds import Source
-from gwm.io import storage
 from gwm.io.listing import in_order
 
 
@@ -109,7 +109,7 @@ def _untracked_videos(job: Job[SegmentConfig], sources: Iterable[Source]) -> lis
         if not video.is_done(job.config.tracks):
             return video
         if not video.files:
-            storage.write_bytes(video.done_url(job.config.tracks), b"\n")
+            ownership.write_bytes(video.done_url(job.config.tracks), b"\n")
         return None
 
     return [video for video in in_order(if_untracked, videos_with_masks(job.output, sources)) if video]

@@ -31,11 +31,11 @@ from gwm.extras.recordings.tracks.files import (
 from gwm.extras.recordings.tracks.head_objects import ClassVotes, as_detections, head_objects, with_track_ids
 from gwm.extras.recordings.videos import VideoMasks, by_first_frame
 from gwm.extras.render.mask_runs import MaskRuns
+from gwm.formats import ownership
 from gwm.formats.manifest import ShardEntry, write_part
 from gwm.formats.objects import ObjectList, ObjectRecord, has_all_ids, with_ids_withdrawn, with_objects
 from gwm.inputs.kinds import Source
 from gwm.inputs.sandbox import sandboxed
-from gwm.io import storage
 from gwm.media.frames import FrameList, all_frames, closing_video
 from gwm.media.runs import continued, keyframes_before
 from gwm.media.video import probe
@@ -293,7 +293,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
                 table = votes.with_track_classes(table, self._output)
             written.append(self._rewrite_shard(entry, table))
             yield TrackingUpdate(entry=written[-1], count=entry.num_rows)
-        storage.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
+        ownership.write_bytes(replace(unit, entries=written).done_url(self._config.tracks), b"\n")
 
     def _link(self, video: VideoToTrack, masks: VideoMasks) -> Iterator[list[int]]:
         """Returns a lazy iterator over the track IDs of each frame's detections."""
@@ -320,7 +320,7 @@ class TrackObjects(_TrackingStage[VideoToTrack]):
         """
         for url in video.files:
             if not url.startswith(video.masks_prefix):
-                storage.delete(url)
+                ownership.delete(url)
         # After a kill, shards that the manifest knows in another form would look damaged.
         write_part(self._output.url, [ShardEntry(unit=entry.unit, source="") for entry in entries])
         with_masks = [entry for entry in entries if entry.num_rows > entry.num_errors]
