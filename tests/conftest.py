@@ -53,6 +53,8 @@ os.environ.setdefault("RAY_USAGE_STATS_REPORT_URL", "none")  # or `ray start` re
 os.environ.setdefault("RAY_worker_niceness", "0")  # 15 by default: the other process would take their cores
 os.environ.setdefault("LOKY_MAX_CPU_COUNT", "1")  # torch's threads would wait for cores that other tests use
 os.environ.setdefault("MLFLOW_TRACKING_URI", "none")  # a store of its own takes ten seconds of each command
+os.environ.pop("MLFLOW_EXPERIMENT_NAME", None)
+os.environ.pop("MLFLOW_EXPERIMENT_ID", None)
 os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
 os.environ.setdefault("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false")  # three processes that no test needs
 os.environ.pop("GWM_RAFT_WEIGHTS", None)  # tests name their own

@@ -44,7 +44,8 @@ class TrackingConfig:
 
     uri: str | None = None
     """The tracking server. By default, runs go to a SQLite store inside a local `output`; `none` disables tracking."""
-    experiment: str = "gwm"
+    experiment: str | None = None
+    """The experiment. By default, MLFLOW_EXPERIMENT_NAME or MLFLOW_EXPERIMENT_ID chooses it, or else it is `gwm`."""
     system_metrics: bool = True
     """Also log, every ten seconds, the CPU, memory and GPU use of the driver's machine."""
 

@@ -32,7 +32,7 @@ def start(
     videos: str = "in",
     made_by: str = "this",
     part: str | None = None,
-    experiment: Any = None,
+    experiment: str | None = None,
 ) -> MlflowLogger:
     tracking = TrackingConfig(uri=uri, experiment=experiment, system_metrics="http" in (uri or ""))
     config = PrepareConfig(videos=videos, output=output, tracking=tracking, part=part)
@@ -250,3 +250,7 @@ def test_the_id_of_an_experiment_means_nothing_in_the_store_of_an_output(
     assert start(str(tmp_path)).finish("FINISHED") == 0
     assert len(runs(f"sqlite:///{tmp_path}/mlflow.db", str(tmp_path))) == 1
     assert "MLFLOW_EXPERIMENT_ID is ignored" in capsys.readouterr().err
+
+
+def test_by_default_no_experiment_is_named_so_that_the_variables_apply() -> None:
+    assert TrackingConfig().experiment is None
