@@ -21,8 +21,7 @@ from pycocotools import mask as coco
 
 from gwm.common.errors import UnitError
 from gwm.formats.label_files.coco import CocoAnnotation, CocoFile, CocoImage, Polygons, Runs
-from gwm.formats.label_files.entries import LabelError, errors_of, label_name, parse_json
-from gwm.formats.label_files.entries import text_of as text_of
+from gwm.formats.label_files.entries import LabelError, errors_of, label_name, parse_json, text_of
 from gwm.formats.label_files.labelme import (
     BACKGROUND_LABEL,
     IGNORE_LABEL,

@@ -32,7 +32,7 @@ from gwm.formats.manifest import ShardEntry, content_digest
 from gwm.formats.names import sequence_name
 from gwm.formats.record import FILE, read_record
 from gwm.formats.shard_index import ShardIndex, as_names
-from gwm.inputs.patterns import expand_braces, has_glob, split_glob
+from gwm.inputs.patterns import folders_and_patterns, matcher
 from gwm.io import config_paths, storage
 from gwm_model.images import decode_image
 
@@ -253,9 +253,8 @@ def _flow_datasets_in(place: str) -> list[str]:
     if read_record(place) is not None:
         return [storage.absolute(place)]
     found = []
-    for each in expand_braces(place):
-        folder, pattern = split_glob(each) if has_glob(each) else (storage.absolute(each), "**")
-        matches = storage.glob_matcher(f"{pattern}/{FILE}")
+    for each, folder, pattern in folders_and_patterns(place):
+        matches = matcher(f"{pattern}/{FILE}")
         records = (url for url in storage.list_files(folder) if url.endswith(f"/{FILE}"))
         folders = [url.rpartition("/")[0] for url in records if matches(storage.relative(url, folder))]
         flows = [url for url in folders if kind_of(url) == "flow" and not url.endswith("/work/flow")]

@@ -44,6 +44,19 @@ def is_literal_folder(path: str) -> bool:
     return not all(IN_DEFAULT_OUTPUT.search(url, len(folder)) for url in storage.list_files(folder))
 
 
+def folders_and_patterns(spec: str) -> Iterator[tuple[str, str, str]]:
+    """Yields each path that the braces of `spec` name, with the folder to search and the pattern to match in it."""
+    paths = [spec]
+    if has_glob(spec) and not storage.is_folder(spec):
+        folder, pattern = split_glob(spec)
+        paths = [storage.join(folder, name) for name in expand_braces(pattern)]
+    for path in paths:
+        if has_glob(path) and not storage.is_folder(path):
+            yield path, *split_glob(path)
+        else:
+            yield path, storage.absolute(path), "**"
+
+
 def literal_start(pattern: str) -> str:
     """The text with which every match of a pattern begins."""
     starts = [found.start() for found in (WILDCARD.search(pattern), BRACES.search(pattern)) if found]

@@ -10,6 +10,7 @@ from gwm.common.errors import GwmError
 from gwm.common.fingerprint import result_values
 from gwm.config import SegmentConfig
 from gwm.formats.dataset import Dataset
+from gwm.formats.flow_reader import _flow_datasets_in
 from gwm.formats.masks import MASK_SCHEMA_VERSION
 from gwm.inputs.sources import find_videos, matched_by
 from gwm.io import storage
@@ -85,3 +86,12 @@ def test_a_default_output_is_named_after_such_a_folder_unless_one_was_begun_furt
     Dataset.open("in-masks", kind="masks", values=result_values(config), schema_version=MASK_SCHEMA_VERSION)
     assert beside("in/trips [2026]", "-masks") == "in-masks"
     assert beside("in/clip [1].mp4", "-masks") == "in/clip [1]-masks"
+
+
+@pytest.mark.parametrize(("folder", "suffix"), [("trips [2026]", "-flow"), ("trips {2,6}", "")])
+def test_flow_datasets_are_found_below_such_a_folder(folder: str, suffix: str) -> None:
+    flows = [storage.absolute(f"{folder}/{name}{suffix}") for name in "ab"]
+    for url in flows:
+        Dataset.open(url, kind="flow", values={}, schema_version=1)
+    for ending in ("", "/*", "/{a,b}" + suffix):
+        assert _flow_datasets_in(storage.absolute(folder) + ending) == flows

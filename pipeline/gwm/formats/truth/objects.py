@@ -14,7 +14,6 @@ from gwm.common.console import counted, printable
 from gwm.common.errors import GwmError, UnitError
 from gwm.formats.annotations import Fit, mask_of_png, mask_of_runs, points_of
 from gwm.formats.label_files.entries import label_name
-from gwm.formats.label_files.labelme import IGNORE_LABEL as IGNORE_LABEL
 from gwm.formats.masks import encode_mask
 from gwm.formats.truth.classes import class_key, common_spellings, with_missing_ids
 from gwm.formats.truth.pictures import orientation_of, resized_mask, upright
