@@ -28,13 +28,25 @@ from gwm_model.originals import (
 from gwm_model.tiff.pixels import Picture, TooLargeError
 from gwm_model.tiff.reader import TiffReader
 from gwm_model.tiff.stream import TiffError
-from gwm_model.value_range import FAR_BEYOND, between, bulk_range, common_range, values_of, with_objects
+from gwm_model.value_range import (
+    FAR_BEYOND,
+    between,
+    bulk_range,
+    common_range,
+    thinned,
+    values_of,
+    with_objects,
+)
 
 NOTES = logging.getLogger(__name__)
 """Gets a clause for the user wherever reading a file took a decision, such as which of its bands are colours."""
 CLIPPING_NOTE = (
     "some images have objects that are brighter than white or darker than black, so their detail is clipped; "
     "decode.value_range=[BLACK,WHITE] sets a wider range in a new output"
+)
+FLAT_NOTE = (
+    "some images use so little of the value range that they have little contrast; unless they are empty, process "
+    "them separately, or set decode.value_range=[BLACK,WHITE] in a new output"
 )
 FIRST_FRAME_NOTE = "of a TIFF stack that is given as one image, only the first frame is read"
 CUT_OFF_NOTE = "a TIFF is cut off behind its first image, which is read as a still image"
@@ -51,6 +63,8 @@ IN_COLOUR = cv2.IMREAD_COLOR | cv2.IMREAD_ANYDEPTH
 AS_STORED = cv2.IMREAD_ANYCOLOR | cv2.IMREAD_ANYDEPTH
 MAX_PIXELS = 2**30
 """The default limit on an image's pixels, which is OpenCV's own."""
+MIN_GREY_LEVELS = 16
+"""The user is told of images whose values span fewer of the 256 grey levels, as 12 bits do in the range of 16."""
 
 
 class UnreadableImageError(ValueError):
@@ -63,17 +77,19 @@ def decode_file(
     flags: int = IN_COLOUR,
     value_range: Sequence[float] | None = None,
     max_pixels: int = MAX_PIXELS,
+    tiff_axes: str | None = None,
 ) -> Image:
     """Decodes a file's bytes by OpenCV's flags, in its channel order (BGR); raises UnreadableImageError.
 
     `value_range` is black and white of an image with more than 8 bits: empty for the whole range of its type, and None
-    to measure them in this image. Colours are those that a viewer shows (`Original.shown`).
+    to measure them in this image. Colours are those that a viewer shows (`Original.shown`). `tiff_axes`, such as CYX,
+    names the axes of a TIFF in place of the file's own names.
     """
     if TIFF_MARK.match(encoded) and flags == cv2.IMREAD_GRAYSCALE:
-        pixels = _decode_tiff(name, encoded, None, max_pixels).pixels
+        pixels = _decode_tiff(name, encoded, None, max_pixels, tiff_axes).pixels
         return np.asarray(cv2.cvtColor(pixels, cv2.COLOR_RGB2GRAY), np.uint8)
     if TIFF_MARK.match(encoded):
-        return swapped(_decode_tiff(name, encoded, value_range, max_pixels).shown())
+        return swapped(_decode_tiff(name, encoded, value_range, max_pixels, tiff_axes).shown())
     image = _as_stored(name, encoded, flags, value_range, max_pixels)
     picture = None if flags == cv2.IMREAD_GRAYSCALE else open_header(encoded)
     if picture is None or looks_as_stored(picture):
@@ -83,12 +99,16 @@ def decode_file(
 
 
 def decode_original(
-    name: str, encoded: bytes, value_range: Sequence[float] | None = None, max_pixels: int = MAX_PIXELS
+    name: str,
+    encoded: bytes,
+    value_range: Sequence[float] | None = None,
+    max_pixels: int = MAX_PIXELS,
+    tiff_axes: str | None = None,
 ) -> Original:
     """Decodes a file to its stored colour values, with alpha, profile and metadata; otherwise like `decode_file`."""
     picture = open_header(encoded)
     if TIFF_MARK.match(encoded):
-        original = _decode_tiff(name, encoded, value_range, max_pixels, with_16_bits=True)
+        original = _decode_tiff(name, encoded, value_range, max_pixels, tiff_axes, with_16_bits=True)
         return original if picture is None else with_metadata(original, picture)
     pixels = swapped(_as_stored(name, encoded, IN_COLOUR, value_range, max_pixels))
     deep = _with_16_bits(encoded, picture)
@@ -120,13 +140,16 @@ def tiff_original(
         NOTES.warning(note)
     values = picture.values
     is_grey = values.ndim == 2
-    pixels = values if values.dtype == np.uint8 else _scaled(name, values, value_range)
+    if picture.is_void is not None and picture.is_void.all():
+        pixels: Image | None = np.zeros(values.shape, np.uint8)
+    else:
+        pixels = values if values.dtype == np.uint8 else _scaled(name, values, value_range, picture.is_void)
     if pixels is None:  # these are libtiff's two ways of rounding
         pixels = (values >> 8 if is_grey else (values.astype(np.uint32) + 128) // 257).astype(np.uint8)
-    pixels = _with_three_channels(~pixels if picture.is_inverted else pixels)
+    pixels = _as_shown(pixels, picture)
     deep = None
     if with_16_bits and values.dtype == np.uint16:
-        deep = _with_three_channels(~values if picture.is_inverted else values)
+        deep = _as_shown(values, picture)
         deep = deep if picture.alpha is None else np.dstack([deep, picture.alpha])
     alpha = None if picture.alpha is None else (picture.alpha >> 8).astype(np.uint8)
     if alpha is not None and alpha.min() == 255:
@@ -134,10 +157,16 @@ def tiff_original(
     return with_profile(Original(pixels=pixels, alpha=alpha, deep=deep), picture.profile, is_grey=is_grey)
 
 
-def first_tiff_picture(name: str, encoded: bytes, max_pixels: int) -> Picture:
+def _as_shown(values: npt.NDArray[Any], picture: Picture) -> npt.NDArray[Any]:
+    """Returns a frame's unsigned values as RGB, inverted if the file says so, and black where it has no data."""
+    rgb = _with_three_channels(~values if picture.is_inverted else values)
+    return rgb if picture.is_void is None else rgb * ~picture.is_void[..., None]
+
+
+def first_tiff_picture(name: str, encoded: bytes, max_pixels: int, tiff_axes: str | None = None) -> Picture:
     """Decodes the first frame of a TIFF to the values that it stores; raises UnreadableImageError."""
     with tiff_errors(name), closing(TiffReader(io.BytesIO(encoded), max_pixels)) as reader:
-        layout = reader.layout()
+        layout = reader.layout(tiff_axes)
         picture = reader.read(layout.frames[0])
     notes = [*layout.notes, *picture.notes]
     if len(layout.frames) > 1:
@@ -152,10 +181,11 @@ def _decode_tiff(
     encoded: bytes,
     value_range: Sequence[float] | None,
     max_pixels: int,
+    tiff_axes: str | None,
     *,
     with_16_bits: bool = False,
 ) -> Original:
-    picture = first_tiff_picture(name, encoded, max_pixels)
+    picture = first_tiff_picture(name, encoded, max_pixels, tiff_axes)
     return tiff_original(name, picture, value_range, with_16_bits=with_16_bits)
 
 
@@ -247,21 +277,40 @@ def _in_8_bits(name: str, data: npt.NDArray[np.uint8], value_range: Sequence[flo
     return _with_three_channels(scaled)
 
 
-def _scaled(name: str, image: npt.NDArray[Any], value_range: Sequence[float] | None) -> Image | None:
+def _scaled(
+    name: str,
+    image: npt.NDArray[Any],
+    value_range: Sequence[float] | None,
+    is_void: npt.NDArray[np.bool_] | None = None,
+) -> Image | None:
     """Scales an image with more than 8 bits to `value_range`; returns None if that is the whole range of 16 bits."""
     if value_range is None:
-        measured = common_range([values_of(image)])
+        measured = common_range([values_of(image, is_void)])
         return None if measured is None else between(image, *measured)
+    data = image if is_void is None else image[~is_void]
     if not value_range and image.dtype == np.uint16:
+        _note_if_flat(image, bulk_range(thinned(data)), np.iinfo(np.uint16).max)
         return None
-    lowest, highest = bulk_range(image)
+    lowest, highest = bulk_range(data)
     if not value_range or highest - value_range[0] > FAR_BEYOND * (value_range[1] - value_range[0]):
         raise UnreadableImageError(
             f"{name} has another range of values than the other images ({image.dtype}, {lowest:g} to {highest:g}): "
             "process it separately, or set black and white for all images with decode.value_range=[BLACK,WHITE] in a "
             "new output"
         )
-    return in_range(image, *value_range)
+    black, white = value_range
+    _note_if_flat(image, (lowest, highest), white - black)
+    return in_range(image, black, white)
+
+
+def _note_if_flat(image: npt.NDArray[Any], bulk: tuple[float, float], span: float) -> None:
+    """Notes if a range of this span leaves hardly any grey levels to the bulk of an image's values and its objects."""
+
+    def is_flat(lowest: float, highest: float) -> bool:
+        return 0 < (highest - lowest) * 255 < MIN_GREY_LEVELS * span
+
+    if is_flat(*bulk) and is_flat(*with_objects(image, *bulk)):
+        NOTES.warning(FLAT_NOTE)
 
 
 def in_range(image: npt.NDArray[Any], black: float, white: float) -> Image:

@@ -11,6 +11,10 @@ from gwm_model.images import Image
 
 ENDS = (0.1, 99.9)
 """Percentiles that map to black and white, unless objects lie beyond them; other values there may be broken pixels."""
+MIN_VALUES_WITH_OUTLIERS = 100
+"""Of so many values or more, the lowest and the highest never set the range."""
+MAX_THINNED = 2**16
+"""So many values are enough for a rough range."""
 OBJECT_MARGIN = 0.25
 """An object lies beyond a range if it exceeds it by this share of the range. Less is just the tail of a histogram."""
 OBJECT_SIDE_PX = 5
@@ -38,22 +42,36 @@ def between(image: npt.NDArray[Any], black: float, white: float) -> Image:
     return np.asarray(np.rint(scaled.clip(0, 255)), np.uint8)
 
 
-def values_of(image: npt.NDArray[Any]) -> Values:
-    """Returns the dtype of an image and the range of its values, with sparse objects but without outliers."""
-    lowest, highest = with_objects(image, *bulk_range(image))
+def values_of(image: npt.NDArray[Any], is_void: npt.NDArray[np.bool_] | None = None) -> Values:
+    """Returns the dtype of an image and the range of its values, with sparse objects but without outliers.
+
+    The pixels [H, W] that are void do not count.
+    """
+    lowest, highest = with_objects(image, *bulk_range(image if is_void is None else image[~is_void]))
     span = highest - lowest
     return str(image.dtype), _rounded(lowest, span), _rounded(highest, span)
 
 
 def bulk_range(image: npt.NDArray[Any]) -> tuple[float, float]:
-    """Returns the range in which nearly all of an image's values lie."""
+    """Returns the range in which nearly all of an image's values lie.
+
+    The top of an integer type does not count if it lies far above the rest: it is saturated, or stands for no data.
+    """
     finite = image[np.isfinite(image)]
     if not finite.size:
         return 0.0, 0.0
-    if finite.dtype.kind == "i":  # differences would overflow
-        finite = finite.astype(np.result_type(finite.dtype, np.float32))
-    lowest, highest = np.percentile(finite, ENDS)
-    return float(lowest), float(highest)
+    lowest, highest = _ends(finite)
+    if finite.dtype.kind != "f" and lowest < highest and finite.max() == (top := np.iinfo(finite.dtype).max):
+        lowest_other, highest_other = _ends(finite[finite < top])
+        if top - highest_other > highest_other - lowest_other > 0:
+            return lowest_other, highest_other
+    return lowest, highest
+
+
+def thinned(image: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    """Returns an even sample of an image's values."""
+    step = image.size // MAX_THINNED | 1  # an odd step does not keep to the same columns of most images
+    return image.ravel()[::step]
 
 
 def with_objects(image: npt.NDArray[Any], black: float, white: float) -> tuple[float, float]:
@@ -90,6 +108,17 @@ def common_range(found: Sequence[Values]) -> tuple[float, float] | None:
     if dtypes == {"uint16"} and white >= FULL_RANGE and not is_narrow:
         return None
     return black, white if white > black else black + max(1.0, abs(black))
+
+
+def _ends(values: npt.NDArray[Any]) -> tuple[float, float]:
+    """Returns the percentiles `ENDS` of finite values."""
+    if values.dtype.kind == "i":  # differences would overflow
+        values = values.astype(np.result_type(values.dtype, np.float32))
+    if MIN_VALUES_WITH_OUTLIERS <= values.size <= 100 / ENDS[0]:  # the percentiles would lean on the extremes
+        lowest, highest = np.sort(values)[[1, -2]]
+    else:
+        lowest, highest = np.percentile(values, ENDS)
+    return float(lowest), float(highest)
 
 
 def _in_patches(image: npt.NDArray[Any], is_chosen: npt.NDArray[np.bool_]) -> npt.NDArray[np.float64]:

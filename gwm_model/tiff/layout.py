@@ -5,7 +5,8 @@ The slices of a time point are projected. Any other axis makes frames, as do the
 
 import json
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import NamedTuple, cast
@@ -14,12 +15,30 @@ import numpy as np
 import numpy.typing as npt
 from tifffile import TIFF, TiffFile, TiffFileError, TiffPage, TiffPageSeries
 
+from gwm_model.tiff.axes import (
+    CHANNELS,
+    COLUMNS,
+    DEPTH,
+    ROWS,
+    TIME,
+    UNNAMED,
+    Axis,
+    axes_of_page,
+    codes_of,
+    may_be_row,
+    read_axes,
+)
 from gwm_model.tiff.pages import (
     ends_early,
     find_pictures,
     has_all_pixels,
-    next_directory,
+    is_followed_by_its_stack,
+    is_overview,
+    main_kind,
     num_repeats_in_file,
+    page_at,
+    second_page,
+    size_of,
 )
 from gwm_model.tiff.stream import CUT_OFF, TiffError
 
@@ -27,24 +46,29 @@ FORMATS_WITH_AXES = ("ome", "shaped", "stk", "fluoview", "scanimage", "qpi", "sc
 """tifffile's names of the formats whose axes it finds. ImageJ's are read here, also in files that are cut off."""
 CHANNEL_AXES = "CSE"
 """tifffile's codes for channels, the samples of a pixel, and wavelengths."""
-UNNAMED_AXES = "IQ"
-TIME_AXIS = "T"
-DEPTH_AXIS = "Z"
-MAX_IMAGEJ_CHANNELS = 7
-"""ImageJ blends no more. A longer axis is taken for frames if it is the only one: tifffile calls the axis of any
-stack channels, unless it is told otherwise."""
+SEQUENCE_AXIS = "I"
+"""tifffile's second code for an axis without a name."""
+DESCRIBED_CHANNEL = re.compile(r"<(\w+:)?Channel\s[^>]*\b(Name|Fluor|Color|\w+Wavelength)=")
+"""Matches a channel in OME's XML of which more is known than its number."""
+OTHER_CREATOR = re.compile(r"""\sCreator=["'](?!tifffile)""")
+"""Matches OME's XML if it names a writer that, unlike tifffile, always knows its axes."""
+BANDS_LAST = re.compile(r'"axes": "\w*YX\w"')
+"""Matches tifffile's description of an array that has an axis behind its rows and columns."""
 
-OTHER_SIZES_NOTE = "of a TIFF with images of several sizes or kinds, only those like its main image are read"
+OTHER_SIZES_NOTE = (
+    "of a TIFF with images of several sizes or kinds, such as a slide with its label, only those like its main "
+    "image are read: the one with the most pixels, or the first of about equal ones"
+)
 SERIES_NOTE = (
     "the series of a TIFF, such as stage positions, are read one after another as the frames of one video"
-)
-MISLABELLED_NOTE = (
-    f"an ImageJ stack of more than {MAX_IMAGEJ_CHANNELS} grey channels and no other axis is read as a video, with a "
-    "frame for each channel; save it as a composite to have it read as one image"
 )
 MISSING_PLANES_NOTE = (
     "a TIFF describes more planes than it has, as in a set of several files; each file is read by itself, and "
     "incomplete frames are left out"
+)
+PLANES_AS_COLOURS_NOTE = (
+    "the planes of a TIFF without named axes are read as the colours of one image; decode.tiff_axes=TYX reads them "
+    "as the frames of a video"
 )
 
 
@@ -57,6 +81,10 @@ class Plane(NamedTuple):
     """How many images of the page's size lie between the page's own pixels and these."""
     part: int | None = None
     """The index of a grey plane in a page that holds several slices or time points; None for the whole page."""
+    rows: tuple["Plane", ...] = ()
+    """The pages of an image that was stored with one page for each row. Their columns are its parts."""
+    has_opacity: bool = True
+    """Whether a band that is marked as opacity is read so. `TiffReader.layout` decides that for the whole file."""
 
 
 Frame = tuple[tuple[Plane, ...], ...]
@@ -68,6 +96,12 @@ class Layout:
     """The frames of a TIFF. A still image has one."""
 
     frames: Sequence[Frame]
+    axes: str = ""
+    """The axes as they are read, such as TYX."""
+    stored_axes: str = ""
+    """The axes as the file names them."""
+    are_axes_given: bool = False
+    """Whether the user has named the axes."""
     is_cut_off: bool = False
     num_lost_pages: int = 0
     """The number of pages, in a file without named axes, that are no frames because they have another size."""
@@ -75,11 +109,6 @@ class Layout:
     """Clauses for the user that say how the axes were read. They name no file, so each is shown once."""
     is_page_by_page: bool = True
     """Whether frame n is simply the file's n-th image, so that no axis made a difference."""
-
-
-class _Axis(NamedTuple):
-    code: str
-    length: int
 
 
 class _Role(IntEnum):
@@ -91,26 +120,37 @@ class _Role(IntEnum):
     PROJECTED = auto()
 
 
-def read_layout(tiff: TiffFile) -> Layout:
-    """Finds the frames of a TIFF without decoding any. Raises TiffError if it has none."""
-    layout = _of_series(tiff) if _has_series(tiff) else None
+def read_layout(tiff: TiffFile, given_axes: str | None = None) -> Layout:
+    """Finds the frames of a TIFF without decoding any. Raises TiffError if it has none.
+
+    `given_axes`, such as TYX, replace the file's own names for its axes if they fit.
+    """
+    layout = _of_series(tiff, given_axes) if _has_series(tiff) else None
     if layout is None and tiff.pages.first.is_imagej:
-        layout = _of_imagej(tiff)
-    layout = layout or _of_pages(tiff)
+        layout = _of_imagej(tiff, given_axes)
+    layout = layout or _of_pages(tiff, given_axes)
     if not layout.frames:
         raise TiffError(CUT_OFF)
     return layout
 
 
 def names_axes(tiff: TiffFile) -> bool:
-    """Whether the first page has metadata that may say what the pages are. If not, each page is a frame."""
+    """Whether the first page has metadata that may say what the pages are."""
     return tiff.pages.first.is_imagej or _has_series(tiff)
+
+
+def may_have_rows_as_pages(tiff: TiffFile) -> bool:
+    """Whether the first page suggests that the pages, however many they are, make only one image."""
+    first = tiff.pages.first
+    return may_be_row(first) or BANDS_LAST.search(first.shaped_description or "") is not None
 
 
 def _has_series(tiff: TiffFile) -> bool:
     first = tiff.pages.first
-    if _describes_only_itself(first) and tiff.pages.is_multipage:  # a stack that was written page by page
-        return False
+    if _describes_only_itself(first) and tiff.pages.is_multipage:
+        second = second_page(tiff)
+        if second is None or not second.is_shaped or _describes_only_itself(second):
+            return False  # a stack that was written page by page
     return first.imagedepth > 1 or any(getattr(first, f"is_{name}") for name in FORMATS_WITH_AXES)
 
 
@@ -121,58 +161,66 @@ def _describes_only_itself(page: TiffPage) -> bool:
         return False
 
 
-def _of_pages(tiff: TiffFile) -> Layout:
+def _of_pages(tiff: TiffFile, given_axes: str | None) -> Layout:
     pictures = find_pictures(tiff)
     directories = pictures.directories
-    if not directories and not pictures.is_cut_off:  # a level that was taken out of a pyramid keeps its mark
+    if not directories and pictures.is_cut_off:
+        return Layout(frames=[], is_cut_off=True)
+    if not directories:  # a level that was taken out of a pyramid keeps its mark
         directories = [tiff.pages.first.offset]
-    return Layout(
-        frames=[((Plane(directory),),) for directory in directories],
-        is_cut_off=pictures.is_cut_off,
-        num_lost_pages=pictures.num_other_sizes,
-        notes=[OTHER_SIZES_NOTE] if pictures.num_other_sizes else [],
-    )
+    page = page_at(tiff, directories[0])
+    axes = [Axis(UNNAMED, len(directories)), *axes_of_page(page)]
+    planes = [Plane(directory) for directory in directories]
+    layout = _of_array(page, planes, axes, given_axes, is_cut_off=pictures.is_cut_off)
+    notes = [*layout.notes]
+    if layout.axes == "SYX" and not layout.are_axes_given and _is_unnamed_array(page):
+        notes.append(PLANES_AS_COLOURS_NOTE)
+    if pictures.num_before or pictures.num_other_sizes:
+        notes.append(OTHER_SIZES_NOTE)
+    return replace(layout, num_lost_pages=pictures.num_other_sizes, notes=notes)
 
 
-def _of_imagej(tiff: TiffFile) -> Layout | None:
+def _is_unnamed_array(page: TiffPage) -> bool:
+    return page.is_shaped and '"axes"' not in (page.shaped_description or "")
+
+
+def _of_imagej(tiff: TiffFile, given_axes: str | None) -> Layout | None:
     """Returns the frames of an ImageJ stack or hyperstack; None if its description names no further images."""
     first = tiff.pages.first
     stated = tiff.imagej_metadata or {}
     lengths = {
-        TIME_AXIS: max(1, int(stated.get("frames", 1))),
-        DEPTH_AXIS: max(1, int(stated.get("slices", 1))),
-        "C": max(1, int(stated.get("channels", 1))),
+        TIME: max(1, int(stated.get("frames", 1))),
+        DEPTH: max(1, int(stated.get("slices", 1))),
+        CHANNELS: max(1, int(stated.get("channels", 1))),
     }
     num_images = int(stated.get("images", 1))
     has_page_per_channel = num_images == math.prod(lengths.values()) and first.shaped[0] == 1
-    if lengths["C"] == first.samplesperpixel and not has_page_per_channel:
-        lengths["C"] = 1
+    if lengths[CHANNELS] == first.samplesperpixel and not has_page_per_channel:
+        lengths[CHANNELS] = 1
     num_images = max(num_images, math.prod(lengths.values()))
     if num_images == 1:
         return None
-    is_mislabelled = MAX_IMAGEJ_CHANNELS < lengths["C"] == num_images and stated.get("mode") == "grayscale"
-    if is_mislabelled:
-        lengths["C"] = 1
+    has_default_mode = stated.get("mode", "grayscale") == "grayscale"
     order = str(stated.get("order", "")).upper()[::-1]
     codes = order if sorted(order) == sorted(lengths) else "".join(lengths)
     planes, is_cut_off = _imagej_planes(tiff, num_images)
     num_hyperstacks = math.ceil(len(planes) / math.prod(lengths.values()))
-    axes = [_Axis(UNNAMED_AXES[0], num_hyperstacks), *(_Axis(code, lengths[code]) for code in codes)]
-    layout = _arranged(planes, axes, is_coloured=first.samplesperpixel > 1, is_cut_off=is_cut_off)
-    return replace(layout, notes=[*layout.notes, MISLABELLED_NOTE]) if is_mislabelled else layout
+    named = [Axis(code, lengths[code], is_doubtful=code == CHANNELS and has_default_mode) for code in codes]
+    axes = [Axis(UNNAMED, num_hyperstacks), *named, *axes_of_page(first)]
+    return _of_array(first, planes, axes, given_axes, is_cut_off=is_cut_off)
 
 
 def _imagej_planes(tiff: TiffFile, num_images: int) -> tuple[list[Plane], bool]:
     """Returns the planes that an ImageJ file has, and whether it is cut off."""
     first = tiff.pages.first
     num_repeats = min(num_repeats_in_file(first), num_images)
-    if num_repeats > 1 and not 0 < next_directory(first) < first.dataoffsets[0] + num_images * first.nbytes:
+    if num_repeats > 1 and is_followed_by_its_stack(first, num_images):
         return [Plane(first.offset, repeat) for repeat in range(num_repeats)], num_repeats < num_images
     pictures = find_pictures(tiff)
     return [Plane(directory) for directory in pictures.directories], pictures.is_cut_off
 
 
-def _of_series(tiff: TiffFile) -> Layout | None:
+def _of_series(tiff: TiffFile, given_axes: str | None) -> Layout | None:
     """Returns the frames of the series that tifffile finds; None if the metadata is damaged or tells nothing."""
     # The file was opened without this flag, which costs nothing from here on.
     tiff.is_scanimage = tiff.pages.first.is_scanimage  # type: ignore[attr-defined]
@@ -180,14 +228,14 @@ def _of_series(tiff: TiffFile) -> Layout | None:
         all_series = [series for series in tiff.series if not series.keyframe.is_reduced]
     except (ValueError, KeyError, IndexError, RuntimeError):
         return None
-    if not all_series:
+    kind = main_kind((_kind_of(series), series.name, _num_pixels(series)) for series in all_series)
+    main = [series for series in all_series if _kind_of(series) == kind]
+    if not main or (main[0].kind not in FORMATS_WITH_AXES and main[0].keyframe.imagedepth == 1):
         return None
-    main = all_series[0]
-    if main.kind not in FORMATS_WITH_AXES and main.keyframe.imagedepth == 1:
-        return None
-    layouts = [_of_one_series(series) for series in all_series if _are_alike(series, main)]
+    has_doubtful_channels = _has_doubtful_channels(tiff)
+    layouts = [_of_one_series(series, given_axes, has_doubtful_channels) for series in main]
     frames = [frame for layout in layouts for frame in layout.frames]
-    notes = [note for layout in layouts for note in layout.notes]
+    notes = [*dict.fromkeys(note for layout in layouts for note in layout.notes)]
     is_cut_off = any(layout.is_cut_off for layout in layouts)
     if len(layouts) > 1:
         notes.append(SERIES_NOTE)
@@ -197,28 +245,35 @@ def _of_series(tiff: TiffFile) -> Layout | None:
         return None  # the description may have been copied from a single image into a stack
     places = [(frame[0][0].directory, frame[0][0].repeat) for frame in frames]
     is_page_by_page = all(layout.is_page_by_page for layout in layouts) and places == sorted(places)
-    return Layout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
+    return replace(
+        layouts[0], frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page
+    )
 
 
-def _are_alike(series: TiffPageSeries, main: TiffPageSeries) -> bool:
-    return series.keyframe.shape == main.keyframe.shape and series.dtype == main.dtype
+def _kind_of(series: TiffPageSeries) -> Hashable:
+    return series.keyframe.shape, series.dtype, is_overview(series.name)
 
 
-def _of_one_series(series: TiffPageSeries) -> Layout:
+def _num_pixels(series: TiffPageSeries) -> int:
     page = series.keyframe
-    axes = [_Axis(*axis) for axis in zip(series.axes, series.shape, strict=True) if axis[1] > 1]
-    page_lengths = [length for length in page.shape if length > 1]
-    outer_axes = axes[: len(axes) - len(page_lengths)]
-    page_axes = axes[len(outer_axes) :]
-    if any(axis.code in "YX" for axis in outer_axes):
-        raise TiffError(f"its pages are not the images of its axes {series.axes}; save it with Y and X last")
-    planes, is_cut_off = _series_planes(series, math.prod(axis.length for axis in outer_axes))
-    inner_axes = [axis for axis in page_axes if axis.code not in "YX"]
-    if all(axis.code not in (TIME_AXIS, DEPTH_AXIS) for axis in inner_axes) and page.imagedepth == 1:
-        return _arranged(planes, outer_axes, is_coloured=page.samplesperpixel > 1, is_cut_off=is_cut_off)
-    parts = range(page.imagedepth * page.samplesperpixel)
-    grey_planes = [plane and plane._replace(part=part) for plane in planes for part in parts]
-    return _arranged(grey_planes, [*outer_axes, *inner_axes], is_coloured=False, is_cut_off=is_cut_off)
+    return math.prod(size_of(page)) * (series.size // max(1, page.size))
+
+
+def _has_doubtful_channels(tiff: TiffFile) -> bool:
+    """Whether the channels of an OME file may be any axis, to which tifffile gave its default name."""
+    xml = tiff.ome_metadata
+    return xml is not None and not DESCRIBED_CHANNEL.search(xml) and not OTHER_CREATOR.search(xml)
+
+
+def _of_one_series(series: TiffPageSeries, given_axes: str | None, has_doubtful_channels: bool) -> Layout:
+    page = series.keyframe
+    codes = series.axes.replace(SEQUENCE_AXIS, UNNAMED)
+    axes = [
+        Axis(code, length, is_doubtful=code == CHANNELS and has_doubtful_channels)
+        for code, length in zip(codes, series.shape, strict=True)
+    ]
+    planes, is_cut_off = _series_planes(series, series.size // max(1, page.size))
+    return _of_array(page, planes, axes, given_axes, is_cut_off=is_cut_off)
 
 
 def _series_planes(series: TiffPageSeries, num_pages: int) -> tuple[list[Plane | None], bool]:
@@ -241,12 +296,57 @@ def _series_planes(series: TiffPageSeries, num_pages: int) -> tuple[list[Plane |
     return planes, not is_complete and ends_early(series.keyframe.parent)
 
 
+def _of_array(
+    page: TiffPage,
+    planes: Sequence[Plane | None],
+    stored: Sequence[Axis],
+    given_axes: str | None,
+    *,
+    is_cut_off: bool,
+) -> Layout:
+    """Finds the frames of one array, whose `planes` are pages like `page`, and whose last axes are those of `page`."""
+    stored = [axis for axis in stored if axis.length > 1]
+    reading = read_axes(stored, page, given_axes)
+    codes = codes_of(reading.axes)
+    num_outer = len(codes) - len(axes_of_page(page))
+    part_codes = (TIME, DEPTH, CHANNELS, UNNAMED) if reading.is_given else (TIME, DEPTH)
+    axes = [axis for axis in reading.axes if axis.code not in (ROWS, COLUMNS)]
+    is_coloured = False
+    if codes[:num_outer].endswith(ROWS) and codes[num_outer:].startswith(COLUMNS) and page.axes == "YX":
+        planes = _planes_of_rows(planes, reading.axes[num_outer - 1].length, page.imagewidth)
+    elif ROWS in codes[:num_outer] or COLUMNS in codes[:num_outer]:
+        raise TiffError(f"its pages are not the images of its axes {codes}; save it with Y and X last")
+    elif page.imagedepth > 1 or any(code in part_codes for code in codes[num_outer:]):
+        parts = range(page.imagedepth * page.samplesperpixel)
+        planes = [plane and plane._replace(part=part) for plane in planes for part in parts]
+    else:
+        axes = axes[:num_outer]
+        is_coloured = page.samplesperpixel > 1
+    layout = _arranged(planes, axes, is_coloured=is_coloured, is_cut_off=is_cut_off)
+    return replace(
+        layout,
+        axes=codes,
+        stored_axes=codes_of(stored),
+        are_axes_given=reading.is_given,
+        notes=[*reading.notes, *layout.notes],
+    )
+
+
+def _planes_of_rows(pages: Sequence[Plane | None], num_rows: int, num_parts: int) -> list[Plane | None]:
+    """Returns the grey planes of images that were stored with one page for each row, and one column for each plane."""
+    planes: list[Plane | None] = []
+    for start in range(0, len(pages), num_rows):
+        rows = tuple(page for page in pages[start : start + num_rows] if page is not None)
+        is_whole = len(rows) == num_rows
+        planes += [rows[0]._replace(part=part, rows=rows) if is_whole else None for part in range(num_parts)]
+    return planes
+
+
 def _arranged(
-    planes: Sequence[Plane | None], axes: Sequence[_Axis], *, is_coloured: bool, is_cut_off: bool
+    planes: Sequence[Plane | None], axes: Sequence[Axis], *, is_coloured: bool, is_cut_off: bool
 ) -> Layout:
     """Groups planes into frames. `axes` are in the order of the file; `is_coloured` if each plane has several bands."""
-    axes = [axis for axis in axes if axis.length > 1]
-    has_time = any(axis.code == TIME_AXIS for axis in axes)
+    has_time = any(axis.code == TIME for axis in axes)
     roles = [_role_of(axis, has_time=has_time, is_coloured=is_coloured) for axis in axes]
     table = _plane_numbers([axis.length for axis in axes], roles, len(planes))
     is_present = np.isin(table, [number for number, plane in enumerate(planes) if plane is not None])
@@ -267,12 +367,12 @@ def _arranged(
     return Layout(frames=frames, is_cut_off=is_cut_off, notes=notes, is_page_by_page=is_page_by_page)
 
 
-def _role_of(axis: _Axis, *, has_time: bool, is_coloured: bool) -> _Role:
+def _role_of(axis: Axis, *, has_time: bool, is_coloured: bool) -> _Role:
     if axis.code in CHANNEL_AXES:
         return _Role.PROJECTED if is_coloured else _Role.CHANNELS
-    if axis.code == DEPTH_AXIS and has_time:
+    if axis.code == DEPTH and has_time:
         return _Role.PROJECTED
-    return _Role.TIME if axis.code == TIME_AXIS else _Role.FRAMES
+    return _Role.TIME if axis.code == TIME else _Role.FRAMES
 
 
 def _plane_numbers(lengths: Sequence[int], roles: Sequence[_Role], num_planes: int) -> npt.NDArray[np.int64]:
@@ -286,20 +386,20 @@ def _plane_numbers(lengths: Sequence[int], roles: Sequence[_Role], num_planes: i
     return numbers.transpose(np.argsort(roles, stable=True)).reshape(-1, num_channels, num_projected)
 
 
-def _axis_notes(axes: Sequence[_Axis], roles: Sequence[_Role]) -> list[str]:
-    is_plain_stack = roles.count(_Role.FRAMES) == 1 and _Role.TIME not in roles
+def _axis_notes(axes: Sequence[Axis], roles: Sequence[_Role]) -> list[str]:
+    is_plain_stack = all(axis.code == UNNAMED for axis in axes)
     notes = []
     for axis, role in zip(axes, roles, strict=True):
         if role == _Role.PROJECTED:
             notes.append(f"the {_axis_name(axis)} of a TIFF make one image, by their maximum at each pixel")
-        elif role == _Role.FRAMES and not (is_plain_stack and axis.code in UNNAMED_AXES):
+        elif role == _Role.FRAMES and not is_plain_stack:
             notes.append(f"the {_axis_name(axis)} of a TIFF are read as the frames of a video")
     return notes
 
 
-def _axis_name(axis: _Axis) -> str:
-    if axis.code == DEPTH_AXIS:
+def _axis_name(axis: Axis) -> str:
+    if axis.code == DEPTH:
         return "slices (axis Z)"
-    if axis.code in UNNAMED_AXES:
+    if axis.code == UNNAMED:
         return "planes along unnamed axes"
     return f"planes along the {TIFF.AXES_NAMES.get(axis.code, 'further')} axis ({axis.code})"

@@ -10,10 +10,12 @@ import imagecodecs
 import numpy as np
 import numpy.typing as npt
 from PIL.ExifTags import Base
-from tifffile import COMPRESSION, EXTRASAMPLE, PHOTOMETRIC, PLANARCONFIG, TIFF, TiffFile, TiffPage
+from tifffile import COMPRESSION, PHOTOMETRIC, PLANARCONFIG, TIFF, TiffFile, TiffPage
 
 from gwm_model.originals import cmyk_in_srgb, turned_upright
 from gwm_model.tiff.layout import Frame, Plane
+from gwm_model.tiff.no_data import Filled, Mask, filled, stated_no_data
+from gwm_model.tiff.opacity import OpacityBand, as_opacity, marked_band
 from gwm_model.tiff.pages import page_at
 from gwm_model.tiff.stream import TiffError
 
@@ -23,21 +25,23 @@ BYTES_PER_PIXEL = 8
 """A page may take so many bytes for each pixel of the limit on an image's size."""
 GREY_MODELS = (PHOTOMETRIC.MINISBLACK, PHOTOMETRIC.MINISWHITE)
 JPEG_COMPRESSIONS = (COMPRESSION.JPEG, COMPRESSION.ALT_JPEG, COMPRESSION.JPEG_LOSSY)
-ALPHA_MARKS = (EXTRASAMPLE.ASSOCALPHA, EXTRASAMPLE.UNASSALPHA)
 CHANNEL_COLOURS = np.array(
     [(1, 0, 0), (0, 1, 0), (0, 0, 1), (1, 1, 1), (0, 1, 1), (1, 0, 1), (1, 1, 0)], np.float32
 )
 """The colours that ImageJ gives to channels: red, green, blue, grey, cyan, magenta and yellow."""
-LEAST_OPAQUE = 2**14
-"""A 16-bit band that stays below this is a camera's data, though many programs mark every fourth band as opacity."""
 
 TWO_BANDS_NOTE = "the two channels or bands of a TIFF are read as magenta and green"
 THREE_BANDS_NOTE = "the three channels or bands of a TIFF are read as red, green and blue"
 FURTHER_BANDS_NOTE = (
-    "the further bands of a TIFF are left out: only its colours or its first three bands are read"
+    "the further bands of a TIFF are left out: only its colours or its first three bands are read, unless "
+    "decode.tiff_axes names them as channels (C)"
 )
 COMPOSITE_NOTE = (
     "the channels of a TIFF are blended in red, green, blue, grey, cyan, magenta and yellow, in turn"
+)
+NO_DATA_NOTE = (
+    "pixels of a TIFF whose value lies far from all others and usually stands for no data, such as 0, -9999 or "
+    "-3.4e38, are read as black, and do not count for the value range"
 )
 
 
@@ -49,6 +53,8 @@ class Picture:
     """Grey values [H, W] or RGB values [H, W, 3], of any type of number."""
     alpha: npt.NDArray[np.uint16] | None = None
     """The opacity [H, W], where 65535 is opaque."""
+    is_void: Mask | None = None
+    """The pixels [H, W] without data, which are shown in black and have a dark value of the image; None if all have."""
     is_inverted: bool = False
     """Whether the lowest value is white."""
     profile: bytes | None = None
@@ -68,25 +74,48 @@ class FrameReader:
         self._tiff = tiff
         self._max_pixels = max_pixels
         self._page = tiff.pages.first
-        self._volume: tuple[Plane, Samples] | None = None
-        """The last page that was decoded for one of its parts."""
+        self._kept: tuple[Plane, Samples] | None = None
+        """The last page that was decoded, which is often needed again, as for its next part."""
 
     def read(self, frame: Frame) -> Picture:
-        """Decodes a frame. Call it within `TiffStream.parsing`."""
+        """Decodes a frame. Call it within `TiffStream.parsing`, like the other methods."""
         first = frame[0][0]
         page = self._page_of(first)
-        channels = (reduce(np.fmax, map(self._samples, planes)) for planes in frame)
+        channels = (reduce(np.fmax, map(self.samples, planes)) for planes in frame)
         if len(frame) == 1 and first.part is None:
-            picture = _in_colours(page, next(channels))
+            picture = _in_colours(page, next(channels), has_opacity=first.has_opacity)
         else:
-            picture = _composite((channel[..., 0] for channel in channels), len(frame))
+            no_data = stated_no_data(page)
+            picture = _of_channels((filled(channel[..., :1], no_data) for channel in channels), len(frame))
             picture = replace(picture, is_inverted=page.photometric == PHOTOMETRIC.MINISWHITE)
         orientation = page.tags.valueof(Base.Orientation, 1)
         return replace(
             picture,
-            values=turned_upright(_without_no_data(picture.values, page.nodata), orientation),
+            values=turned_upright(picture.values, orientation),
             alpha=None if picture.alpha is None else turned_upright(picture.alpha, orientation),
+            is_void=None if picture.is_void is None else turned_upright(picture.is_void, orientation),
         )
+
+    def opacity_band(self, frame: Frame) -> tuple[TiffPage, OpacityBand] | None:
+        """Returns a frame's page and the band that it marks as opacity, if it has one. It decodes nothing."""
+        first = frame[0][0]
+        if len(frame) > 1 or first.part is not None:
+            return None
+        page = self._page_of(first)
+        band = None if _needs_libtiff(page) else marked_band(page)
+        return None if band is None else (page, band)
+
+    def samples(self, plane: Plane) -> Samples:
+        """Decodes a plane to [H, W, bands]."""
+        whole = Plane(plane.directory, plane.repeat, rows=plane.rows)
+        if self._kept is None or self._kept[0] != whole:
+            self._kept = None  # so that two pages are not in memory together
+            self._kept = whole, self._joined(whole.rows) if whole.rows else self._decoded(whole)
+        volume = self._kept[1]
+        if plane.part is None:
+            return volume[:, 0].transpose(1, 2, 0, 3).reshape(*volume.shape[2:4], -1)
+        band, depth, sample = np.unravel_index(plane.part, (*volume.shape[:2], volume.shape[4]))
+        return volume[band, depth, :, :, sample, None]
 
     def _page_of(self, plane: Plane) -> TiffPage:
         if self._page.offset != plane.directory:
@@ -101,16 +130,13 @@ class FrameReader:
             raise TiffError("its samples are not integers or real numbers of one type")
         return page
 
-    def _samples(self, plane: Plane) -> Samples:
-        """Returns a plane as [H, W, bands]."""
-        if plane.part is None:
-            return self._decoded(plane)[:, 0].transpose(1, 2, 0, 3).reshape(*self._page.shaped[2:4], -1)
-        whole = plane._replace(part=None)
-        if self._volume is None or self._volume[0] != whole:
-            self._volume = whole, self._decoded(whole)
-        volume = self._volume[1]
-        band, depth, sample = np.unravel_index(plane.part, (*volume.shape[:2], volume.shape[4]))
-        return volume[band, depth, :, :, sample, None]
+    def _joined(self, rows: Sequence[Plane]) -> Samples:
+        """Returns pages [W, bands] as the rows of one page, in the shape of `_decoded`."""
+        page = self._page_of(rows[0])
+        num_pixels = len(rows) * page.imagelength
+        if num_pixels > self._max_pixels or len(rows) * page.nbytes > self._max_pixels * BYTES_PER_PIXEL:
+            raise TooLargeError
+        return np.stack([self._decoded(row)[..., 0] for row in rows], axis=2)
 
     def _decoded(self, plane: Plane) -> Samples:
         """Returns a page as [planar bands, depth, H, W, interleaved bands]."""
@@ -165,62 +191,79 @@ def _in_whole_bytes(page: TiffPage, samples: Samples) -> Samples:
     return samples << (16 - bits) if samples.dtype == np.uint16 and bits < 16 else samples
 
 
-def _in_colours(page: TiffPage, samples: Samples) -> Picture:
+def _in_colours(page: TiffPage, samples: Samples, *, has_opacity: bool) -> Picture:
     """Interprets the bands [H, W, bands] of one page by its colour model."""
     if _needs_libtiff(page):
         return Picture(values=samples, profile=page.iccprofile)
-    bands, alpha = _split_alpha(page, samples)
+    bands, alpha = _split_alpha(page, samples) if has_opacity else (samples, None)
     num_bands = bands.shape[2]
+    no_data = stated_no_data(page)
     if page.photometric == PHOTOMETRIC.PALETTE and page.colormap is not None:
-        picture = Picture(values=_from_palette(bands[..., 0], page.colormap), profile=page.iccprofile)
+        colours = _from_palette(bands[..., 0], page.colormap)
+        is_void = None if no_data is None else bands[..., 0] == no_data
+        picture = Picture(values=colours, is_void=is_void, profile=page.iccprofile)
         num_read = 1
     elif page.photometric == PHOTOMETRIC.SEPARATED and num_bands >= 4:
         picture = Picture(values=_from_cmyk(bands[..., :4], page.iccprofile))
         num_read = 4
-    elif page.photometric not in GREY_MODELS and num_bands >= 3:
-        picture = Picture(values=bands[..., :3], profile=page.iccprofile)
-        num_read = 3
     else:
         num_read = min(num_bands, 3)
-        picture = _composite(np.moveaxis(bands[..., :num_read], 2, 0), num_read)
-        is_inverted = (
-            page.photometric == PHOTOMETRIC.MINISWHITE and Base.PhotometricInterpretation in page.tags
-        )
-        picture = replace(picture, is_inverted=is_inverted, profile=page.iccprofile)
-    notes = [FURTHER_BANDS_NOTE] if num_bands > num_read else picture.notes
+        picture = _of_bands(page, filled(bands[..., :num_read], no_data))
+    notes = picture.notes
+    if num_bands > num_read:
+        notes = [FURTHER_BANDS_NOTE, *(note for note in notes if note != THREE_BANDS_NOTE)]
     return replace(picture, alpha=alpha, notes=notes)
+
+
+def _of_bands(page: TiffPage, found: Filled) -> Picture:
+    """Makes an image of up to three bands of a page, which are its colours or else grey channels."""
+    num_bands = found.bands.shape[2]
+    if page.photometric not in GREY_MODELS and num_bands == 3:
+        picture = Picture(values=found.bands)
+    else:
+        picture = _composite(np.moveaxis(found.bands, 2, 0), num_bands)
+    return replace(
+        picture,
+        is_void=found.is_void,
+        is_inverted=page.photometric == PHOTOMETRIC.MINISWHITE
+        and Base.PhotometricInterpretation in page.tags,
+        profile=page.iccprofile,
+        notes=[*picture.notes, NO_DATA_NOTE] if found.is_guessed else picture.notes,
+    )
+
+
+def _of_channels(channels: Iterable[Filled], num_channels: int) -> Picture:
+    """Makes an image of grey channels [H, W, 1]. A pixel has no data if it has none in any of them."""
+    voids: list[Mask | None] = []
+    guesses: list[bool] = []
+
+    def values_of(channel: Filled) -> Samples:
+        voids.append(channel.is_void)
+        guesses.append(channel.is_guessed)
+        return channel.bands[..., 0]
+
+    picture = _composite(map(values_of, channels), num_channels)
+    masks = [void for void in voids if void is not None]
+    return replace(
+        picture,
+        is_void=reduce(np.logical_and, masks) if len(masks) == num_channels else None,
+        notes=[*picture.notes, NO_DATA_NOTE] if any(guesses) else picture.notes,
+    )
 
 
 def _split_alpha(page: TiffPage, samples: Samples) -> tuple[Samples, npt.NDArray[np.uint16] | None]:
     """Returns a page's other bands, not multiplied by their opacity, and that opacity if it has one."""
-    marks = page.extrasamples
-    if page.photometric == PHOTOMETRIC.RGB and samples.shape[2] == 4 and not marks:
-        marks = (EXTRASAMPLE.UNASSALPHA,)  # as OpenCV writes RGBA
-    position = next((position for position, mark in enumerate(marks) if mark in ALPHA_MARKS), None)
-    if position is None or len(marks) >= samples.shape[2]:
+    band = marked_band(page)
+    if band is None:
         return samples, None
-    band = samples.shape[2] - len(marks) + position
-    alpha = _as_opacity(samples[..., band])
-    if alpha is None:
-        return samples, None
-    bands = np.delete(samples, band, axis=2)
-    if marks[position] == EXTRASAMPLE.ASSOCALPHA:
+    alpha = as_opacity(samples[..., band.position])
+    bands = np.delete(samples, band.position, axis=2)
+    if band.is_premultiplied:
         divided = bands * (np.float32(65535) / np.maximum(alpha, 1)[..., None])
         if bands.dtype.kind == "u":
             divided = divided.clip(0, np.iinfo(bands.dtype).max)
         bands = divided.astype(bands.dtype)
     return bands, alpha
-
-
-def _as_opacity(band: Samples) -> npt.NDArray[np.uint16] | None:
-    """Scales a band that is marked as opacity to 16 bits; returns None if its values cannot be opacities."""
-    if band.dtype == np.uint8:
-        return band.astype(np.uint16) * np.uint16(257)
-    if band.dtype == np.uint16:
-        return None if 0 < band.max() < LEAST_OPAQUE else band
-    if band.dtype.kind == "f" and band.min() >= 0 and band.max() == 1:
-        return np.asarray(np.rint(band * 65535), np.uint16)
-    return None
 
 
 def _from_palette(indices: Samples, palette: Samples) -> Samples:
@@ -257,11 +300,3 @@ def _composite(channels: Iterable[Samples], num_channels: int) -> Picture:
         blend += channel[..., None] * weight
     rounded = blend if channel.dtype.kind == "f" else np.rint(blend)
     return Picture(values=rounded.astype(channel.dtype), notes=[COMPOSITE_NOTE])
-
-
-def _without_no_data(values: Samples, no_data: float) -> Samples:
-    """Gives the lowest value to pixels that GDAL marks as having no data, such as -9999, which would set the range."""
-    if not no_data or values.dtype == np.uint8:
-        return values
-    has_data = (values != no_data) & np.isfinite(values)
-    return np.where(has_data, values, values[has_data].min()) if has_data.any() else np.zeros_like(values)
