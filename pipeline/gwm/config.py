@@ -31,6 +31,7 @@ from gwm_model.config import (
     at_least,
     require,
 )
+from gwm_model.tiff import TIFF_AXES
 
 Device = Literal["auto", "cpu", "cuda"]
 """Where networks run: `auto` uses GPUs if the machine or cluster has any, `cpu` never does, `cuda` requires them."""
@@ -82,6 +83,10 @@ class DecodeLimits:
     value_range: tuple[float, ...] = ()
     """The values of black and white in images with more than 8 bits, such as [0,4095]. By default, they are estimated
     from a sample of the images."""
+    tiff_axes: str | None = None
+    """The axes of TIFFs that name theirs wrongly or not at all, in the order of their array: TYX for a time-lapse, CYX
+    or YXC for channels, TYXS for a video in colour. Z is depth, and Q any further axis. By default, gwm follows the
+    file, and says what it assumes."""
     trust_lists: bool | None = None
     """Whether lists and Parquet files may name any file, bucket or private address, and public addresses redirect to
     private ones. false confines them to their folder and to public addresses. By default, that applies to lists read
@@ -110,6 +115,11 @@ class DecodeLimits:
         require(
             rises,
             f"value_range must be the values of black and white, such as [0,4095], not {list(self.value_range)}",
+        )
+        require(
+            self.tiff_axes is None or TIFF_AXES.fullmatch(self.tiff_axes) is not None,
+            "tiff_axes must be letters among T, Z, C, S and Q around YX, with at most one behind it, such as TYX or "
+            f"YXC, not {self.tiff_axes}",
         )
         at_least(1, max_bytes=self.max_bytes)
 

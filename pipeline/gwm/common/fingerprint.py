@@ -50,6 +50,7 @@ WORK_SIZES = ("chunk_images", "batch_size")
 """Options of `gwm segment` that an output records, but that a rerun may still change."""
 ADDED: Mapping[str, Scalar] = {
     "decode.value_range": "[]",
+    "decode.tiff_axes": None,
     "decode.tar_field": None,
     "decode.url_column": None,
     "decode.clip_column": None,

@@ -74,8 +74,8 @@ def with_original_decoding(
             tar_field, skip_noai = ALL_FIELDS, bool(skip_noai)
         decode = replace(decode, tar_field=decode.tar_field or tar_field, skip_noai=skip_noai)
         decode = existing.list_options(decode) if existing.knows_layouts else decode
-    if existing and existing.has_old_tiffs and not decode.value_range:
-        check_old_range(sources, decode, existing.value_range)
+    if existing and existing.due_tiff_checks and not decode.value_range:
+        check_old_range(sources, decode, existing.value_range, of_all_formats=existing.may_clip_objects)
     if not decode.value_range and (
         found := existing.value_range if existing else value_range(sources, decode)
     ):

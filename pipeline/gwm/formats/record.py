@@ -20,7 +20,12 @@ Kind = Literal["flow", "masks", "model"]
 Naming = Literal["full", "stem", "released"]
 """The naming scheme of user-facing files: `full` as in `names.file_url`, `stem` without the image's suffix, and
 `released` for older datasets that record none, in which `a.png` and `a.png.jpg` share a file."""
+TiffCheck = Literal["decoding", "assumptions"]
+"""A search for results of misread TIFFs. `decoding` finds those whose axes and bands were ignored. `assumptions` finds
+those with a wrong guess about unnamed axes, the main image, a fourth band or pixels without data."""
 
+TIFF_CHECKS: Mapping[TiffCheck, str] = {"decoding": "tiff_axes", "assumptions": "tiff_assumptions"}
+"""For each check, the key in dataset.json of the outputs that do not need it."""
 MASK_METHOD = 8
 """The version of the masking method, stored in shard metadata and dataset.json. Method 1 (if none is stored) used edges
 but not colours, and resized every image to one shape. In 2, crop refinement could remove half an object, and in 3 it
@@ -101,8 +106,10 @@ class DatasetRecord:
     """Whether the output was started by a version that numbered the frames of some videos differently."""
     has_old_times: bool = False
     """Whether the output was started by a version that timed some videos' frames differently and accepted any ROI."""
-    has_old_tiffs: bool = False
-    """Whether the output was started by a version that ignored the axes and bands of TIFFs, and sparse objects."""
+    due_tiff_checks: tuple[TiffCheck, ...] = ()
+    """The checks that each TIFF with results must pass once. The recorded value range is doubtful if there are any."""
+    may_clip_objects: bool = False
+    """Whether the recorded value range may miss sparse objects, in inputs of any format."""
     has_roi: bool = False
     """Whether the output was made with `decode.roi` or `decode.ignore`."""
     inputs: str = ""
@@ -129,7 +136,8 @@ class DatasetRecord:
         return without_secrets(storage.absolute(spec)) == (self.inputs and storage.absolute(self.inputs))
 
     def list_options(self, limits: Limits) -> Limits:
-        """Returns `limits` with unset options for reading list files, such as `url_column`, taken from dataset.json."""
+        """Returns `limits` with unset options for listing inputs, such as `url_column`, taken from dataset.json."""
+        limits = replace(limits, tiff_axes=limits.tiff_axes or self.text("decode.tiff_axes"))
         columns = {
             name: getattr(limits, name) or self.text(f"decode.{name}")
             for name in ("url_column", "clip_column")
@@ -173,7 +181,7 @@ def encode_record(
         "samples": True,
         "layouts": True,
         "recordings": True,
-        "tiff_axes": True,
+        **dict.fromkeys(TIFF_CHECKS.values(), True),
     }
     if kind == "model":
         content |= {"probe": True, "steps_follow_batch": True, "teacher": True}
@@ -228,7 +236,8 @@ def parse_record(encoded: bytes) -> DatasetRecord:
         is_shared=bool(found.get("shared", True)),
         has_old_frames=not found.get("frames_as_shown"),
         has_old_times=not found.get("times_as_shown"),
-        has_old_tiffs=not found.get("tiff_axes"),
+        due_tiff_checks=tuple(check for check, key in TIFF_CHECKS.items() if not found.get(key)),
+        may_clip_objects=not found.get("tiff_axes"),
         has_roi="regions" in values,
         inputs=str(values.get("images") or values.get("videos") or ""),
         value_range=tuple(json.loads(values.get("decode.value_range", "[]"))),

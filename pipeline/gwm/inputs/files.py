@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import BytesIO
 from itertools import islice
 from threading import Semaphore
@@ -105,14 +105,17 @@ def is_nameless(url: str) -> bool:
     return suffix not in KINDS and suffix not in ARCHIVE_SUFFIXES and not A_SUFFIX.fullmatch(suffix)
 
 
-def with_kinds(files: Iterable[tuple[str, T]]) -> Iterator[tuple[str, T, Kind | None]]:
+def with_kinds(
+    files: Iterable[tuple[str, T]], tiff_axes: str | None = None
+) -> Iterator[tuple[str, T, Kind | None]]:
     """Yields each (URL, value) with its kind ("image", "video" or None), by suffix or, if need be, by content."""
     files = iter(files)
+    look_into = partial(_look_into, tiff_axes=tiff_axes)
     with ThreadPoolExecutor(READERS) as threads:
         while some := list(islice(files, READ_AT_ONCE)):
             kinds = {url: KINDS.get(suffix_of(url)) for url, _ in some}
             unknown = [url for url, kind in kinds.items() if (is_doubtful(url) if kind else is_nameless(url))]
-            kinds |= zip(unknown, threads.map(_look_into, unknown), strict=True)
+            kinds |= zip(unknown, threads.map(look_into, unknown), strict=True)
             yield from ((url, other, kinds[url]) for url, other in some)
 
 
@@ -121,23 +124,23 @@ def is_doubtful(url: str) -> bool:
     return suffix_of(url) in DOUBTFUL_SUFFIXES and not is_web(url)
 
 
-def _look_into(url: str) -> Kind | None:
+def _look_into(url: str, tiff_axes: str | None) -> Kind | None:
     """Returns a file's kind by its content, or else by its suffix; None for a folder or a missing file."""
     kind = KINDS.get(suffix_of(url))
     with suppress(UnitError), present(url):
         start = b"" if kind == "image" else storage.read_bytes(url, 0, FIRST_BYTES)
         if kind == "image" or TIFF_MARK.match(start):
-            return "video" if _is_stack_at(url) else "image"
+            return "video" if _is_stack_at(url, tiff_axes) else "image"
         return kind_by_content(start) or kind
     return kind if kind == "image" else None
 
 
-def _is_stack_at(url: str) -> bool:
+def _is_stack_at(url: str, axes: str | None) -> bool:
     """Whether a file is a TIFF stack. Metadata, which may be hostile, is interpreted only in the sandbox."""
-    if (answer := _inspected(url, is_stack_at_a_glance)) is not None:
+    if (answer := _inspected(url, partial(is_stack_at_a_glance, axes=axes))) is not None:
         return answer
     with AXES_SANDBOXES:
-        return bool(sandboxed(AXES_LIMITS, _inspected, url, is_stack))
+        return bool(sandboxed(AXES_LIMITS, _inspected, url, partial(is_stack, axes=axes)))
 
 
 def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | None:
@@ -147,7 +150,7 @@ def _inspected(url: str, inspect: Callable[[BinaryIO], bool | None]) -> bool | N
         return inspect(file)
 
 
-def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
+def _with_stacks(reader: Reader, index: Index, tiff_axes: str | None) -> Iterator[Entry]:
     """Yields an archive's entries, with the multi-page TIFFs of a tar or zip marked as videos."""
     for entry in index.entries:
         has_pages = False
@@ -155,7 +158,7 @@ def _with_stacks(reader: Reader, index: Index) -> Iterator[Entry]:
             with suppress(UnitError, *BROKEN):  # the stage that reads it says so
                 file, size_bytes = reader.open(entry.position, entry.name)
                 is_read = index.seek_cost > 1 and size_bytes < SMALL_BYTES  # gzip goes back only to its start
-                has_pages = is_stack(BytesIO(file.read()) if is_read else cast("BinaryIO", file))
+                has_pages = is_stack(BytesIO(file.read()) if is_read else cast("BinaryIO", file), tiff_axes)
         yield entry._replace(kind="video") if has_pages else entry
 
 
@@ -269,7 +272,7 @@ def read_contents(
         if not archive.has_all_resolutions:
             _keep_one_resolution(index)
         index.notes += index.field_notes(_join_frames(index, frames) if joins else ())
-        index.entries = [*_with_stacks(reader, index)]
+        index.entries = [*_with_stacks(reader, index, limits.tiff_axes)]
     reach = Reach(_folder_of(archive.url), limits.trust_lists)
     for path in index.paths_elsewhere:
         reach.marked(*located(path, _folder_of(archive.url)))

@@ -15,7 +15,7 @@ from gwm.common.errors import UnitError
 from gwm.config import DecodeLimits
 from gwm.inputs.files import read_input, shown
 from gwm.inputs.kinds import member_at
-from gwm.inputs.sandbox import URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
+from gwm.inputs.sandbox import TIFF_AXES_VARIABLE, URL_TIMEOUT_VARIABLE, VALUES_VARIABLE
 from gwm.io import storage
 from gwm_model.decoding import IN_COLOUR, MAX_PIXELS, UnreadableImageError, decode_file, swapped
 from gwm_model.flow.shots import HEIGHT_PX, WIDTH_PX, find_cuts
@@ -51,7 +51,9 @@ def image_bytes(url: str, skip_noai: bool = False) -> bytes:
 def decode_within_limits(name: str, encoded: bytes, flags: int, *, is_single: bool = False) -> Image:
     """Decodes an image within the sandbox's limits. With `is_single`, its value range defaults to its own."""
     try:
-        return decode_file(shown(name), encoded, flags, value_range_here(is_single), max_pixels_here())
+        return decode_file(
+            shown(name), encoded, flags, value_range_here(is_single), max_pixels_here(), tiff_axes_here()
+        )
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error
 
@@ -60,6 +62,11 @@ def value_range_here(is_single: bool = False) -> tuple[float, ...] | None:
     """Returns the sandbox's black and white levels for images over 8 bits; None to measure each image by itself."""
     given = os.environ.get(VALUES_VARIABLE)
     return None if given is None or (is_single and not given) else tuple(map(float, given.split()))
+
+
+def tiff_axes_here() -> str | None:
+    """Returns the sandbox's decode.tiff_axes."""
+    return os.environ.get(TIFF_AXES_VARIABLE) or None
 
 
 def max_pixels_here() -> int:

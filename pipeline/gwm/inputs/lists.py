@@ -62,6 +62,7 @@ class ListedSources:
     keep_columns: Sequence[str] = ()
     archives: bool = False
     clip_column: str | None = None
+    tiff_axes: str | None = None
     _is_mixed: bool | None = field(default=None, init=False)
     _seen: list[npt.NDArray[np.int64]] = field(default_factory=list, init=False)
     """The hashes of the names seen so far, eight bytes each, in sorted arrays of decreasing length."""
@@ -122,7 +123,7 @@ class ListedSources:
             kinds[url] = kind or self.usual
             if (kind is None or is_doubtful(url)) and not url.startswith(REFUSED):
                 unknown.append(url)
-        for url, _, kind in with_kinds((url, None) for url in unknown if not is_web(url)):
+        for url, _, kind in with_kinds(((url, None) for url in unknown if not is_web(url)), self.tiff_axes):
             may_be_folder = not storage.is_local(url) or ("\0" not in url and storage.is_folder(url))
             kinds[url] = kind or ("frames" if may_be_folder else self.usual)
         return kinds | self._kinds_on_web([url for url in unknown if is_web(url) and is_nameless(url)])

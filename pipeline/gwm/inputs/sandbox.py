@@ -50,6 +50,7 @@ NOTES_LOGGER = "gwm_model.decoding"
 """The name of the logger to which decoders say how they have read a file."""
 VALUES_VARIABLE = "_GWM_VALUE_RANGE"
 """The environment variable with the black and white levels of images over 8 bits; empty for the full range."""
+TIFF_AXES_VARIABLE = "_GWM_TIFF_AXES"
 URL_TIMEOUT_VARIABLE = "_GWM_URL_TIMEOUT_S"
 PIPE_BYTES = 2**20
 """The largest pipe buffer that Linux allows unprivileged users. It speeds up the transfer of large arrays."""
@@ -92,6 +93,7 @@ def sandboxed(limits: DecodeLimits, function: Callable[P, T], /, *args: P.args, 
         **os.environ,
         "OPENCV_IO_MAX_IMAGE_PIXELS": str(limits.max_pixels),
         VALUES_VARIABLE: " ".join(map(str, limits.value_range)),
+        TIFF_AXES_VARIABLE: limits.tiff_axes or "",
         URL_TIMEOUT_VARIABLE: str(limits.url_timeout_s),
         TRUST_VARIABLE: json.dumps(limits.trust_lists),
     }

@@ -7,7 +7,7 @@ from typing import BinaryIO
 from tifffile import TiffFile
 
 from gwm_model.decoding import TIFF_MARK
-from gwm_model.tiff.layout import names_axes, read_layout
+from gwm_model.tiff.layout import may_have_rows_as_pages, names_axes, read_layout
 from gwm_model.tiff.pages import find_pictures, num_repeats_in_file
 from gwm_model.tiff.stream import TiffError, TiffStream
 
@@ -23,20 +23,22 @@ def is_tiff(file: BinaryIO) -> bool:
     return TIFF_MARK.match(file.read(4)) is not None
 
 
-def is_stack(file: BinaryIO) -> bool:
-    """Whether an open file is a TIFF with at least two frames. Call it in the sandbox."""
-    if (answer := is_stack_at_a_glance(file)) is not None:
+def is_stack(file: BinaryIO, axes: str | None = None) -> bool:
+    """Whether an open file is a TIFF with at least two frames, by its own axes or these. Call it in the sandbox."""
+    if (answer := is_stack_at_a_glance(file, axes)) is not None:
         return answer
     with suppress(TiffError), opened_tiff(file) as tiff:
-        return len(read_layout(tiff).frames) > 1
+        return len(read_layout(tiff, axes).frames) > 1
     return False
 
 
-def is_stack_at_a_glance(file: BinaryIO) -> bool | None:
+def is_stack_at_a_glance(file: BinaryIO, axes: str | None = None) -> bool | None:
     """Answers `is_stack` within fixed time and memory. Returns None if the answer depends on the file's metadata."""
     if not is_tiff(file):
         return False
     with suppress(TiffError), opened_tiff(file, MAX_TAG_BYTES) as tiff:
+        if axes or may_have_rows_as_pages(tiff):
+            return None
         if not names_axes(tiff):
             return len(find_pictures(tiff, max_pages=MAX_CHANNELS, max_pictures=2).directories) > 1
         first = tiff.pages.first

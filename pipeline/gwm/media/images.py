@@ -22,6 +22,7 @@ from gwm.inputs.image_files import (
     image_bytes,
     max_pixels_here,
     stated_size,
+    tiff_axes_here,
     value_range_here,
 )
 from gwm.inputs.tiff import is_stack
@@ -118,7 +119,7 @@ def downscale_fetched(
     if isinstance(content, UnitError):
         raise content
     encoded = image_bytes(url, skip_noai) if content is None else content
-    if is_stack(io.BytesIO(encoded)):  # no listing looks into what is on the web or in a Parquet file
+    if is_stack(io.BytesIO(encoded), tiff_axes_here()):  # no listing looks into the web or Parquet files
         raise UnitError(
             f"{shown(url)} is a TIFF stack: save it in a folder or a bucket, where gwm reads it as a video"
         )
@@ -220,6 +221,8 @@ def decode_images(
 
 def _original(name: str, encoded: bytes, *, is_single: bool = False) -> Original:
     try:
-        return decode_original(shown(name), encoded, value_range_here(is_single), max_pixels_here())
+        return decode_original(
+            shown(name), encoded, value_range_here(is_single), max_pixels_here(), tiff_axes_here()
+        )
     except UnreadableImageError as error:
         raise UnitError(str(error)) from error

@@ -10,7 +10,7 @@ import numpy as np
 
 from gwm.common.errors import UnitError
 from gwm.inputs.files import shown
-from gwm.inputs.image_files import max_pixels_here, value_range_here
+from gwm.inputs.image_files import max_pixels_here, tiff_axes_here, value_range_here
 from gwm.inputs.sandbox import allow_more_time
 from gwm.media.ffmpeg.index import FPS, SLOWEST_BYTES_PER_S, VideoIndex, numbered
 from gwm_model.decoding import UnreadableImageError, tiff_errors, tiff_original
@@ -33,7 +33,7 @@ class Stack:
         """Finds the frames, and allows the time that reading the whole file may take."""
         allow_more_time(self._file.seek(0, os.SEEK_END) / SLOWEST_BYTES_PER_S)
         with self._errors():
-            return self._reader.layout()
+            return self._reader.layout(tiff_axes_here())
 
     def index(self) -> VideoIndex:
         """Returns the stack's index as a video, which says where the pages of each frame lie."""

@@ -1,20 +1,19 @@
 """Estimates the black and white levels of images and videos with more than 8 bits per channel."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any
 
 import cv2
 import numpy as np
-import numpy.typing as npt
 
-from gwm.common.console import say_once
+from gwm.common.console import printable, say_once
 from gwm.common.errors import GwmError, UnitError
 from gwm.config import DecodeLimits
-from gwm.inputs.files import READ_AT_ONCE, open_input
-from gwm.inputs.image_files import image_bytes, max_pixels_here
+from gwm.inputs.files import READ_AT_ONCE, open_input, shown
+from gwm.inputs.image_files import image_bytes, max_pixels_here, tiff_axes_here
 from gwm.inputs.kinds import TIFF_SUFFIXES, Source, is_web, member_at, suffix_of
 from gwm.inputs.sandbox import each_sandboxed, sandboxed
 from gwm.inputs.search import LISTING_LIMITS
@@ -24,7 +23,8 @@ from gwm.io import storage
 from gwm.media.stacks import Stack
 from gwm_model.decoding import AS_STORED, PNG_MARK, TIFF_MARK, UnreadableImageError, first_tiff_picture
 from gwm_model.images import anchor_positions
-from gwm_model.value_range import FAR_BEYOND, Values, common_range, exceeds, values_of
+from gwm_model.tiff.pixels import Picture
+from gwm_model.value_range import FAR_BEYOND, Values, common_range, exceeds, thinned, values_of
 
 FRAMES_MEASURED = 5
 """The number of frames that are sampled to estimate the value range of a video with more than 8 bits."""
@@ -35,92 +35,166 @@ DEEP_SUFFIXES = frozenset((".png", ".tif", ".tiff", ".pgm", ".ppm", ".jp2"))
 IMAGES_MEASURED = 8
 IMAGES_SEARCHED = 32
 """The number of images that are searched for objects beyond the range of the measured ones."""
+WHOLE_RANGE = (0, 2**16 - 1)
+"""Black and white of 16-bit images in an output that has no range of its own."""
+MAX_DISTANCE = FAR_BEYOND / 2
+"""The background of an input is unlike that of the others if their medians differ by so many times their range."""
+MAX_OLD_EXCESS = 4
+"""A recorded range fits if it is at most so many times as wide as the one that is measured now."""
 
 
-def values_in_video(url: str) -> list[Values]:
-    """Measures the value ranges of a few frames of a video or TIFF stack over 8 bits, or raises UnitError."""
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The values of the sampled frames of one input."""
+
+    url: str
+    values: Sequence[Values]
+    """The range of each frame."""
+    median: float
+
+    @property
+    def dtype(self) -> str:
+        """The name of its type of numbers."""
+        return self.values[0][0]
+
+
+def _measured(url: str, pictures: Iterable[Picture]) -> Measured | None:
+    """Measures an input's frames with more than 8 bits; returns None if none of them has data."""
+    frames = []
+    for picture in pictures:
+        image = picture.values
+        if image.dtype == np.uint8:
+            continue
+        data = thinned(image if picture.is_void is None else image[~picture.is_void])
+        data = data[np.isfinite(data)]
+        if data.size:
+            frames.append(Measured(url, [values_of(image, picture.is_void)], float(np.median(data))))
+    frames = _without_empty(frames)
+    if not frames:
+        return None
+    return Measured(url, _values_in(frames), float(np.median([frame.median for frame in frames])))
+
+
+def _without_empty(inputs: Sequence[Measured]) -> list[Measured]:
+    """Leaves out what is all black or all white, like a dropped frame or a tile beyond a map's edge, unless all is."""
+    plain_levels = [(level, level) for level in WHOLE_RANGE]
+    filled = [each for each in inputs if any(values[1:] not in plain_levels for values in each.values)]
+    return filled or [*inputs]
+
+
+def _measured_video(url: str) -> Measured | None:
+    """Measures a few frames of a video or TIFF stack over 8 bits, or raises UnitError."""
     from gwm.media.ffmpeg.streams import errors_of, open_stream, sampled_values  # FFmpeg; help needs none
 
     with errors_of(url), open_input(url) as file:
         if not is_tiff(file):
             with open_stream(url, file) as opened:
-                return [*map(values_of, sampled_values(*opened, FRAMES_MEASURED))]
+                frames = sampled_values(*opened, FRAMES_MEASURED)
+                return _measured(url, (Picture(values=frame) for frame in frames))
         with closing(Stack(url, file)) as stack:
-            return _values_in_stack(stack)
+            return _measured_stack(url, stack)
 
 
-def _values_in_stack(stack: Stack) -> list[Values]:
+def _measured_stack(url: str, stack: Stack) -> Measured | None:
     frames = stack.layout().frames
 
-    def measured(num_frames: int) -> list[Values]:
-        images = (
-            stack.picture(frames[number]).values for number in anchor_positions(len(frames), num_frames)
-        )
-        return [values_of(image) for image in images if image.dtype != np.uint8]
+    def sample(num_frames: int) -> Measured | None:
+        numbers = anchor_positions(len(frames), num_frames)
+        return _measured(url, (stack.picture(frames[number]) for number in numbers))
 
-    found = measured(FRAMES_MEASURED)
-    ends = common_range(found)
-    if ends is None or len(frames) <= FRAMES_MEASURED:
+    found = sample(FRAMES_MEASURED)
+    if found is None or len(frames) <= FRAMES_MEASURED or (ends := common_range(found.values)) is None:
         return found
-    return [*found, *(values for values in measured(FRAMES_SEARCHED) if exceeds(values, *ends))]
+    searched = sample(FRAMES_SEARCHED) or found
+    return replace(found, values=[*found.values, *(each for each in searched.values if exceeds(each, *ends))])
 
 
-def _deep_images(urls: Sequence[str]) -> Iterator[npt.NDArray[Any]]:
-    """Yields the stored values of each image that has more than 8 bits and can be read."""
-    for url in urls:
-        image = None
-        with suppress(GwmError, UnitError, UnreadableImageError, cv2.error):  # a stage reports these
-            whole = image_bytes(url) if is_web(url) or member_at(url) else None
-            start = storage.read_bytes(url, 0, 25) if whole is None else whole
-            if not start.startswith(PNG_MARK) or start[24:25] > b"\x08":  # bits of a PNG
-                image = _stored_values(whole or image_bytes(url))
-        if image is not None and image.dtype != np.uint8:
-            yield image
+def _measured_images(urls: Sequence[str]) -> list[Measured]:
+    """Measures each image that has more than 8 bits and can be read."""
+    found = (_measured(url, _stored_pictures(url)) for url in urls)
+    return [measured for measured in found if measured is not None]
 
 
-def _stored_values(encoded: bytes) -> npt.NDArray[Any] | None:
-    if TIFF_MARK.match(encoded):
-        return first_tiff_picture("", encoded, max_pixels_here()).values
-    return cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)
-
-
-def values_in_images(urls: Sequence[str]) -> list[Values]:
-    """Measures the value range of each image that has more than 8 bits and can be read."""
-    return [*map(values_of, _deep_images(urls))]
+def _stored_pictures(url: str) -> Iterator[Picture]:
+    """Yields an image with the values that it stores, unless it is unreadable or a PNG of 8 bits."""
+    with suppress(GwmError, UnitError, UnreadableImageError, cv2.error):  # a stage reports these
+        whole = image_bytes(url) if is_web(url) or member_at(url) else None
+        start = storage.read_bytes(url, 0, 25) if whole is None else whole
+        if start.startswith(PNG_MARK) and start[24:25] <= b"\x08":  # bits of a PNG
+            return
+        encoded = whole or image_bytes(url)
+        if TIFF_MARK.match(encoded):
+            yield first_tiff_picture("", encoded, max_pixels_here(), tiff_axes_here())
+        elif (image := cv2.imdecode(np.frombuffer(encoded, np.uint8), AS_STORED)) is not None:
+            yield Picture(values=image)
 
 
 def _values_of_objects(urls: Sequence[str], dtype: str, black: float, white: float) -> list[Values]:
     """Measures those images whose background fits a range, but whose sparse objects do not."""
-    found = []
-    for image in _deep_images(urls):
-        has_same_background = image.dtype == dtype and black <= np.nanmedian(image) <= white
-        if has_same_background and exceeds(values := values_of(image), black, white):
-            found.append(values)
-    return found
+    alike = (
+        image for image in _measured_images(urls) if image.dtype == dtype and black <= image.median <= white
+    )
+    return [values for values in _values_in(alike) if exceeds(values, black, white)]
+
+
+def _values_in(inputs: Iterable[Measured]) -> list[Values]:
+    return [values for measured in inputs for values in measured.values]
+
+
+def _without_outliers(inputs: Sequence[Measured]) -> list[Measured]:
+    """Returns the inputs of the most frequent type of numbers, without a minority whose values lie far from theirs."""
+    if not inputs:
+        return []
+    counts = Counter(measured.dtype for measured in inputs)
+    dtype = max(counts, key=lambda name: (counts[name], name == "uint16"))
+    alike = [measured for measured in inputs if measured.dtype == dtype]
+    middle = float(np.median([measured.median for measured in alike]))
+    nearest_first = sorted(alike, key=lambda measured: abs(measured.median - middle))
+    kept = nearest_first[: len(alike) // 2 + 1]
+    for measured in nearest_first[len(kept) :]:
+        span = _span_of(kept)
+        has_other_background = abs(measured.median - middle) > MAX_DISTANCE * span > 0
+        black, white = common_range(_values_in([*kept, measured])) or WHOLE_RANGE
+        if has_other_background and white - black > FAR_BEYOND * span:
+            continue
+        kept.append(measured)
+    return kept
+
+
+def _span_of(inputs: Iterable[Measured]) -> float:
+    _, lowest, highest = zip(*_values_in(inputs), strict=True)
+    return float(max(highest) - min(lowest))
 
 
 def used_values(urls: Sequence[str], of_videos: Sequence[Values] = ()) -> tuple[float, float] | None:
     """Returns the black and white levels of images over 8 bits; None if they use the full range or differ in type."""
-    return common_range([*of_videos, *values_in_images(urls)])
+    return common_range([*of_videos, *_values_in(_measured_images(urls))])
 
 
 def value_range(sources: Iterable[Source], limits: DecodeLimits) -> tuple[float, float] | None:
     """Estimates the black and white levels of inputs with more than 8 bits, from a sample of the first inputs."""
-    return common_range(_sampled_values(sources, limits))
+    found, outliers = _sampled_values(sources, limits)
+    if outliers:
+        others = f" and {len(outliers) - 1} more" if outliers[1:] else ""
+        say_once(
+            f"gwm: black and white are chosen without {printable(shown(outliers[0]))}{others}, whose values are "
+            "unlike those of the other inputs; process such inputs separately."
+        )
+    return common_range(found)
 
 
-def check_old_range(sources: Iterable[Source], limits: DecodeLimits, recorded: Sequence[float]) -> None:
-    """Warns if the range of an older output, which missed sparse objects and misread some TIFFs, does not fit."""
-    if not recorded:  # most such outputs have only 8-bit inputs, which need not be opened
-        sources = [
-            source for source in islice(sources, READ_AT_ONCE) if suffix_of(source.url) in TIFF_SUFFIXES
-        ]
-    found = _sampled_values(sources, limits)
-    black, white = recorded or (0, np.iinfo(np.uint16).max)
+def check_old_range(
+    sources: Iterable[Source], limits: DecodeLimits, recorded: Sequence[float], *, of_all_formats: bool
+) -> None:
+    """Warns if the value range that an older output has recorded does not fit its TIFFs, or inputs of all formats."""
+    if not (recorded and of_all_formats):  # most outputs have only 8-bit inputs, which need not be opened
+        sources = [source for source in islice(sources, READ_AT_ONCE) if _may_be_tiff(source, recorded)]
+    found, _ = _sampled_values(sources, limits)
+    black, white = recorded or WHOLE_RANGE
     measured = common_range(found)
     if recorded and any(exceeds(values, black, white) for values in found):
         problem = "clips bright or dark objects"
-    elif measured and (measured[1] - measured[0]) * FAR_BEYOND < white - black:
+    elif measured and (measured[1] - measured[0]) * MAX_OLD_EXCESS < white - black:
         problem = "leaves its images with more than 8 bits few grey levels"
     else:
         return
@@ -130,7 +204,15 @@ def check_old_range(sources: Iterable[Source], limits: DecodeLimits, recorded: S
     )
 
 
-def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> list[Values]:
+def _may_be_tiff(source: Source, recorded: Sequence[float]) -> bool:
+    """Whether an input is a TIFF or may hold some. An archive is slow to list, so only a recorded range warrants it."""
+    if source.kind == "archive":
+        return bool(recorded)
+    return source.kind == "frames" or suffix_of(source.url) in TIFF_SUFFIXES
+
+
+def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> tuple[list[Values], list[str]]:
+    """Returns the ranges of a sample of the inputs, and the URLs of its outliers, which they do not fit."""
     images = Spread[str](IMAGES_MEASURED)
     searched = Spread[str](IMAGES_SEARCHED)
     videos = Spread[str](IMAGES_MEASURED)
@@ -147,12 +229,23 @@ def _sampled_values(sources: Iterable[Source], limits: DecodeLimits) -> list[Val
             for position in anchor_positions(len(urls), IMAGES_SEARCHED):
                 searched.add(urls[position])
     brief = replace(limits, timeout_s=min(limits.timeout_s, LISTING_LIMITS.timeout_s))
-    measured = each_sandboxed(brief, values_in_video, videos.chosen(), num_threads=1)
-    found = [values for some in measured if not isinstance(some, UnitError) for values in some]
+    of_videos = each_sandboxed(brief, _measured_video, videos.chosen(), num_threads=1)
+    inputs = [measured for measured in of_videos if isinstance(measured, Measured)]
     with suppress(UnitError):  # what cannot be decoded is reported by a stage
-        found += sandboxed(limits, values_in_images, images.chosen()) if images.chosen() else []
-        others = [url for url in searched.chosen() if url not in images.chosen()]
-        if others and (ends := common_range(found)):
-            dtype, _, _ = found[0]
-            found += sandboxed(brief, _values_of_objects, others, dtype, *ends)
-    return found
+        inputs += sandboxed(limits, _measured_images, images.chosen()) if images.chosen() else []
+    inputs = _without_empty(inputs)
+    kept = _without_outliers(inputs)
+    found = _values_in(kept)
+    others = [url for url in searched.chosen() if url not in images.chosen()]
+    if others and (ends := common_range(found)):
+        with suppress(UnitError):
+            found += sandboxed(brief, _values_of_objects, others, kept[0].dtype, *ends)
+    left_out = (measured for measured in inputs if measured not in kept)
+    return found, [measured.url for measured in left_out if not _fits(measured, common_range(found))]
+
+
+def _fits(measured: Measured, ends: tuple[float, float] | None) -> bool:
+    """Whether a range, or else that of 16 bits, neither clips an input nor leaves it few grey levels."""
+    black, white = ends or WHOLE_RANGE
+    is_clipped = any(exceeds(values, black, white) for values in measured.values)
+    return not is_clipped and _span_of([measured]) * FAR_BEYOND >= white - black

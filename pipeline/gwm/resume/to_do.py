@@ -72,7 +72,7 @@ class JobInputs:
         self._checksums: dict[str, int] = {}
         if found is not None:
             self.output = found = follow_move(found, self.spec, config.decode, self.ledger, writes=not is_dry)
-        self._misread = MisreadTiffs(found, config.decode) if found and found.record.has_old_tiffs else None
+        self._misread = MisreadTiffs(found, config.decode) if found and found.record.due_tiff_checks else None
         self.root = (found and found.root) or input_root(self.spec)
         self.kinds: set[Kind] = {*get_args(Kind)}
         """The kinds that the inputs may have; after a complete listing, the kinds that they do have."""

@@ -11,18 +11,20 @@ import pytest
 import tifffile
 from PIL import Image
 
-from gwm.common.errors import UnitError
-from gwm.config import DecodeLimits, ExportConfig
+from gwm.common.console import say_once
+from gwm.common.errors import GwmError, UnitError
+from gwm.config import DecodeLimits, ExportConfig, FrameSelection
 from gwm.extras.export.export import export
 from gwm.extras.serve.finder import pixels_of
 from gwm.inputs.kinds import Source
 from gwm.inputs.sources import find_images, unpacked
 from gwm.io import storage
 from gwm.masks.load_chunk import LoadChunk
-from gwm.media.frames import all_frames
+from gwm.media.frames import FrameList, all_frames
 from gwm.media.images import downscale_fetched
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
+from gwm.resume.misread_tiffs import was_misread
 from tests.numbered_videos import number_in, picture
 
 LIMITS = DecodeLimits()
@@ -105,6 +107,58 @@ def test_an_object_in_one_of_many_images_is_within_their_range(videos, name):
     assert value_range(find_images(str(videos), frames=True), LIMITS)[1] == 2000
 
 
+@pytest.mark.parametrize(
+    ("odd", "is_named"),
+    [
+        (np.full((32, 64), np.nan, "f4"), False),
+        (np.full((32, 64), -9999, "f4"), False),
+        (np.zeros((32, 64), "f4"), False),
+        (np.resize(np.linspace(0, 1e6, 99, dtype="f4"), (32, 64)), True),
+        (np.resize(np.arange(99, dtype="u2"), (32, 64)), True),
+    ],
+    ids=["nan", "fill", "zeros", "other range", "other type"],
+)
+def test_one_file_does_not_spoil_the_range_of_the_others(videos, odd, is_named, capsys):
+    usual = np.resize(np.arange(280, 301, dtype="f4"), (32, 64))
+    tifffile.imwrite(videos / "north.tif", usual)
+    usual[:20] = np.finfo("f4").min
+    tifffile.imwrite(videos / "south.tif", usual)
+    tifffile.imwrite(videos / "odd.tif", odd)
+    assert value_range(find_images(str(videos)), LIMITS) == (280, 300)
+    assert ("odd.tif" in capsys.readouterr().err) == is_named
+
+
+def test_many_narrow_pages_are_listed_as_one_image(videos):
+    bands = np.dstack([picture(3)[..., 0]] * 2).repeat(5, 0)
+    tifffile.imwrite(videos / "shaped.tif", bands)
+    tifffile.imwrite(videos / "plain.tif", bands, metadata=None)
+    assert [source.kind for source in find_images(str(videos))] == ["image"] * 2
+
+
+def test_given_axes_hold_for_archives_frames_and_python(videos):
+    pages = np.array([picture(number)[..., 0] for number in (1, 2)])
+    tifffile.imwrite(videos / "a.ome.tif", pages)
+    with zipfile.ZipFile(videos / "a.zip", "w") as zipped:
+        zipped.write(videos / "a.ome.tif", "a.tif")
+    limits = replace(LIMITS, tiff_axes="TYX")
+    (source,) = unpacked(find_images(str(videos / "a.zip"), archives=True), limits, 9)
+    assert source.kind == "video"
+    frames = FrameList(kind="video", urls=(source.url,), numbers=(0, 1)).read(32, 64, limits)
+    assert np.array_equal(frames[:, 0], pages)
+    assert np.array_equal(pixels_of(videos / "a.ome.tif", limits)[..., 1], pages[0])
+
+
+def test_an_output_keeps_its_axes(videos, segment_stages):
+    write_hyperstack(videos / "a.tif", 2, imagej=True)
+    config = segment_stages.config(decode=FrameSelection(tiff_axes="TZYX"))
+    segment_stages.job(config)
+    assert segment_stages.job(segment_stages.config()).config.decode.tiff_axes == "TZYX"
+    with pytest.raises(GwmError, match=r"made with decode\.tiff_axes=TZYX, not TCYX"):
+        segment_stages.job(segment_stages.config(decode=FrameSelection(tiff_axes="TCYX")))
+    with pytest.raises(ValueError, match="such as TYX or YXC, not time"):
+        DecodeLimits(tiff_axes="time")
+
+
 def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
     volume = np.array(
         [[picture(number).transpose(2, 0, 1) // 2, picture(number).transpose(2, 0, 1)] for number in (1, 2)]
@@ -125,6 +179,7 @@ def test_commands_and_python_see_the_same_and_say_how(videos, segment_stages):
 @pytest.fixture
 def old_outputs(tmp_path):
     """A copy of what 043925b6 made of TIFFs, as if it had made it here."""
+    say_once.cache_clear()
     shutil.copytree(TESTS / "released-043925b6" / "tiff", tmp_path, dirs_exist_ok=True)
     for description in tmp_path.glob("*/dataset.json"):
         description.write_text(description.read_text().replace("/tiff", str(tmp_path)))
@@ -166,3 +221,44 @@ def test_earlier_flow_is_done_again_where_channels_were_frames(old_outputs, stag
     done = {outcome.source for outcome in stages.run(config) if outcome.entry and outcome.entry.num_rows}
     assert done == {"hyperstack.tif"}
     assert stages.table(config)["video"].to_pylist() == ["hyperstack.tif"] * 4 + ["plain.tif"] * 8
+
+
+@pytest.fixture
+def guessed_output(tmp_path, segment_stages):
+    """The config of a copy of the masks that 58b494cd made of TIFFs, as if it had made them here."""
+    say_once.cache_clear()
+    shutil.copytree(TESTS / "released-58b494cd" / "tiffs", tmp_path, dirs_exist_ok=True)
+    record = tmp_path / "masks" / "dataset.json"
+    record.write_text(record.read_text().replace("/tiffs", str(tmp_path)))
+    model = str(TESTS / "released" / "model")
+    return segment_stages.config(model=model, chunk_images=16, precision="float32")
+
+
+def test_only_the_tiffs_that_were_misjudged_fail_their_check(guessed_output, tmp_path):
+    videos = tmp_path / "videos"
+    dim = np.dstack([picture(1), picture(2)[..., 0]]).astype("u2")
+    tifffile.imwrite(videos / "infrared.tif", dim)
+    tifffile.imwrite(videos / "frames.tif", np.stack([dim[..., 0]] * 9), imagej=True)
+    stack = np.stack([dim] * 12)
+    stack[11, 0, 0, 3] = 65535
+    tifffile.imwrite(videos / "hot.tif", stack)
+    with tifffile.TiffWriter(videos / "slide.ome.tif") as writer:
+        writer.write(picture(1)[::2, ::2])
+        writer.write(picture(1))
+    sources = (Source(url=str(path), name=path.name, kind="image") for path in videos.iterdir())
+    misread = {source.name for source in sources if was_misread(source, LIMITS, ["assumptions"])}
+    assert misread == {f"{name}.tif" for name in ("bands", "hot", "map", "movie.ome", "slide.ome", "stain")}
+
+
+@pytest.mark.slow
+def test_earlier_masks_are_done_again_where_tiffs_were_misjudged(guessed_output, segment_stages, capsys):
+    done = {outcome.source for outcome in segment_stages.run(guessed_output) if outcome.entry}
+    assert done == {"bands.tif to stain.tif", "movie.ome.tif"}
+    messages = capsys.readouterr().err
+    assert "misread the TIFFs of bands.tif and 3 more" in messages
+    assert "few grey levels" in messages, "the value for no data had been measured"
+    stills = {(f"{name}.tif", None) for name in ("bands", "cutout", "map", "stain")}
+    counts = {"hyperstack.tif": 2, "movie.ome.tif": 8}
+    frames = {(name, number) for name, count in counts.items() for number in range(count)}
+    assert segment_stages.masks(guessed_output).keys() == stills | frames
+    assert {outcome.source for outcome in segment_stages.plan(guessed_output)} == {""}
