@@ -452,9 +452,12 @@ def default_finder(segmenter: Segmenter, precision: InferencePrecision = "auto")
     )
 
 
-def read_image(path: Path | str) -> UInt8[Tensor, "3 H W"]:
-    """Reads an image for `ObjectFinder.find`, as RGB rotated by its EXIF data. Raises ValueError if that fails."""
-    bgr = decode_file(str(path), Path(path).read_bytes())
+def read_image(path: Path | str, *, tiff_axes: str | None = None) -> UInt8[Tensor, "3 H W"]:
+    """Reads an image for `ObjectFinder.find`, as RGB rotated by its EXIF data. Raises ValueError if that fails.
+
+    `tiff_axes`, such as CYX, names the axes of a TIFF, as the option decode.tiff_axes does.
+    """
+    bgr = decode_file(str(path), Path(path).read_bytes(), tiff_axes=tiff_axes)
     return torch.from_numpy(swapped(bgr)).permute(2, 0, 1)
 
 

@@ -131,7 +131,7 @@ Table = Mapping[str, Sequence[Need]]
 
 READING = (
     "decode.timeout_s decode.max_bytes decode.url_timeout_s decode.value_range decode.trust_lists decode.skip_noai "
-    "decode.read_annotations"
+    "decode.read_annotations decode.tiff_axes"
 )
 COLUMNS = "decode.tar_field decode.url_column decode.clip_column"
 OF_JOBS: Table = {

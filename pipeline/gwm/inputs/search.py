@@ -186,7 +186,7 @@ class Search:
                 table = Source(url=url, name=name, kind="archive")
                 yield from self._of_lists([table], input_root(spec), is_one=True)
             else:
-                ((_, file, kind),) = with_kinds([(url, storage.details(url))])
+                ((_, file, kind),) = with_kinds([(url, storage.details(url))], self.limits.tiff_axes)
                 found = self._one(file, name, kind)
                 yield from (
                     found if is_web(url) else self._described(found, posixpath.dirname(url), is_listed=False)
@@ -238,6 +238,7 @@ class Search:
             keep_columns=self.keep_columns,
             archives=self.archives,
             clip_column=self.limits.clip_column,
+            tiff_axes=self.limits.tiff_axes,
         )
         reach = Reach(root, self.limits.trust_lists)
         for table in tables:
@@ -295,7 +296,7 @@ class Search:
         open_folders: list[_Folder] = []
         start = len(root.rstrip("/")) + 1  # of names in URLs
         own = self._without_side_files(files, len(root.rstrip("/")) if not takes_all else None)
-        for url, file, kind in with_kinds((each.url, each) for each in own):
+        for url, file, kind in with_kinds(((each.url, each) for each in own), self.limits.tiff_axes):
             folder = url.rpartition("/")[0]
             while open_folders and not f"{folder}/".startswith(f"{open_folders[-1].url}/"):
                 yield from self._close(open_folders.pop(), root)

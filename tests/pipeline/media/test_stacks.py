@@ -25,6 +25,7 @@ from gwm.media.images import downscale_fetched
 from gwm.media.value_range import value_range
 from gwm.media.video import probe
 from gwm.resume.misread_tiffs import was_misread
+from gwm_model import read_image
 from tests.numbered_videos import number_in, picture
 
 LIMITS = DecodeLimits()
@@ -262,3 +263,21 @@ def test_earlier_masks_are_done_again_where_tiffs_were_misjudged(guessed_output,
     frames = {(name, number) for name, count in counts.items() for number in range(count)}
     assert segment_stages.masks(guessed_output).keys() == stills | frames
     assert {outcome.source for outcome in segment_stages.plan(guessed_output)} == {""}
+
+
+def test_an_export_leaves_out_only_the_misjudged_stacks(guessed_output, tmp_path, capsys):
+    places = {"masks": guessed_output.output, "images": guessed_output.images}
+    export(ExportConfig(**places, output=str(tmp_path / "images"), format="images"))
+    messages = capsys.readouterr().err
+    assert "bands.tif is left out" in messages
+    assert "hyperstack.tif is left out" not in messages
+
+
+def test_given_axes_decide_which_files_are_videos(videos):
+    pages = np.array([picture(number)[..., 0] for number in (1, 2)])
+    tifffile.imwrite(videos / "a.tif", pages)
+    (videos / "list.txt").write_text("a.tif")
+    for spec in (videos, videos / "a.tif", videos / "list.txt"):
+        (source,) = find_images(str(spec), limits=replace(LIMITS, tiff_axes="CYX"))
+        assert source.kind == "image"
+    assert np.array_equal(read_image(videos / "a.tif", tiff_axes="CYX"), pages[[0, 1, 0]])

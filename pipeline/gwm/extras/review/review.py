@@ -107,7 +107,7 @@ def open_session(config: ReviewConfig) -> ReviewSession:
             None if config.images else masks.root,
             frames=was_video,
             archives=masks.record.has_keys,
-            limits=config.decode,
+            limits=learning.decode,
         )
         return chosen_inputs(learning, search.watch(sources))
 
