@@ -1,1 +1,1 @@
-"""Long videos of fixed cameras, on top of the masks job: students, tracks, events, clocks and their report."""
+"""Long videos of static cameras, on top of the masks job: per-camera networks, tracks, events, times and a report."""

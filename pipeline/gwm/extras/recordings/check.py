@@ -1,6 +1,7 @@
-"""Checks the masks of every video against its motion, by other frames, flow and backgrounds than have taught the model.
+"""Checks each video's masks against its motion, with other frames, flow and backgrounds than the training has used.
 
-A video without events is scanned first, and checked where most changes. What needs torch is imported late: a rerun
+The result is an *agreement*: the IoU of a few masks with what moves. A video without events is first scanned for the
+frames that change most, in case its masks have missed something. What needs torch is imported late, because a rerun
 with nothing to check needs none of it.
 """
 
@@ -20,8 +21,7 @@ from gwm.config import EventsConfig, SegmentConfig
 from gwm.engine.job import Job
 from gwm.engine.job_run import JobRun
 from gwm.engine.stage import Stage
-from gwm.extras.recordings import scenery
-from gwm.extras.recordings.changes import BLOCK_FRAMES, SIZE_PX, blocks_of, most_changed
+from gwm.extras.recordings import changes, scenery
 from gwm.extras.recordings.events import activity_of
 from gwm.extras.recordings.status import incomplete_videos
 from gwm.extras.recordings.students.records import pseudo_label_agreement, segmentation_method
@@ -50,91 +50,128 @@ if TYPE_CHECKING:
     from gwm.extras.adapt.sampled_motion import SampledMotion
     from gwm_model.networks.segmenter import Segmenter
 
-FRAMES_CHECKED = 4
-FEWEST_CHECKED, CLEAR_AGREEMENT = 2, 0.5
-"""So many frames are enough of a video with events, if they agree so well."""
-EVENTS = EventsConfig()
-"""The check looks for these, whatever limits a report has."""
+MAX_CHECKED_FRAMES = 4
+"""At most this many frames of a video are compared with their motion."""
+EARLY_STOP_FRAMES = 2
+"""The check of a video with events ends after this many frames, if all of them agree well."""
+EARLY_STOP_AGREEMENT = 0.5
+"""A frame agrees well if it has at least this IoU."""
+DEFAULT_EVENTS = EventsConfig()
+"""The check defines events by the default options, whatever options the report has."""
 SECONDS_BETWEEN_WRITES = 10.0
-
-_kept: list[Model] = []
+"""The results so far are saved this often, so that an interrupted check can resume."""
 ADVICE_FOR_OTHER_VIDEOS = (
     f"{CORRECT_THEM}; or leave model= out, so that gwm trains on these videos; or "
     "fine-tune the model on them with gwm adapt"
 )
 
+_cached_model: list[Model] = []
+"""The model whose network this process has loaded, if any."""
 
-class ToCheck(NamedTuple):
+
+class VideoToCheck(NamedTuple):
     """A video that has all its masks."""
 
     source: Source
     entries: Sequence[ShardEntry]
     students: Sequence[StudentRecord]
+    """The records of its per-camera networks."""
 
 
 @dataclass(slots=True, kw_only=True)
-class Checked(Timed):
-    """How far the check of a video is, and in the end its result."""
+class CheckUpdate(Timed):
+    """The progress of a video's check or, in its last update, the result."""
 
     num_frames: int
-    """Since the last of these."""
+    """The progress since the previous update."""
     video: str = ""
-    """Empty while it goes on."""
+    """The video's name, which only the last update has."""
     agreement: float | None = None
     """None if nothing moves."""
-    doubt: str = ""
-    """As in `doubt_about_scenery`."""
+    background_warning: str = ""
     error: str = ""
 
 
+class _MaskSummaries(NamedTuple):
+    """One value for each frame of a video that has a mask."""
+
+    frame_numbers: np.ndarray
+    times_s: np.ndarray
+    has_foreground: np.ndarray
+
+    @staticmethod
+    def read(video: VideoMasks) -> "_MaskSummaries":
+        """Reads them from all of a video's shards."""
+        rows = (row for shard_rows in video.rows(["area_fraction"]) for row in shard_rows)
+        table = np.fromiter(
+            ((row["frame_index"], row["time_s"], row["area_fraction"]) for row in rows), (float, 3)
+        )
+        return _MaskSummaries(table[:, 0].astype(int), table[:, 1], table[:, 2] > 0)
+
+
 def check_videos(running: JobRun, images: JobInputs, students: Mapping[str, Sequence[StudentRecord]]) -> None:
-    """Adds each whole video to the output's validation; `students` are as from `records_by_video`."""
-    job, shards = running.job, shards_by_video(running.entries)
-    before = Checks.read(job.output.url)
-    if not (names := {name for name in shards if name not in before}):
+    """Checks each complete video that has no result yet, and adds the results to the output's validation.json.
+
+    `students` has the records of each video's per-camera networks.
+    """
+    job = running.job
+    shards = shards_by_video(running.entries)
+    earlier_checks = Checks.read(job.output.url)
+    names = {name for name in shards if name not in earlier_checks}
+    if not names:
         return
     names -= incomplete_videos(job.output, running.entries).keys()
-    found = dict[str, Checked]()
-    sources = (each for each in videos_of(images, job.output) if each.name in names)
-    units = [ToCheck(each, shards[each.name], students[each.name]) for each in sources]
-    if not units:
+    sources = [source for source in videos_of(images, job.output) if source.name in names]
+    videos = [VideoToCheck(source, shards[source.name], students[source.name]) for source in sources]
+    if not videos:
         return
-    total, written_s = sum(entry.num_rows for unit in units for entry in unit.entries), time.monotonic()
+    num_frames = sum(entry.num_rows for video in videos for entry in video.entries)
+    results: dict[str, CheckUpdate] = {}
+    last_write_s = time.monotonic()
     try:
-        with Progress("check", unit="frames", total=total) as progress:
-            for checked in running.executor.local_if(len(units) == 1).run([CheckVideo(job)], units):
-                progress.advance(checked.num_frames)
+        with Progress("check", unit="frames", total=num_frames) as progress:
+            for update in running.executor.local_if(len(videos) == 1).run([CheckVideo(job)], videos):
+                progress.advance(update.num_frames)
                 running.progress.advance(0)
-                running.totals.seconds.update(checked.seconds)
-                if checked.error:
-                    say(f"gwm: {printable(checked.video)} is not checked: {printable(checked.error)}.")
-                elif checked.video:
-                    found[checked.video] = checked
-                if time.monotonic() - written_s >= SECONDS_BETWEEN_WRITES:
-                    _record(job, found)
-                    written_s = time.monotonic()
+                running.totals.seconds.update(update.seconds)
+                if update.error:
+                    say(f"gwm: {printable(update.video)} is not checked: {printable(update.error)}.")
+                elif update.video:
+                    results[update.video] = update
+                if time.monotonic() - last_write_s >= SECONDS_BETWEEN_WRITES:
+                    _write_results(job, results)
+                    last_write_s = time.monotonic()
     finally:
-        _record(job, found)
+        _write_results(job, results)
 
 
-def _record(job: Job[SegmentConfig], found: Mapping[str, Checked]) -> None:
-    """Adds to what other jobs have written meanwhile. A model that was fitted to examples need not follow motion."""
-    if not found:
+def _write_results(job: Job[SegmentConfig], results: Mapping[str, CheckUpdate]) -> None:
+    """Merges results into validation.json, which other jobs may have changed meanwhile.
+
+    A video's score is the lower of this check's and the training's. Where masks need not follow motion, as with a model
+    that was fitted to examples, the video gets no score, but only a flag of whether they disagree with it.
+    """
+    if not results:
         return
-    checks, has_examples = Checks.read(job.output.url), "examples" in read_validation(str(job.config.model))
-    in_training, advice = training_scores(job, [*checks.agreements, *found]), ADVICE_FOR_OTHER_VIDEOS
+    checks = Checks.read(job.output.url)
+    in_training = _training_agreements(job, [*checks.agreements, *results])
+    has_examples = "examples" in read_validation(str(job.config.model))
     # Tiles add objects that rest, or whose motion is too small to measure.
     is_tiled = job.output.record.frames_as_stills and job.config.tiles != 1
     is_compact = job.model is not None and job.model.is_compact
-    for name, checked in found.items():
-        checks.doubts.update({name: checked.doubt} if checked.doubt else {})
-        if (score := checked.agreement) is None or has_examples or is_tiled or is_compact:
+    for name, result in results.items():
+        if result.background_warning:
+            checks.doubts[name] = result.background_warning
+        score = result.agreement
+        if score is None or has_examples or is_tiled or is_compact:
             checks.unscored[name] = score is not None and score < LEAST_AGREEMENT
         else:
             checks.agreements[name] = round(min(score, in_training.get(name, 1.0)), 3)
-    is_own = job.config.model == storage.join(job.output.url, "model")
-    is_taught = is_own or checks.agreements.keys() <= in_training.keys()
-    if is_taught and min(checks.agreements.values(), default=1.0) < LEAST_AGREEMENT:
+
+    advice = ADVICE_FOR_OTHER_VIDEOS
+    is_outputs_model = job.config.model == storage.join(job.output.url, "model")
+    was_trained_on_videos = is_outputs_model or checks.agreements.keys() <= in_training.keys()
+    if was_trained_on_videos and min(checks.agreements.values(), default=1.0) < LEAST_AGREEMENT:
         from gwm.training.validation import advice_for
 
         advice = advice_for(is_residual=_segmenter(cast("Model", job.model)).residual_head is not None)
@@ -142,130 +179,171 @@ def _record(job: Job[SegmentConfig], found: Mapping[str, Checked]) -> None:
 
 
 def _segmenter(model: Model) -> "Segmenter":
-    """A worker keeps it from one video to the next, and still videos never need it."""
-    if model not in _kept:
-        _kept[:] = [model]
-    return _kept[0].segmenter()
+    """Returns a model's network. A worker keeps it between videos, and never loads it for videos without motion."""
+    if model not in _cached_model:
+        _cached_model[:] = [model]
+    return _cached_model[0].segmenter()
 
 
-class CheckVideo(Stage[ToCheck, Checked]):
+class CheckVideo(Stage[VideoToCheck, CheckUpdate]):
     """Compares a few masks of a video with what moves."""
 
     def __init__(self, job: Job[SegmentConfig]) -> None:
-        self._job, self._limits = job, job.config.decode
+        self._job = job
+        self._limits = job.config.decode
 
-    def work(self, unit: ToCheck) -> Iterator[Checked]:
-        """Something for every block that was scanned, and the result last."""
+    def work(self, unit: VideoToCheck) -> Iterator[CheckUpdate]:
+        """Yields progress while the video is scanned, and then its result or the error that prevents one."""
         try:
             yield from self._check(unit)
         except (GwmError, UnitError) as error:
-            yield Checked(num_frames=0, video=unit.source.name, error=str(error).rstrip("."))
+            yield CheckUpdate(num_frames=0, video=unit.source.name, error=str(error).rstrip("."))
 
-    def _check(self, unit: ToCheck) -> Iterator[Checked]:
-        job = self._job
-        video = VideoMasks(job.output, unit.entries, self._limits)
-        has_event = activity_of(video, EVENTS, self._limits).has_event(EVENTS)
+    def _check(self, unit: VideoToCheck) -> Iterator[CheckUpdate]:
+        video = VideoMasks(self._job.output, unit.entries, self._limits)
+        has_event = activity_of(video, DEFAULT_EVENTS, self._limits).has_event(DEFAULT_EVENTS)
         frames = all_frames(unit.source, sandboxed(self._limits, probe, unit.source))
-        rows = (row for some in video.rows(["area_fraction"]) for row in some)
-        table = np.fromiter(((r["frame_index"], r["time_s"], r["area_fraction"]) for r in rows), (float, 3))
-        numbers, left = table[:, 0].astype(int), video.num_frames
-        if numbers[-1] >= len(frames):
+        summaries = _MaskSummaries.read(video)
+        if summaries.frame_numbers[-1] >= len(frames):
             raise UnitError("it has fewer frames than masks")
-        has_background = segmentation_method(unit.students) != "full"  # a student compares frames with one
-        doubt = self._doubt(video, frames, table) if has_event and has_background else ""
-        if has_event and (known := pseudo_label_agreement(unit.students)) is not None:
-            yield Checked(num_frames=left, video=video.name, agreement=known, doubt=doubt)
-            return
         if has_event:
-            marked, every = (
-                own[anchor_positions(len(own), FRAMES_CHECKED)].tolist()
-                for own in (numbers[table[:, 2] > 0], numbers)
-            )
-            wanted = [*marked[:1], *every[2:3], *marked[3:], *every[1:2]]
+            yield self._check_with_events(video, frames, summaries, unit.students)
         else:
-            step_s = min(EVENTS.min_length_s, np.ptp(table[:, 1]) / BLOCK_FRAMES * 2) or 1.0
-            blocks = blocks_of(numbers[np.unique(table[:, 1] // step_s, return_index=True)[1]].tolist())
-            watched = RegionsOfInterest.of(job.output).watched(video.name, video.size_px, SIZE_PX)
-            for changed in most_changed(frames, blocks, watched, self._limits):
-                wanted = changed[:FRAMES_CHECKED]
-                left -= (done := video.num_frames // (len(blocks) + 1))
-                yield Checked(num_frames=done)
-        last = int(numbers[numbers + 1 < len(frames)].max(initial=numbers[0]))  # flow needs a next frame
-        masks = [self._row(video, number) for number in dict.fromkeys(min(each, last) for each in wanted)]
-        found = agreements(job, masks, frames, has_event)
-        yield Checked(
-            num_frames=left,
-            video=video.name,
-            agreement=_mean(found) if has_event else _worst(found),
-            doubt=doubt,
+            yield from self._check_without_events(video, frames, summaries)
+
+    def _check_with_events(
+        self,
+        video: VideoMasks,
+        frames: FrameList,
+        summaries: _MaskSummaries,
+        students: Sequence[StudentRecord],
+    ) -> CheckUpdate:
+        """Scores a video by the mean agreement of a few frames, or by its per-camera network's own validation."""
+        uses_background = segmentation_method(students) != "full"  # only per-camera networks compare with one
+        warning = self._background_warning(video, frames, summaries) if uses_background else ""
+        agreement = pseudo_label_agreement(students)
+        if agreement is None:
+            with_foreground = _evenly_spaced(summaries.frame_numbers[summaries.has_foreground])
+            of_all = _evenly_spaced(summaries.frame_numbers)
+            # The two kinds alternate, because the check may stop early.
+            chosen = [*with_foreground[:1], *of_all[2:3], *with_foreground[3:], *of_all[1:2]]
+            rows = self._rows_with_next_frame(video, chosen, summaries, len(frames))
+            agreement = _mean_with_early_stop(motion_agreements(self._job, rows, frames, True))
+        return CheckUpdate(
+            num_frames=video.num_frames, video=video.name, agreement=agreement, background_warning=warning
         )
 
-    def _doubt(self, video: VideoMasks, frames: FrameList, table: np.ndarray) -> str:
-        """`table` has the number, the time and the marked area of each frame."""
-        numbers = table[:, 0].astype(int)
+    def _check_without_events(
+        self, video: VideoMasks, frames: FrameList, summaries: _MaskSummaries
+    ) -> Iterator[CheckUpdate]:
+        """Scans a video for the frames that change most, and scores it by the worst agreement among those."""
+        # The scan takes a frame at least once in the shortest event, and more often in a short video.
+        step_s = min(DEFAULT_EVENTS.min_length_s, np.ptp(summaries.times_s) / changes.BLOCK_FRAMES * 2) or 1.0
+        _, scanned = np.unique(summaries.times_s // step_s, return_index=True)
+        blocks = changes.split_into_blocks(summaries.frame_numbers[scanned].tolist())
+        roi = RegionsOfInterest.of(self._job.output).watched(video.name, video.size_px, changes.SIZE_PX)
+        progress_per_block = video.num_frames // (len(blocks) + 1)
+        chosen: list[int] = []
+        for most_changed in changes.most_changed_frames(frames, blocks, roi, self._limits):
+            chosen = most_changed[:MAX_CHECKED_FRAMES]
+            yield CheckUpdate(num_frames=progress_per_block)
+        rows = self._rows_with_next_frame(video, chosen, summaries, len(frames))
+        agreement = _min_with_early_stop(motion_agreements(self._job, rows, frames, False))
+        progress_left = video.num_frames - len(blocks) * progress_per_block
+        yield CheckUpdate(num_frames=progress_left, video=video.name, agreement=agreement)
 
-        def mask(place: int) -> Mask:
-            pixels = decode_mask(self._row(video, int(numbers[place])).mask_rle or b"", *video.size_px)
-            return resize_map(pixels, scenery.SIZE_PX) > 0.5
+    def _rows_with_next_frame(
+        self, video: VideoMasks, frame_numbers: Sequence[int], summaries: _MaskSummaries, num_frames: int
+    ) -> list[MaskRow]:
+        """Reads the rows of these frames. Flow needs a next frame, so an earlier frame replaces the video's last."""
+        numbers = summaries.frame_numbers
+        last_usable = int(numbers[numbers + 1 < num_frames].max(initial=numbers[0]))
+        distinct = dict.fromkeys(min(number, last_usable) for number in frame_numbers)
+        return [self._read_row(video, number) for number in distinct]
 
-        def pictures(places: Sequence[int]) -> scenery.Pictures:
-            return (
-                frames.pick(numbers[[*places]].tolist())
-                .read(*scenery.SIZE_PX, self._limits)
-                .transpose(0, 2, 3, 1)
-            )
+    def _background_warning(self, video: VideoMasks, frames: FrameList, summaries: _MaskSummaries) -> str:
+        """Returns why the video's masks may depend on a wrong background, or "" if nothing suggests that."""
 
-        def masks(places: Sequence[int]) -> list[Mask]:
-            return [*in_order(mask, places, 4)]
+        def read_mask(position: int) -> Mask:
+            row = self._read_row(video, int(summaries.frame_numbers[position]))
+            return resize_map(decode_mask(row.mask_rle or b"", *video.size_px), scenery.SIZE_PX) > 0.5
 
-        return scenery.doubt_about_scenery(scenery.Samples(table[:, 1], table[:, 2] > 0, masks, pictures))
+        def read_masks(positions: Sequence[int]) -> list[Mask]:
+            return list(in_order(read_mask, positions, 4))
 
-    def _row(self, video: VideoMasks, number: int) -> MaskRow:
-        shards = (self._job.output.read_shard(entry.unit) for entry in video.shards_around(number))
-        return next(
-            row for shard in shards for row in mask_rows(shard.filter(pc.equal(shard["frame_index"], number)))
+        def read_images(positions: Sequence[int]) -> scenery.Images:
+            chosen = frames.pick(summaries.frame_numbers[list(positions)].tolist())
+            return chosen.read(*scenery.SIZE_PX, self._limits).transpose(0, 2, 3, 1)
+
+        return scenery.background_warning(
+            scenery.SegmentedVideo(summaries.times_s, summaries.has_foreground, read_masks, read_images)
         )
 
+    def _read_row(self, video: VideoMasks, frame_number: int) -> MaskRow:
+        """Reads the row of one frame from the video's shards."""
+        shards = (self._job.output.read_shard(entry.unit) for entry in video.shards_around(frame_number))
+        matches = (shard.filter(pc.equal(shard["frame_index"], frame_number)) for shard in shards)
+        return next(row for match in matches for row in mask_rows(match))
 
-def _mean(scores: Iterable[float]) -> float | None:
-    found = []
+
+def _evenly_spaced(frame_numbers: np.ndarray) -> list[int]:
+    """Picks up to MAX_CHECKED_FRAMES of these frames at even distances."""
+    return list(frame_numbers[anchor_positions(len(frame_numbers), MAX_CHECKED_FRAMES)].tolist())
+
+
+def _mean_with_early_stop(scores: Iterable[float]) -> float | None:
+    """Returns the mean of lazily computed scores, or None without any. If the first few are good, it takes no more."""
+    taken = []
     for score in scores:
-        found.append(score)
-        if len(found) == FEWEST_CHECKED and min(found) >= CLEAR_AGREEMENT:
+        taken.append(score)
+        if len(taken) == EARLY_STOP_FRAMES and min(taken) >= EARLY_STOP_AGREEMENT:
             break
-    return mean(found) if found else None
+    return mean(taken) if taken else None
 
 
-def _worst(scores: Iterable[float]) -> float | None:
-    """One frame in which something was missed is enough."""
-    found = []
+def _min_with_early_stop(scores: Iterable[float]) -> float | None:
+    """Returns the lowest of lazily computed scores, or None without any. It stops at the first one that fails."""
+    taken = []
     for score in scores:
-        found.append(score)
+        taken.append(score)
         if score < LEAST_AGREEMENT:
             break
-    return min(found, default=None)
+    return min(taken, default=None)
 
 
-def training_scores(job: Job[SegmentConfig], names: Iterable[str]) -> dict[str, float]:
-    """The agreements in the model's training, of those videos that have the same whole path."""
-    scores = read_validation(model := str(job.config.model)).get("video_agreements", {})
-    by_path = {} if (record := read_record(model)) and record.text("flow") else scores
-    with suppress(GwmError):  # names count from the root of the flow, which may be out of reach
-        if scores and not by_path and record and (flow := read_record(str(record.text("flow")))):
-            by_path = {listed_name(storage.follow(flow.root, name)): scores[name] for name in scores}
-    paths = (
-        (name, path) for name in names for path in (name, listed_name(storage.follow(job.output.root, name)))
-    )
-    return {name: by_path[path] for name, path in paths if path in by_path}
+def _training_agreements(job: Job[SegmentConfig], names: Iterable[str]) -> dict[str, float]:
+    """Returns the agreements that the model's training has recorded for these videos, matched by their whole paths."""
+    model_url = str(job.config.model)
+    scores = read_validation(model_url).get("video_agreements", {})
+    record = read_record(model_url)
+    scores_by_path = scores
+    if record and record.text("flow"):
+        # The training's names count from the root of its flow's inputs, and that flow may be out of reach.
+        scores_by_path = {}
+        with suppress(GwmError):
+            flow = read_record(str(record.text("flow"))) if scores else None
+            if flow:
+                scores_by_path = {
+                    listed_name(storage.follow(flow.root, name)): scores[name] for name in scores
+                }
+    agreements = {}
+    for name in names:
+        whole_path = listed_name(storage.follow(job.output.root, name))
+        if whole_path in scores_by_path:
+            agreements[name] = scores_by_path[whole_path]
+        elif name in scores_by_path:
+            agreements[name] = scores_by_path[name]
+    return agreements
 
 
-def agreements(
+def motion_agreements(
     job: Job[SegmentConfig], rows: Sequence[MaskRow], frames: FrameList, has_event: bool
 ) -> Iterator[float]:
-    """The overlap with what moves, of those of a video's rows in whose frames something does.
+    """Yields the IoU of each row's mask with what moves in its frame. Frames in which nothing moves are skipped.
 
-    DIS flow is too coarse to judge a mask's outline, as `motion_agreement` does. In a video without events the rows are
-    those that have changed most: less motion counts there, and one that cannot be judged counts as missed.
+    It compares areas, because DIS flow is too coarse to judge a mask's outline as the training's check does. In a video
+    without events, the rows are those that have changed most. Less motion counts there, and an empty mask whose frame
+    cannot be judged counts as a miss.
     """
     if not rows:
         return
@@ -277,23 +355,25 @@ def agreements(
     from gwm_model.learning.motion_agreement import LEAST_AREA
     from gwm_model.learning.pseudo_labels import SURE
 
-    by_number = {row.frame_index or 0: row for row in rows}
-    size, limits = (rows[0].height_px or 0, rows[0].width_px or 0), job.config.decode
-    segmenter, least = _segmenter(cast("Model", job.model)), LEAST_AREA if has_event else EVENTS.min_area
-    watched = RegionsOfInterest.of(job.output).watched(rows[0].source, size)
-    for motion in sample_motion(frames, [*by_number], size, segmenter, limits):
-        mask = on_grid(decode_mask(by_number.pop(motion.position).mask_rle or b"", *size), motion)
+    unjudged = {row.frame_index or 0: row for row in rows}
+    size_px = rows[0].height_px or 0, rows[0].width_px or 0
+    segmenter = _segmenter(cast("Model", job.model))
+    min_moving_area = LEAST_AREA if has_event else DEFAULT_EVENTS.min_area
+    roi = RegionsOfInterest.of(job.output).watched(rows[0].source, size_px)
+    for motion in sample_motion(frames, list(unjudged), size_px, segmenter, job.config.decode):
+        row = unjudged.pop(motion.position)
+        mask = _on_motion_grid(decode_mask(row.mask_rle or b"", *size_px), motion)
         moving = motion.label > SURE / 2
         if not mask.any():
             moving &= ~motion.is_scenery
-        if watched is not None:
-            moving &= on_grid(watched, motion)
-        if moving.mean() > least:
+        if roi is not None:
+            moving &= _on_motion_grid(roi, motion)
+        if moving.mean() > min_moving_area:
             yield float((mask & moving).sum() / (mask | moving).sum())
-    if not has_event and not all(row.area_fraction for row in by_number.values()):
+    if not has_event and not all(row.area_fraction for row in unjudged.values()):
         yield 0.0
 
 
-def on_grid(mask: Mask, motion: "SampledMotion") -> Mask:
-    """A frame's mask on the grid of its motion."""
+def _on_motion_grid(mask: Mask, motion: "SampledMotion") -> Mask:
+    """Crops and resizes a frame's mask to the grid of its motion label."""
     return resize_map(motion.content.crop_maps(mask.astype(np.float32)), motion.label.shape) > 0.5

@@ -1,4 +1,4 @@
-"""Checks that a fixed camera's scenery has stayed what its background says. Masks that rest on it are wrong otherwise.
+"""Looks for signs that a static camera's background model is wrong, which makes the masks that depend on it wrong.
 
 Two things break a background: the scene changes for good, or an object rests for so long that it becomes part of it.
 The values were chosen on the synthetic scenes of the tests, and on footage/long.
@@ -17,75 +17,105 @@ from gwm_model.images import anchor_positions
 from gwm_model.scene.background import largest, vacated
 
 SIZE_PX = (144, 192)
-NUM_MASKS, NUM_FRAMES = 48, 9
-LONG_S, LONG_SHARE = 10.0, 0.15
-"""A mask that stands still for so many seconds, and for this share of the video, may be scenery."""
-STILL_LEVELS = 12
-MIN_CELLS = 12
-WIDE = 0.5
-"""No resting object spans this share of the frame's width and of its height, and fills so little of that."""
-FEWEST_VACATED = 3
+"""Masks and frames are compared at this size."""
+NUM_MASKS = 48
+"""This many evenly spaced masks of a video are examined."""
+NUM_FRAMES = 9
+"""Each comparison of pixels decodes this many frames."""
+MIN_STILL_S = 10.0
+"""A part of a mask may be scenery if it stays in place for at least this long."""
+MIN_STILL_SHARE = 0.15
+"""It must also stay for this share of the video."""
+MOTION_LEVELS = 12
+"""A pixel moves if it often differs from its median by more than this many of 255 levels."""
+MIN_AREA_PX = 12
+"""Smaller regions are ignored."""
+MAX_OBJECT_EXTENT = 0.5
+"""No resting object spans more than this share of both the frame's width and height, and fills little of that box."""
+MIN_VACATED_FRAMES = 3
+"""A place counts as left by a resting object if this many frames show the scenery behind it."""
 
-Pictures = npt.NDArray[np.uint8]
+Images = npt.NDArray[np.uint8]
+"""[N, H, W, 3]."""
 
 
-class Samples(NamedTuple):
-    """A video's frames that have masks, and how to read some of them, by their places, at SIZE_PX."""
+class SegmentedVideo(NamedTuple):
+    """The frames of a video that have masks, and functions that read some of them, by their positions, at SIZE_PX."""
 
     times_s: npt.NDArray[np.float64]
-    is_marked: npt.NDArray[np.bool_]
-    masks: Callable[[Sequence[int]], list[Mask]]
-    pictures: Callable[[Sequence[int]], Pictures]
-    """[N, H, W, 3]."""
+    has_foreground: npt.NDArray[np.bool_]
+    read_masks: Callable[[Sequence[int]], list[Mask]]
+    read_images: Callable[[Sequence[int]], Images]
 
 
-def doubt_about_scenery(video: Samples) -> str:
-    """Why a video's masks may rest on a wrong background; empty if nothing suggests it."""
-    if np.ptp(video.times_s) < LONG_S or not video.is_marked.any():
+def background_warning(video: SegmentedVideo) -> str:
+    """Returns why a video's masks may depend on a wrong background, or "" if nothing suggests that."""
+    if np.ptp(video.times_s) < MIN_STILL_S or not video.has_foreground.any():
         return ""
-    places = np.array(anchor_positions(len(video.times_s), NUM_MASKS))
-    masks = np.stack(video.masks(places.tolist()))
-    return _marked_scenery(video, places, masks) or _lost_at_rest(video, places, masks)
-
-
-def _marked_scenery(video: Samples, places: np.ndarray, masks: np.ndarray) -> str:
-    """Looks for a long time in which something that does not stir is marked, and is wide or beside what moves."""
-    times_s = video.times_s[places]
-    stops = np.searchsorted(times_s, times_s + max(LONG_S, LONG_SHARE * np.ptp(times_s))) + 1
-    spans = [slice(start, stop) for start, stop in enumerate(stops.tolist()) if stop <= len(places)]
-    lasting = [masks[span].mean(0) >= 0.9 for span in spans]
-    if not spans or lasting[best := int(np.argmax([each.sum() for each in lasting]))].sum() < MIN_CELLS:
-        return ""
-    own = places[spans[best]]
-    pictures = video.pictures(own[anchor_positions(len(own), NUM_FRAMES)].tolist()).astype(np.int16)
-    stirs = np.quantile(largest(abs(pictures - np.median(pictures, 0))), 0.8, axis=0) > STILL_LEVELS
-    count, pieces = cv2.connectedComponents(
-        cv2.dilate(lasting[best].view(np.uint8), np.ones((3, 3), np.uint8))
+    positions = np.array(anchor_positions(len(video.times_s), NUM_MASKS))
+    masks = np.stack(video.read_masks(positions.tolist()))
+    return _static_foreground_warning(video, positions, masks) or _resting_object_warning(
+        video, positions, masks
     )
-    is_still = np.bincount(pieces[stirs], minlength=count) < 0.1 * np.bincount(pieces.ravel())
-    if (still := is_still[pieces] & lasting[best]).sum() < MIN_CELLS:
+
+
+def _static_foreground_warning(video: SegmentedVideo, positions: np.ndarray, masks: np.ndarray) -> str:
+    """Returns a warning if the masks, at these positions, mark something that does not move for a long time.
+
+    An object may simply rest, so this also requires that the region is too wide for one, or that other things move.
+    """
+    times_s = video.times_s[positions]
+    span_s = max(MIN_STILL_S, MIN_STILL_SHARE * np.ptp(times_s))
+    stops = np.searchsorted(times_s, times_s + span_s) + 1
+    spans = [slice(start, stop) for start, stop in enumerate(stops.tolist()) if stop <= len(positions)]
+    if not spans:
         return ""
-    extent = [np.ptp(each) / side for each, side in zip(np.nonzero(still), SIZE_PX, strict=True)]
-    is_wide = min(extent) > WIDE and still.mean() < 0.25 * extent[0] * extent[1]
-    around = cv2.dilate(still.view(np.uint8), np.ones((11, 11), np.uint8)) > 0
-    if is_wide or np.mean((masks[spans[best]] & ~around).sum((1, 2)) >= MIN_CELLS) >= 0.5:
+    persistent_by_span = [masks[span].mean(0) >= 0.9 for span in spans]
+    best = int(np.argmax([persistent.sum() for persistent in persistent_by_span]))
+    span = spans[best]
+    if persistent_by_span[best].sum() < MIN_AREA_PX:
+        return ""
+    span_positions = positions[span]
+    images = video.read_images(span_positions[anchor_positions(len(span_positions), NUM_FRAMES)].tolist())
+    still = _without_moving_components(persistent_by_span[best], images.astype(np.int16))
+    if still.sum() < MIN_AREA_PX:
+        return ""
+
+    extents = [np.ptp(indices) / side for indices, side in zip(np.nonzero(still), SIZE_PX, strict=True)]
+    is_wide_and_sparse = min(extents) > MAX_OBJECT_EXTENT and still.mean() < 0.25 * extents[0] * extents[1]
+    near_still = cv2.dilate(still.view(np.uint8), np.ones((11, 11), np.uint8)) > 0
+    has_other_foreground = (masks[span] & ~near_still).sum((1, 2)) >= MIN_AREA_PX
+    if is_wide_and_sparse or np.mean(has_other_foreground) >= 0.5:
         return (
-            f"around {timecode(times_s[spans[best]].mean())}, its masks mark something that never moves: the scene "
+            f"around {timecode(times_s[span].mean())}, its masks mark something that never moves: the scene "
             "may have shifted, or an object was put down"
         )
     return ""
 
 
-def _lost_at_rest(video: Samples, places: np.ndarray, masks: np.ndarray) -> str:
-    """Looks for something that is in most frames, is not marked there, and is away while an object is marked."""
-    some = anchor_positions(len(places), NUM_FRAMES)
-    marked = np.flatnonzero(video.is_marked)
-    if len(marked) > len(video.is_marked) / 2:
+def _without_moving_components(mask: Mask, images: np.ndarray) -> Mask:
+    """Removes a mask's connected components of which a tenth or more of the pixels move in these images."""
+    deviations = largest(abs(images - np.median(images, 0)))
+    moves = np.quantile(deviations, 0.8, axis=0) > MOTION_LEVELS
+    num_labels, labels = cv2.connectedComponents(cv2.dilate(mask.view(np.uint8), np.ones((3, 3), np.uint8)))
+    is_still = np.bincount(labels[moves], minlength=num_labels) < 0.1 * np.bincount(labels.ravel())
+    return np.asarray(is_still[labels] & mask)
+
+
+def _resting_object_warning(video: SegmentedVideo, positions: np.ndarray, masks: np.ndarray) -> str:
+    """Returns a warning if an object has become part of the background, and is only segmented while it moves.
+
+    Such an object is in the median image and mostly not in the masks, and its place is empty when there is foreground.
+    """
+    with_foreground = np.flatnonzero(video.has_foreground)
+    if len(with_foreground) > len(video.has_foreground) / 2:
         return ""
-    usual = np.median(video.pictures(places[some].tolist()), 0).astype(np.int16)
-    away = marked[anchor_positions(len(marked), NUM_FRAMES)].tolist()
-    is_left = _left_places(video.pictures(away).astype(np.int16), np.stack(video.masks(away)), usual)
-    if is_left.sum() >= MIN_CELLS and np.mean(masks[:, is_left].any(1)) < 0.5:
+    evenly_spaced = positions[anchor_positions(len(positions), NUM_FRAMES)].tolist()
+    median = np.median(video.read_images(evenly_spaced), 0).astype(np.int16)
+    active = with_foreground[anchor_positions(len(with_foreground), NUM_FRAMES)].tolist()
+    active_images = video.read_images(active).astype(np.int16)
+    resting_place = _vacated_pixels(active_images, np.stack(video.read_masks(active)), median)
+    if resting_place.sum() >= MIN_AREA_PX and np.mean(masks[:, resting_place].any(1)) < 0.5:
         return (
             "an object is stationary for most of the time and is segmented only while it moves, so the masks miss it "
             "at rest"
@@ -93,14 +123,16 @@ def _lost_at_rest(video: Samples, places: np.ndarray, masks: np.ndarray) -> str:
     return ""
 
 
-def _left_places(pictures: np.ndarray, masks: np.ndarray, usual: np.ndarray) -> Mask:
-    """Marks where something of the `usual` picture is missing in several of these pictures."""
+def _vacated_pixels(images: np.ndarray, masks: np.ndarray, median: np.ndarray) -> Mask:
+    """Marks where an object of the median image is missing in several of these images, which have these masks."""
 
-    def left(seen: Iterable[Mask]) -> Mask:
-        found = [vacated(*each, usual) for each in zip(pictures, seen, strict=True)]
-        return np.asarray(np.sum(found, 0) >= FEWEST_VACATED)
+    def vacated_within(regions: Iterable[Mask]) -> Mask:
+        by_image = [vacated(image, region, median) for image, region in zip(images, regions, strict=True)]
+        return np.asarray(np.sum(by_image, 0) >= MIN_VACATED_FRAMES)
 
-    # An object that stays near its place forms one region with it, so the object is hidden for a second look.
-    beside = left(cv2.dilate(each.view(np.uint8), np.ones((5, 5), np.uint8)) == 0 for each in masks)
-    is_like_object = beside.sum() >= np.median(masks.sum((1, 2))) / 2
-    return np.asarray(left(np.ones_like(masks)) | (beside & is_like_object))
+    anywhere = vacated_within(np.ones_like(masks))
+    # An object that stays near its resting place forms one region with it, so a second pass ignores the foreground.
+    backgrounds = (cv2.dilate(mask.view(np.uint8), np.ones((5, 5), np.uint8)) == 0 for mask in masks)
+    beside_foreground = vacated_within(backgrounds)
+    is_as_large_as_object = beside_foreground.sum() >= np.median(masks.sum((1, 2))) / 2
+    return np.asarray(anywhere | (beside_foreground & is_as_large_as_object))

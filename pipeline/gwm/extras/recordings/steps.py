@@ -23,7 +23,9 @@ class VideoSteps:
 
     def __init__(self, run: Run, config: SegmentConfig, inputs: JobInputs) -> None:
         """`config` is as the user gave it."""
-        self.students, self._config, self._inputs = Students(run, config, inputs), config, inputs
+        self.students = Students(run, config, inputs)
+        self._config = config
+        self._inputs = inputs
 
     def finish(
         self, running: JobRun, deferred: Sequence[InputVideo], writers: Sequence[FileWriter]
@@ -35,7 +37,8 @@ class VideoSteps:
 
     def render(self, running: JobRun) -> dict[str, Any]:
         """Writes the missing overlay videos and cut-outs; returns their part of the summary."""
-        config, written = running.job.config, {"overlays": dict[str, Any]()}
+        config = running.job.config
+        written: dict[str, Any] = {"overlays": {}}
         if config.write_files:  # hours of video are drawn only if the user has set this option
             written["overlays"] = write_overlays(
                 running, self._inputs, is_asked=self._config.write_files is True

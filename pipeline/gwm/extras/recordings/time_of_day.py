@@ -1,4 +1,8 @@
-"""When each video began by the time of day, and which files of a camera continue each other."""
+"""Finds the time of day at which each video began, and which files of a camera continue each other.
+
+A time may be stated by the file's name or by its container. A *chapter* is one of several files into which a recorder
+has split one recording, and which may all state the first one's time.
+"""
 
 import math
 import re
@@ -15,33 +19,40 @@ from gwm.extras.recordings.file_names import FileName, read_name, without_number
 from gwm.media.ffmpeg.clock import Clock
 
 ClockSource = Literal["", "container", "container_end", "name", "chapter"]
+"""Where a start time comes from, as in the column `clock_source`."""
 
 ROUNDING_S = 1.0
 """Names and containers state whole seconds."""
-LONGEST_GAP_S = 2.0
-LONGEST_OVERLAP_S = 5.0
-"""Recorders lose a moment between two files, or begin the next at the keyframe before."""
-ZONE_STEP_S, FARTHEST_ZONE_S = 15 * 60, 14 * 3600
+MAX_GAP_S = 2.0
+"""A file continues another across a gap of up to this, because recorders lose a moment between two files."""
+MAX_OVERLAP_S = 5.0
+"""It may also overlap the other by this much, because some recorders begin it at the keyframe before."""
+UTC_OFFSET_STEP_S = 15 * 60
+"""Every time zone's offset from UTC is a multiple of this."""
+MAX_UTC_OFFSET_S = 14 * 3600
 TIMECODE_DRIFT = 0.002
-"""Time codes count 29.97 frames a second as 30."""
-YEARS = range(1971, 9000)
-FEWEST_COUNTED = 3
-"""So many lone files that differ in a short number and in their times are one camera's, not those of as many."""
-MOST_NAMED = 3
+"""The relative error that time codes may have, because they count 29.97 frames a second as 30."""
+PLAUSIBLE_YEARS = range(1971, 9000)
+"""A container's time in another year is ignored."""
+MIN_COUNTER_FILES = 3
+"""If this many files differ only in short numbers and in their times, the numbers count files, and not cameras."""
+MAX_NAMES = 3
+"""A warning names at most this many videos."""
 
-AMBIGUOUS = (
+# The warnings, each with a place for the names of the videos.
+AMBIGUOUS_DATE = (
     "day and month could be swapped in the name of {}: state their order, as in clock.pattern=%d-%m-%Y_%H%M%S"
 )
 TWO_TIMES = (
     "clock.pattern finds two times in the name of {}, and the first is used as the start; a * in the pattern skips "
     "one"
 )
-UNMATCHED = "clock.pattern finds no time in the path of {}"
-DISAGREEING = (
+UNMATCHED_PATTERN = "clock.pattern finds no time in the path of {}"
+DISAGREEING_TIMES = (
     "name and container state different times for {}: the name's time is used, unless clock.from_names=false"
 )
 SAME_TIME = "the time of day may be wrong for {}: another file of the camera states the same time"
-LONE_CHAPTER = (
+MISSING_CHAPTER = (
     "there is no time of day for {}: it is a chapter that only states the first chapter's time, and an earlier "
     "chapter is missing"
 )
@@ -55,7 +66,7 @@ NO_STAMPS = (
 
 
 class Recording(Protocol):
-    """What it takes of a video, as in `VideoMasks`."""
+    """What this module needs to know of a video. `VideoMasks` has these attributes."""
 
     name: str
     path: str
@@ -65,86 +76,103 @@ class Recording(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class StartTime:
-    """Where a video lies in time."""
+    """When a video began, and which file it continues."""
 
     began: datetime | None = None
-    """The time of day at 0:00; it has a time zone only if that is known."""
+    """The time of day when a player shows 0:00. It has a time zone only if that is known."""
     source: ClockSource = ""
     camera: str = ""
     follows: str | None = None
-    """The video that this one continues."""
+    """The name of the video that this one continues."""
     offset_s: float = 0.0
-    """Its own 0:00 in the time of that video."""
+    """The time from that video's start to this one's."""
 
     def at(self, time_s: float) -> datetime | None:
-        """The time of day at a player's time, to the millisecond."""
+        """Converts a player's time to the time of day, rounded to a millisecond. None if unknown or out of range."""
         if self.began is None:
             return None
         zone = self.began.tzinfo
         try:
-            time = (self.began.astimezone(UTC) if zone else self.began) + timedelta(seconds=time_s + 5e-4)
+            began = (
+                self.began.astimezone(UTC) if zone else self.began
+            )  # so that a change of the clocks is counted
+            time = began + timedelta(seconds=time_s + 5e-4)
             time = time.replace(microsecond=time.microsecond // 1000 * 1000)
             return time.astimezone(zone) if zone else time
         except OverflowError:
             return None
 
     def time_of_day(self, time_s: float) -> str | None:
-        """The same in ISO 8601."""
+        """Returns the time of day at a player's time in ISO 8601, or None if it is unknown."""
         time = self.at(time_s)
         return time.isoformat(timespec="milliseconds") if time else None
 
 
 @dataclass(slots=True, eq=False)
 class _File:
+    """A video while its `start` is being worked out."""
+
     video: Recording
     name: FileName
     start: StartTime
     zone: tzinfo | None
-    doubts: list[str] = field(default_factory=list)
+    """The user's `clock.time_zone`."""
+    warnings: list[str] = field(default_factory=list)
 
-    def seconds(self, fold: int = 0) -> float:
-        """Its start since 1970, infinite without one; `fold` as in datetime."""
-        if (began := self.start.began) is None:
+    def unix_start_s(self, fold: int = 0) -> float:
+        """Returns its start as Unix time, or infinity if unknown. `fold=1` means the second pass of a repeated hour."""
+        began = self.start.began
+        if began is None:
             return math.inf
-        return (began if began.tzinfo else began.replace(tzinfo=self.zone or UTC, fold=fold)).timestamp()
+        if not began.tzinfo:
+            began = began.replace(tzinfo=self.zone or UTC, fold=fold)
+        return began.timestamp()
 
-    def order(self) -> tuple[object, ...]:
-        """Sorts the files of a camera."""
-        clock, natural = self.video.clock, re.sub(r"\d+", lambda digits: digits[0].zfill(20), self.video.name)
-        return self.seconds(), self.name.recording, self.name.chapter or 0, clock.timecode_s or 0, natural
+    def sort_key(self) -> tuple[object, ...]:
+        """Orders a camera's files by start, then by chapter, by time code, and by name with its numbers as numbers."""
+        padded_name = re.sub(r"\d+", lambda digits: digits[0].zfill(20), self.video.name)
+        timecode_s = self.video.clock.timecode_s or 0
+        return self.unix_start_s(), self.name.recording, self.name.chapter or 0, timecode_s, padded_name
 
 
 def start_times(videos: Sequence[Recording], config: ClockConfig) -> dict[str, StartTime]:
-    """Those of all videos of an output, ordered by camera and time. Says what is in doubt."""
+    """Returns each video's start by its name, ordered by camera and time. It warns of times that may be wrong."""
     zone = config.zone()
-    cameras = _by_camera(
-        [_File(v, read_name(v.name, v.path, config.pattern), StartTime(), zone) for v in videos]
-    )
+    all_files = [
+        _File(video, read_name(video.name, video.path, config.pattern), StartTime(), zone) for video in videos
+    ]
+    cameras = _group_by_camera(all_files)
     for files in cameras.values():
-        has_names = config.from_names and any(
-            each.name.time and not each.name.may_be_counter for each in files
+        uses_names = config.from_names and any(
+            file.name.time and not file.name.may_be_counter for file in files
         )
         for file in files:
-            _choose_time(file, file.name.time if has_names else None, config)
-        files.sort(key=_File.order)
+            _choose_time(file, file.name.time if uses_names else None, config)
+        files.sort(key=_File.sort_key)
         if zone:
-            _localize(files, zone)
-            files.sort(key=_File.order)
-        _join(files)
+            _convert_to_zone(files, zone)
+            files.sort(key=_File.sort_key)
+        _link_consecutive_files(files)
     ordered = [file for camera in sorted(cameras) for file in cameras[camera]]
-    _say_doubts(ordered)
+    _say_warnings(ordered)
     return {file.video.name: file.start for file in ordered}
 
 
-def _by_camera(files: Sequence[_File]) -> dict[tuple[str, tuple[int, int]], list[_File]]:
-    num_files, lone = Counter(file.name.camera for file in files), defaultdict[str, list[_File]](list)
+def _group_by_camera(files: Sequence[_File]) -> dict[tuple[str, tuple[int, int]], list[_File]]:
+    """Sets each file's camera, and groups the files by camera and frame size.
+
+    Files that would each be a camera's only one are given one camera if their numbers seem to be counters.
+    """
+    num_files_by_camera = Counter(file.name.camera for file in files)
+    lone_files = defaultdict[str, list[_File]](list)
     for file in files:
         file.start.camera = file.name.camera
-        if num_files[file.name.camera] == 1:
-            lone[without_numbers(file.name.camera)].append(file)
-    for camera, own in lone.items():
-        if len({file.name.time or file.video.clock.began for file in own}) == len(own) >= FEWEST_COUNTED:
-            for file in own:
+        if num_files_by_camera[file.name.camera] == 1:
+            lone_files[without_numbers(file.name.camera)].append(file)
+    for camera, similar_files in lone_files.items():
+        distinct_times = {file.name.time or file.video.clock.began for file in similar_files}
+        if len(distinct_times) == len(similar_files) >= MIN_COUNTER_FILES:
+            for file in similar_files:
                 file.start.camera = camera
     cameras = defaultdict[tuple[str, tuple[int, int]], list[_File]](list)
     for file in files:
@@ -152,107 +180,143 @@ def _by_camera(files: Sequence[_File]) -> dict[tuple[str, tuple[int, int]], list
     return cameras
 
 
-def _choose_time(file: _File, named: datetime | None, config: ClockConfig) -> None:
-    """A pattern comes first, then a container that is known to state the start, then the name, then any container."""
-    clock, start = file.video.clock, file.start
-    if clock.began and (stated := datetime.fromisoformat(clock.began)).year in YEARS:
-        start.began = stated if clock.meaning in ("start", "end") else stated.replace(tzinfo=None)
+def _choose_time(file: _File, name_time: datetime | None, config: ClockConfig) -> None:
+    """Sets a file's start time and its source, and notes any warnings about them.
+
+    The user's pattern comes first, then a container that is known to state the start, then the name, and then any
+    other container.
+    """
+    clock = file.video.clock
+    start = file.start
+    container_time = datetime.fromisoformat(clock.began) if clock.began else None
+    if container_time and container_time.year in PLAUSIBLE_YEARS:
+        has_reliable_zone = clock.meaning in ("start", "end")
+        start.began = container_time if has_reliable_zone else container_time.replace(tzinfo=None)
         start.source = "container"
         if clock.meaning == "end":
-            start.began, start.source = start.at(-clock.length_s), "container_end"
-    if named and (config.pattern or clock.meaning in ("unknown", "end")):
-        _take_name(file, named, is_asked=bool(config.pattern))
-    is_unknown = start.source == "container" and clock.meaning == "unknown"
-    doubts = {
-        AMBIGUOUS: config.from_names and file.name.is_ambiguous,
-        UNMATCHED: config.pattern and not named,
-        TWO_TIMES: named and (config.pattern or "").rpartition("/")[2].count("%M") > 1,
-        MAY_BE_UTC: is_unknown and file.name.chapter is None and file.zone and config.time_zone != "UTC",
+            start.began = start.at(-clock.length_s)
+            start.source = "container_end"
+    if name_time and (config.pattern or clock.meaning in ("unknown", "end")):
+        _use_name_time(file, name_time, is_from_pattern=bool(config.pattern))
+
+    has_unknown_zone = start.source == "container" and clock.meaning == "unknown"
+    conditions = {
+        AMBIGUOUS_DATE: config.from_names and file.name.is_ambiguous,
+        UNMATCHED_PATTERN: config.pattern and not name_time,
+        TWO_TIMES: name_time and (config.pattern or "").rpartition("/")[2].count("%M") > 1,
+        MAY_BE_UTC: has_unknown_zone
+        and file.name.chapter is None
+        and file.zone
+        and config.time_zone != "UTC",
         NO_STAMPS: clock.stamps == "none",
     }
-    file.doubts += [doubt for doubt, holds in doubts.items() if holds]
+    file.warnings += [warning for warning, applies in conditions.items() if applies]
 
 
-def _take_name(file: _File, named: datetime, *, is_asked: bool) -> None:
-    """Where the container has the same moment in UTC, the two tell the offset."""
-    if stated := file.start.began:
-        ahead_s = (
-            named.replace(tzinfo=named.tzinfo or UTC) - stated.replace(tzinfo=stated.tzinfo or UTC)
-        ).total_seconds()
+def _use_name_time(file: _File, name_time: datetime, *, is_from_pattern: bool) -> None:
+    """Replaces the container's start time by the name's, unless the container has the same minute more exactly.
+
+    If the container has the same moment in UTC, their difference gives the name its time zone. If no time zone explains
+    the difference, even with the container stating the end, this notes a warning.
+    """
+    container_time = file.start.began
+    if container_time:
+        name_as_utc = name_time.replace(tzinfo=name_time.tzinfo or UTC)
+        container_as_utc = container_time.replace(tzinfo=container_time.tzinfo or UTC)
+        ahead_s = (name_as_utc - container_as_utc).total_seconds()
         if not file.name.has_seconds and -60 < ahead_s <= 0:
             return
-        offset = _as_offset(ahead_s)
-        if offset and stated.tzinfo and not named.tzinfo:
-            named = named.replace(tzinfo=offset)
-        elif not (offset or is_asked or _as_offset(ahead_s + file.video.clock.length_s)):
-            file.doubts.append(DISAGREEING)
-    file.start.began, file.start.source = named, "name"
+        offset = _as_utc_offset(ahead_s)
+        if offset and container_time.tzinfo and not name_time.tzinfo:
+            name_time = name_time.replace(tzinfo=offset)
+        elif not (offset or is_from_pattern or _as_utc_offset(ahead_s + file.video.clock.length_s)):
+            file.warnings.append(DISAGREEING_TIMES)
+    file.start.began = name_time
+    file.start.source = "name"
 
 
-def _as_offset(ahead_s: float) -> timezone | None:
-    offset_s = round(ahead_s / ZONE_STEP_S) * ZONE_STEP_S
-    is_offset = abs(ahead_s - offset_s) <= LONGEST_OVERLAP_S and abs(offset_s) <= FARTHEST_ZONE_S
+def _as_utc_offset(difference_s: float) -> timezone | None:
+    """Returns the time zone whose offset is within a few seconds of this difference, or None if there can be none."""
+    offset_s = round(difference_s / UTC_OFFSET_STEP_S) * UTC_OFFSET_STEP_S
+    is_offset = abs(difference_s - offset_s) <= MAX_OVERLAP_S and abs(offset_s) <= MAX_UTC_OFFSET_S
     return timezone(timedelta(seconds=offset_s)) if is_offset else None
 
 
-def _localize(files: Sequence[_File], zone: tzinfo) -> None:
-    """Puts sorted files into a zone. In the hour that comes twice, only the files before or after tell the offset."""
-    unsure = {file: list[int]() for file in files if file.seconds(0) != file.seconds(1)}
+def _convert_to_zone(files: Sequence[_File], zone: tzinfo) -> None:
+    """Gives the start times of a camera's sorted files this time zone.
+
+    When the clocks go back, one hour comes twice. A file in it belongs to the first pass (fold 0) if it continues an
+    earlier file, and to the second if a later file continues it. With neither or both, it gets a warning and no zone.
+    """
+    possible_folds: dict[_File, list[int]] = {
+        file: [] for file in files if file.unix_start_s(0) != file.unix_start_s(1)
+    }
     for fold, ordered in enumerate((files, files[::-1])):
-        for known, file in pairwise(ordered):
-            first, second = (file, known) if fold else (known, file)
-            if file in unsure and fold in unsure.get(known, [fold]) and _abuts(first, second, fold):
-                unsure[file].append(fold)
+        for neighbour, file in pairwise(ordered):
+            first, second = (file, neighbour) if fold else (neighbour, file)
+            neighbour_fits_fold = fold in possible_folds.get(neighbour, [fold])
+            if file in possible_folds and neighbour_fits_fold and _starts_at_end_of(first, second, fold):
+                possible_folds[file].append(fold)
     for file in files:
-        if len(folds := unsure.get(file, [0])) != 1:
-            file.doubts.append(CLOCK_CHANGE)
+        folds = possible_folds.get(file, [0])
+        if len(folds) != 1:
+            file.warnings.append(CLOCK_CHANGE)
         elif file.start.began:
-            file.start.began = datetime.fromtimestamp(file.seconds(folds[0]), zone)
+            file.start.began = datetime.fromtimestamp(file.unix_start_s(folds[0]), zone)
 
 
-def _abuts(first: _File, second: _File, fold: int = 0) -> bool:
-    after_s, length_s = second.seconds(fold) - first.seconds(fold), first.video.clock.length_s
-    return max(length_s / 2, length_s - LONGEST_OVERLAP_S) <= after_s <= length_s + LONGEST_GAP_S
+def _starts_at_end_of(first: _File, second: _File, fold: int = 0) -> bool:
+    """Tells whether, by their start times, the second file begins about when the first one ends."""
+    between_starts_s = second.unix_start_s(fold) - first.unix_start_s(fold)
+    length_s = first.video.clock.length_s
+    return max(length_s / 2, length_s - MAX_OVERLAP_S) <= between_starts_s <= length_s + MAX_GAP_S
 
 
 def _is_next_chapter(first: _File, second: _File) -> bool:
-    """Whether names, time codes or time stamps go on, whatever the time of day."""
+    """Tells whether the second file's name, time code or time stamps continue the first's, whatever the time of day."""
     if first.name.chapter is not None:
         return (second.name.recording, second.name.chapter) == (first.name.recording, first.name.chapter + 1)
-    one, two = first.video.clock, second.video.clock
-    if one.timecode_s is not None and two.timecode_s is not None and two.timecode_s > one.timecode_s:
-        return (
-            abs(two.timecode_s - one.timecode_s - one.length_s) < ROUNDING_S + TIMECODE_DRIFT * one.length_s
-        )
-    return abs(two.start_s - one.start_s - one.length_s) < min(ROUNDING_S, one.length_s) / 4
+    length_s = first.video.clock.length_s
+    first_code_s = first.video.clock.timecode_s
+    second_code_s = second.video.clock.timecode_s
+    if first_code_s is not None and second_code_s is not None and second_code_s > first_code_s:
+        return abs(second_code_s - first_code_s - length_s) < ROUNDING_S + TIMECODE_DRIFT * length_s
+    gap_s = second.video.clock.start_s - first.video.clock.start_s - length_s
+    return abs(gap_s) < min(ROUNDING_S, length_s) / 4
 
 
-def _join(files: Sequence[_File]) -> None:
-    """Links each of a camera's sorted files to the one that it continues, and gives chapters their own times."""
-    stated_s = {file: file.seconds() for file in files}
-    for before, file in zip([None, *files], files, strict=False):
-        start, is_repeated = file.start, before is not None and stated_s[before] == stated_s[file]
-        if before and is_repeated and _is_next_chapter(before, file):
-            start.follows, start.offset_s = before.video.name, before.video.clock.length_s
-            start.began = before.start.at(start.offset_s)
+def _link_consecutive_files(files: Sequence[_File]) -> None:
+    """Links each of a camera's sorted files to the one that it continues, and gives chapters their own start times."""
+    stated_start_s = {file: file.unix_start_s() for file in files}
+    for previous, file in zip([None, *files], files, strict=False):
+        start = file.start
+        repeats_time = previous is not None and stated_start_s[previous] == stated_start_s[file]
+        if previous and repeats_time and _is_next_chapter(previous, file):
+            start.follows = previous.video.name
+            start.offset_s = previous.video.clock.length_s
+            start.began = previous.start.at(start.offset_s)
             start.source = "chapter" if start.began else ""
-        elif before and SAME_TIME not in before.doubts and _abuts(before, file):
-            after_s, length_s = file.seconds() - before.seconds(), before.video.clock.length_s
-            start.follows = before.video.name
-            start.offset_s = length_s if round(abs(after_s - length_s), 3) < ROUNDING_S else after_s
+        elif previous and SAME_TIME not in previous.warnings and _starts_at_end_of(previous, file):
+            between_starts_s = file.unix_start_s() - previous.unix_start_s()
+            length_s = previous.video.clock.length_s
+            is_seamless = round(abs(between_starts_s - length_s), 3) < ROUNDING_S
+            start.follows = previous.video.name
+            start.offset_s = length_s if is_seamless else between_starts_s
         elif start.began and file.name.chapter:
-            if is_repeated or not before or before.name.recording != file.name.recording:
-                start.began, start.source = None, ""
-                file.doubts.append(LONE_CHAPTER)
-        elif start.began and is_repeated:
-            file.doubts.append(SAME_TIME)
+            if repeats_time or not previous or previous.name.recording != file.name.recording:
+                start.began = None
+                start.source = ""
+                file.warnings.append(MISSING_CHAPTER)
+        elif start.began and repeats_time:
+            file.warnings.append(SAME_TIME)
 
 
-def _say_doubts(files: Sequence[_File]) -> None:
-    names = defaultdict[str, list[str]](list)
+def _say_warnings(files: Sequence[_File]) -> None:
+    """Prints each kind of warning once, with the first few videos to which it applies."""
+    names_by_warning = defaultdict[str, list[str]](list)
     for file in files:
-        for doubt in file.doubts:
-            names[doubt].append(file.video.name)
-    for doubt, own in names.items():
-        more = f" and {len(own) - MOST_NAMED:,} more" * (len(own) > MOST_NAMED)
-        say_once(f"gwm: {doubt.format(printable(', '.join(own[:MOST_NAMED])) + more)}.")
+        for warning in file.warnings:
+            names_by_warning[warning].append(file.video.name)
+    for warning, names in names_by_warning.items():
+        more = f" and {len(names) - MAX_NAMES:,} more" if len(names) > MAX_NAMES else ""
+        say_once(f"gwm: {warning.format(printable(', '.join(names[:MAX_NAMES])) + more)}.")

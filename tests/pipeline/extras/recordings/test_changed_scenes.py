@@ -1,4 +1,4 @@
-"""A recording whose scene changes is doubtful, and no place is reported for an object that cannot be hidden there."""
+"""A recording whose scene changes is doubtful, and a hidden object gets no position where nothing can hide it."""
 
 from collections.abc import Callable
 
@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from gwm.extras.export.track_rows import _may_be_hidden
-from gwm.extras.recordings.scenery import SIZE_PX, Samples, doubt_about_scenery
+from gwm.extras.recordings.scenery import SIZE_PX, SegmentedVideo, background_warning
 
 NUM_FRAMES, FPS = 300, 5
 Drawn = Callable[[int], np.ndarray]
@@ -40,8 +40,8 @@ def doubt(shown: Drawn, marked: Drawn) -> str:
         for n in range(NUM_FRAMES)
     ]
     is_marked = np.array([marked(n).any() for n in range(NUM_FRAMES)])
-    return doubt_about_scenery(
-        Samples(
+    return background_warning(
+        SegmentedVideo(
             np.arange(NUM_FRAMES) / FPS,
             is_marked,
             lambda places: [*map(marked, places)],
@@ -73,7 +73,7 @@ def test_an_animal_that_is_lost_at_rest_is_doubtful_and_one_that_is_kept_is_not(
     assert doubt(animal, animal) == ""
 
 
-def test_a_visitor_is_not_doubtful() -> None:
+def test_a_passing_object_is_not_doubtful() -> None:
     def visit(frame: int) -> np.ndarray:
         return walker(frame) & (100 <= frame < 150)
 
@@ -93,7 +93,7 @@ def box(left: int, num_seen: int = 2) -> dict[str, int]:
         (box(100), [box(52), box(200)], False),  # nobody is missing
     ],
 )
-def test_a_hidden_object_gets_a_place_only_where_something_can_hide_it(
+def test_a_hidden_object_gets_a_position_only_where_something_can_hide_it(
     after: dict[str, int], seen: list[dict[str, int]], may_be: bool
 ) -> None:
     assert _may_be_hidden(box(0), after, box(after["left"] // 2), seen) == may_be

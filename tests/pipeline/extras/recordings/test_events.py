@@ -1,4 +1,4 @@
-"""Tables and the report of recordings: nothing is lost, and no failure looks like an empty video."""
+"""Tests the tables and the report of recordings: nothing is lost, and no failure looks like an empty video."""
 
 import csv
 import io
@@ -36,7 +36,7 @@ from gwm_model.inference.postprocess import NetworkOutput
 
 SCENERY = cv2.resize(np.random.default_rng(0).integers(30, 130, (6, 8, 3), np.uint8), (64, 48))
 COLOURS = {"x": (255, 255, 255), "r": (255, 0, 0)}
-AGREEMENTS = check.agreements
+AGREEMENTS = check.motion_agreements
 REPORT = "report.num_samples=2"
 
 
@@ -51,12 +51,12 @@ def finds_white(without_ray, tmp_path, monkeypatch, tiny_model):
     monkeypatch.setattr(ObjectFinder, "predict", predict)
     monkeypatch.setattr(ObjectFinder, "needs_anchors", False)
     monkeypatch.setattr(Model, "needs_anchors", False)
-    monkeypatch.setattr(check, "agreements", lambda _, rows, *__: [0.9] * len(rows))
+    monkeypatch.setattr(check, "motion_agreements", lambda _, rows, *__: [0.9] * len(rows))
     shutil.copytree(tiny_model, "model")
 
 
 def record(name, script, ticks=None):
-    """Ten frames a second. At each x a white square of 10 pixels is seen, at each r a red one; it moves 2 a frame."""
+    """Writes a video at 10 fps. A square of 10 pixels moves 2 a frame, and is white at each x, and red at each r."""
     (path := Path("videos", name)).parent.mkdir(parents=True, exist_ok=True)
     with av.open(path, "w") as container:
         stream = container.add_stream("libx264", 10, {"qp": "0", "g": "10", "sc_threshold": "0"})
@@ -112,7 +112,7 @@ def test_a_frame_counts_while_it_is_shown_but_not_through_a_break_in_the_recordi
     ]
 
 
-def test_no_failure_looks_empty(capsys):
+def test_a_failed_video_is_never_reported_as_empty(capsys):
     record("half.mp4", "." * 12)
     assert segment() == DONE
     shard = next(Path("masks/shards").iterdir())
@@ -140,20 +140,20 @@ def test_no_failure_looks_empty(capsys):
         assert all(f"{name} ({status})" in said for name, status in untrusted.items())
 
 
-def test_masks_that_are_left_out_leave_a_doubt(monkeypatch):
+def test_a_video_whose_masks_min_quality_drops_is_doubtful(monkeypatch):
     monkeypatch.setattr("gwm_model.inference.postprocess.quality_of", lambda _: 0.6)
     record("a.mp4", "xxxxx")
     assert segment() == DONE
     assert statuses("min_quality=0.7") == {"a.mp4": "doubtful"}
 
 
-def test_a_video_is_listed_where_none_has_masks():
+def test_videos_are_listed_even_if_none_has_masks():
     record("a.mp4", ".").write_bytes(b"broken")
     segment()
     assert statuses() == {"a.mp4": "failed"}
 
 
-def test_a_video_of_which_a_part_was_looked_at_is_not_empty():
+def test_a_partly_segmented_video_is_not_reported_as_empty():
     record("long.mp4", "." * 10 + "x" * 10)
     record("short.mp4", "." * 5)
     assert segment("decode.end_s=1") == DONE
@@ -162,7 +162,7 @@ def test_a_video_of_which_a_part_was_looked_at_is_not_empty():
 
 @pytest.mark.parametrize("has_examples", [False, True])
 def test_the_check_finds_a_short_visit_that_the_masks_lack(has_examples, monkeypatch):
-    monkeypatch.setattr(check, "agreements", AGREEMENTS)
+    monkeypatch.setattr(check, "motion_agreements", AGREEMENTS)
     write_validation("model", {"examples": {}} if has_examples else {})
     record("missed.mp4", "." * 37 + "rrrrr" + "." * 38)
     record("still.mp4", "." * 8)
@@ -171,10 +171,12 @@ def test_the_check_finds_a_short_visit_that_the_masks_lack(has_examples, monkeyp
     assert ("warning" in json.loads(Path("masks/summary.json").read_text())) != has_examples
 
 
-def test_an_interrupted_check_goes_on_until_every_video_has_one(monkeypatch):
+def test_an_interrupted_check_resumes_until_every_video_is_checked(monkeypatch):
     for number in range(10):
         record(f"{number}.mp4", "x" * 8 if number == 9 else "..")
-    monkeypatch.setattr(check, "agreements", calls := Mock(side_effect=[[], KeyboardInterrupt, *[[]] * 8]))
+    monkeypatch.setattr(
+        check, "motion_agreements", calls := Mock(side_effect=[[], KeyboardInterrupt, *[[]] * 8])
+    )
     assert segment() == 130
     assert [*statuses().values()] == ["empty", *["unfinished"] * 8, "events"]
     students = {
@@ -217,7 +219,7 @@ def test_zones_hidden_rows_and_the_sums_of_an_object():
     assert exported("objects.csv", "path_m speed_m_per_s area_m2", "metres_per_px=0.01") == ["0.5 0.2 0.01"]
 
 
-def test_what_trembles_in_one_place_has_no_path():
+def test_an_object_that_jitters_in_place_has_no_path_length():
     row = {"object_id": 1, "y": 5.0, "area_px": 400, "duration_s": 0.01, "hidden": False}
     assert track_sums(({**row, "x": 5.0 + number % 2} for number in range(101)), {})[1].path_px == 0
 
@@ -249,8 +251,8 @@ def test_spreadsheets_get_names_and_times_that_they_show():
 
 @pytest.fixture
 def days(monkeypatch):
-    """Three days on three pages."""
-    for name, value in {"ON_THE_FIRST_PAGE": 2, "ON_A_PAGE": 3, "MOST_DAYS": 2}.items():
+    """Segments videos of three days, with limits that give each its own page."""
+    for name, value in {"MAX_FIRST_PAGE_ITEMS": 2, "MAX_PAGE_ITEMS": 3, "MAX_FIRST_PAGE_DAYS": 2}.items():
         monkeypatch.setattr(recordings, name, value)
     options = REPORT, "decode.roi=0,10,64,40", "events.max_pause_s=0"
     record("<b>#/2024-05-01_07-00-00.mp4", "xxxxx.xxxxx.xxxxx")
@@ -288,7 +290,7 @@ def test_the_pages_hold_every_event_and_follow_the_inputs(days, monkeypatch):
     assert "<h1>1 event in 1 video" in pages()
 
 
-def test_the_hour_of_an_unreadable_video_is_in_doubt():
+def test_the_hour_of_an_unreadable_video_is_marked_as_doubtful():
     record("2024-05-01_07-00-00.mp4", "..")
     record("2024-05-01_07-30-00.mp4", ".").write_bytes(b"broken")
     assert segment(REPORT) == PARTIAL

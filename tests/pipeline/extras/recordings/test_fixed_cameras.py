@@ -70,7 +70,7 @@ def small(clips, without_ray, monkeypatch):
 @pytest.fixture
 def barely_trained(small, monkeypatch):
     """Skips most training and the check against motion, for tests that ignore the quality of masks."""
-    monkeypatch.setattr(check, "agreements", lambda *_: [0.9])
+    monkeypatch.setattr(check, "motion_agreements", lambda *_: [0.9])
     monkeypatch.setattr(teaching, "FIRST_STEPS", 4)
     monkeypatch.setattr(teaching, "FURTHER_STEPS", 4)
     monkeypatch.setattr(teaching, "RETRAIN_BELOW", -1.0)

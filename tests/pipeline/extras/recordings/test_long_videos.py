@@ -1,4 +1,4 @@
-"""Hours of video: times and boxes, chosen frames and places, the fast path, tracks and events."""
+"""Tests long videos: times and boxes, frame selection, regions of interest, the fast path, tracks and events."""
 
 import csv
 import json
@@ -49,7 +49,7 @@ VISITS = (range(20, 50), range(70, 100))
 
 @pytest.fixture(autouse=True)
 def seen(without_ray, tmp_path, monkeypatch, tiny_model):
-    """The model finds what is white, and this list gets each frame that it sees."""
+    """Makes the model segment white pixels, and returns a list that collects the frames that it gets."""
     frames = []
 
     def predict(_, images, resized=None, **__):
@@ -62,7 +62,7 @@ def seen(without_ray, tmp_path, monkeypatch, tiny_model):
     monkeypatch.setattr(ObjectFinder, "predict", predict)
     monkeypatch.setattr(ObjectFinder, "needs_anchors", False)
     monkeypatch.setattr(Model, "needs_anchors", False)
-    monkeypatch.setattr(check, "agreements", lambda *_: [0.9])
+    monkeypatch.setattr(check, "motion_agreements", lambda *_: [0.9])
     shutil.copytree(tiny_model, "model")
     return frames
 
@@ -158,13 +158,13 @@ def test_chosen_frames_keep_their_numbers(options, numbers):
         )
 
 
-def test_a_start_after_the_end_of_all_videos_is_said(capsys):
+def test_a_start_after_the_end_of_all_videos_is_reported(capsys):
     record()
     assert segment("decode.start_s=60") == 1
     assert "from decode.start_s=60 on" in capsys.readouterr().err
 
 
-def test_regions_come_as_pictures_polygons_and_outlines_for_all_videos_or_for_each(capsys):
+def test_regions_come_as_images_polygons_and_outlines_for_all_videos_or_for_each(capsys):
     for name in ("a.mp4", "b.mp4", "door/c.mp4", "d.mp4"):
         record(f"videos/{name}", np.arange(40) / 10)
     Path("roi").mkdir()
@@ -199,7 +199,7 @@ def test_a_bad_region_is_refused_before_any_work(region, capsys):
     assert not Path("masks").exists()
 
 
-def test_learning_takes_the_chosen_time_and_nothing_moves_outside_the_region(stages):
+def test_training_uses_the_chosen_time_and_no_motion_outside_the_region(stages):
     record("videos/cam.mp4")
     config = stages.config(decode={"start_s": 1.6, "end_s": 4.8, "roi": "0,0,24,48"})
     RegionsOfInterest.given(config.decode).keep_in(stages.job(config).output)
@@ -215,7 +215,7 @@ def test_learning_takes_the_chosen_time_and_nothing_moves_outside_the_region(sta
     assert speed[:, :left].max() > 1 > 2 * speed[:, left:].max()
 
 
-def test_limits_alone_still_make_a_config():
+def test_a_config_can_be_built_from_decode_limits_alone():
     config = SegmentConfig(images="", output="", decode=DecodeLimits(timeout_s=3))
     assert config.decode == FrameSelection(timeout_s=3)
 
@@ -230,7 +230,7 @@ def short_segments(monkeypatch):
 
 
 @pytest.mark.usefixtures("short_segments")
-def test_a_student_stands_in_where_the_camera_stands(seen):
+def test_a_student_replaces_the_model_where_the_camera_is_static(seen):
     others = np.random.default_rng(2).integers(0, 180, (120, 6, 8, 3), np.uint8)
     record(scenery=lambda number: SCENERY if number < 96 else cv2.resize(others[number], SIZE[::-1]))
     assert segment() == DONE

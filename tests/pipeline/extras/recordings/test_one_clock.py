@@ -1,4 +1,4 @@
-"""Times and regions through whole commands, also in outputs that earlier versions began."""
+"""Tests times and regions through whole commands, also in outputs that earlier versions started."""
 
 import json
 import shutil
@@ -25,7 +25,7 @@ TICKS = [0, 1, 2, 3, 100, 101, 102, 103, 113, 123, 133, 134]
 
 
 def timed(name):
-    """Numbers, times and durations."""
+    """Returns the frames' numbers, times and durations."""
     output = Dataset.read("masks", kind="masks")
     video = VideoMasks(output, shards_by_video(output.entries())[name], DecodeLimits())
     rows = [row for some in video.rows([]) for row in some]
@@ -43,7 +43,7 @@ def test_a_mask_lasts_until_the_next_but_not_over_a_missing_shard():
 
 
 @pytest.mark.parametrize("name", ["frames", "a.mp4"])
-def test_a_true_rate_decides_selection_times_and_the_marked_video(name):
+def test_a_true_rate_decides_selection_times_and_the_overlay_video(name):
     record(Path("a.mp4"), "mpeg4", range(12))
     Path("frames").mkdir()
     for number in range(12):
@@ -61,7 +61,7 @@ def test_a_true_rate_decides_selection_times_and_the_marked_video(name):
         assert [frame.time for frame in marked.decode()] == pytest.approx([0, 40, 80])
 
 
-def test_a_begun_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, capsys):
+def test_a_resumed_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, capsys):
     Path("videos").mkdir()
     record(Path("videos/old.avi"), "mjpeg", TICKS, 10)
     options = "decode.fps=5", "chunk_images=2"
@@ -87,7 +87,7 @@ def test_a_begun_video_keeps_its_frames_and_gets_the_right_times(monkeypatch, ca
     assert "the times of old.avi come from an earlier version" in said
 
 
-def test_a_misplaced_region_is_refused_at_once_and_fails_a_later_video_until_it_is_mended(capsys):
+def test_a_misplaced_region_is_refused_at_once_and_fails_a_later_video_until_it_is_corrected(capsys):
     for folder in ("videos", "roi"):
         Path(folder).mkdir()
     for name, code in (("a", 1), ("b", PARTIAL)):

@@ -1,4 +1,4 @@
-"""The time of day by names and containers, and files that follow each other."""
+"""Tests the time of day from names and containers, and which files continue each other."""
 
 from types import SimpleNamespace
 
@@ -69,7 +69,7 @@ def times(*videos, **options):
 
 
 @pytest.mark.parametrize(("name", "expected"), NAMES.values(), ids=NAMES)
-def test_names_of_recorders(name, expected):
+def test_the_names_of_known_recorders_give_their_times(name, expected):
     assert times(name) == [expected]
 
 
@@ -102,7 +102,7 @@ def test_an_ambiguous_name_has_no_time(name):
         ("1581290472000.mp4", "%s"),
     ],
 )
-def test_a_pattern(name, pattern, capsys):
+def test_a_pattern_reads_the_time_from_a_name(name, pattern, capsys):
     assert times(name, "other.mp4", pattern=pattern, time_zone="UTC") == ["2020-02-09T23:21:12+00:00", None]
     assert "no time in the path of other.mp4" in capsys.readouterr().err
 
@@ -110,7 +110,7 @@ def test_a_pattern(name, pattern, capsys):
 @pytest.mark.parametrize(
     "option", [{"pattern": "%H%M"}, {"pattern": "%Y%m%d%H%q"}, {"time_zone": "Berlin"}, {"time_zone": ""}]
 )
-def test_bad_options(option):
+def test_bad_clock_options_are_refused(option):
     with pytest.raises(ValueError, match=next(iter(option))):
         ClockConfig(**option)
 
@@ -129,7 +129,7 @@ def test_bad_options(option):
         ({"com.apple.quicktime.creationdate": "2024-05-28T09:00:00+0200"}, "09:00:00.000+02:00", "container"),
     ],
 )
-def test_containers_by_their_make(tags, expected, source, tmp_path):
+def test_a_containers_time_is_read_according_to_its_make(tags, expected, source, tmp_path):
     with av.open(url := str(tmp_path / "a.mp4"), "w", options={"movflags": "use_metadata_tags"}) as container:
         container.metadata.update(tags, creation_time=NOON)
         stream = container.add_stream("mpeg4", 1, width=16, height=16)
@@ -142,7 +142,7 @@ def test_containers_by_their_make(tags, expected, source, tmp_path):
     assert (start.time_of_day(0), start.source) == (f"2024-05-28T{expected}", source)
 
 
-def test_name_and_container_together(capsys):
+def test_the_times_of_name_and_container_are_reconciled(capsys):
     assert times(video("VID_20240528_135859.mp4", NOON, meaning="end")) == ["2024-05-28T13:58:59+02:00"]
     assert times(video("10-00-00.mp4", root="/2024-05-28")) == ["2024-05-28T10:00:00"]
     assert not capsys.readouterr().err
@@ -151,7 +151,7 @@ def test_name_and_container_together(capsys):
     assert "different times for 20200101_101112.mp4" in capsys.readouterr().err
 
 
-def test_summer_time(capsys):
+def test_files_around_a_clock_change_get_the_right_offset(capsys):
     first, second = starts("20241027_015930.mp4", "20241027_020030.mp4", time_zone="Europe/Berlin")
     assert first.time_of_day(3660) == "2024-10-27T02:00:30.000+01:00"
     assert second.time_of_day(0) == "2024-10-27T02:00:30.000+02:00"
@@ -161,7 +161,7 @@ def test_summer_time(capsys):
     assert "unknown for 20241027_023000.mp4:" in capsys.readouterr().err
 
 
-def test_chapters(capsys):
+def test_chapters_get_their_own_start_times(capsys):
     expected = ["2024-05-28T12:00:00", "2024-05-28T12:01:00", "2024-05-28T12:02:00"]
     assert times(*(video(f"GX0{n}0042.MP4", NOON) for n in (1, 2, 3, 5, 6))) == [*expected, None, None]
     assert times(*(video(f"{n}0042.MP4", NOON) for n in ("GOPR", "GP01", "GP02"))) == expected

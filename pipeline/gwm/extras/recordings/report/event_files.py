@@ -1,4 +1,4 @@
-"""The report's files of each video, in events/: its summary, its scene, and its events' pictures and clips.
+"""Writes the report's files for each video, in events/: a summary, a scene image, and each event's image and clip.
 
 Their names hold a digest of what they were made of, so a rerun makes only what is new.
 """
@@ -36,32 +36,39 @@ from gwm.media.video import probe
 from gwm.roi import RegionsOfInterest
 from gwm_model.images import Image
 
-PICTURE_PX, SCENE_PX, JPEG_QUALITY = 320, 480, 75
+EVENT_IMAGE_PX = 320
+"""The longer side of an event's image and clip."""
+SCENE_IMAGE_PX = 480
+"""The longer side of the image that shows a video's region of interest and its objects' paths."""
+JPEG_QUALITY = 75
 CLIP_S = 3.0
-WATCHED_COLOUR = np.array([120, 200, 255], np.uint8)
+"""The length of an event's clip."""
+ROI_COLOUR = np.array([120, 200, 255], np.uint8)
 
 
 class VideoFiles:
     """The URLs of one video's files."""
 
     def __init__(self, output: Dataset, entries: Sequence[ShardEntry], events: EventsConfig) -> None:
-        self.entries, self.prefix = entries, side_url(output, CLIPS, entries[0].source, "-")
+        self.entries = entries
+        self.prefix = side_url(output, CLIPS, entries[0].source, "-")
+        """The common start of all this video's URLs, also of those that were made from earlier masks."""
         self._stem = self.prefix + content_digest(entries)[:8]
-        self.summary = f"{self._stem}-{digest(asdict(events))[:8]}.json"
-        self.scene = f"{self._stem}-scene.jpg"
+        self.summary_url = f"{self._stem}-{digest(asdict(events))[:8]}.json"
+        self.scene_url = f"{self._stem}-scene.jpg"
 
-    def picture(self, frame: int) -> str:
-        """That of an event's clearest frame."""
+    def image_url(self, frame: int) -> str:
+        """Returns the URL of the image of an event whose clearest frame this is."""
         return f"{self._stem}-{frame}.jpg"
 
-    def clip(self, frame: int) -> str:
-        """The seconds around that frame."""
+    def clip_url(self, frame: int) -> str:
+        """Returns the URL of the clip around an event's clearest frame."""
         return f"{self._stem}-{frame}.mp4"
 
 
 @dataclass(slots=True, kw_only=True)
 class VideoSummary:
-    """All that the pages need of a video's shards; most fields are as in `VideoMasks`."""
+    """All that the pages need of a video's shards, which is stored as JSON. Most fields are as in `VideoMasks`."""
 
     name: str
     path: str
@@ -73,15 +80,18 @@ class VideoSummary:
 
     @staticmethod
     def read(url: str) -> "VideoSummary | None":
-        """That of a file; None if it is damaged."""
+        """Reads a summary, or returns None if its file is damaged."""
         with suppress(GwmError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            found = storage.read_json(url)
-            events = {
-                zone: [Event(**each) for each in own] for zone, own in found["activity"]["candidates"].items()
+            fields = storage.read_json(url)
+            candidates = {
+                zone: [Event(**event) for event in events]
+                for zone, events in fields["activity"]["candidates"].items()
             }
-            found["activity"] = Activity(**found["activity"] | {"candidates": events})
-            found |= {"size_px": tuple(found["size_px"]), "clock": Clock(*found["clock"])}
-            return VideoSummary(**found | {"first_row": MaskRow(**found["first_row"])})
+            fields["activity"] = Activity(**fields["activity"] | {"candidates": candidates})
+            fields["size_px"] = tuple(fields["size_px"])
+            fields["clock"] = Clock(*fields["clock"])
+            fields["first_row"] = MaskRow(**fields["first_row"])
+            return VideoSummary(**fields)
         return None
 
 
@@ -89,113 +99,121 @@ class SummariseVideo(Stage[VideoFiles, VideoSummary]):
     """Reads all shards of a video, and writes its summary."""
 
     def __init__(self, config: SegmentConfig, output: Dataset) -> None:
-        self._config, self._output = config, output
+        self._config = config
+        self._output = output
 
     def work(self, unit: VideoFiles) -> Iterator[VideoSummary]:
-        """The summary."""
+        """Writes and yields the summary of one video."""
         video = VideoMasks(self._output, unit.entries, self._config.decode)
-        is_member = unit.entries[0].input_name != video.name
+        is_in_archive = unit.entries[0].input_name != video.name
         summary = VideoSummary(
             name=video.name,
             path=video.path,
             size_px=video.size_px,
             length_s=video.clock.length_s,
             clock=video.clock,
-            first_row=video.first_row() if is_member else MaskRow(source=video.name, frame_index=0),
+            first_row=video.first_row() if is_in_archive else MaskRow(source=video.name, frame_index=0),
             activity=activity_of(video, self._config.events, self._config.decode),
         )
         content = asdict(summary)
         for column in CLASS_COLUMNS:  # they are empty, and earlier versions cannot read a row with them
             del content["first_row"][column]
-        ownership.write_json(unit.summary, content)
+        ownership.write_json(unit.summary_url, content)
         yield summary
 
 
-class Drawings(NamedTuple):
-    """Missing files of one video."""
+class DrawingTask(NamedTuple):
+    """Missing files of one video: either its scene image, or the images and clips of some events."""
 
     source: Source
     files: VideoFiles
     frames: Sequence[tuple[int, bool]]
-    """Ascending clearest frames, and whether each needs a clip beside its picture; none to draw the scene."""
+    """Each event's clearest frame, in ascending order, and whether it needs a clip. Empty for the scene image."""
 
 
-class DrawEvents(Stage[Drawings, str]):
-    """Writes pictures and clips; none of a video that cannot be read again."""
+class DrawEvents(Stage[DrawingTask, str]):
+    """Writes images and clips for the report. A video that can no longer be read gets none, without an error."""
 
     def __init__(self, config: SegmentConfig, output: Dataset) -> None:
-        self._config, self._limits, self._output = config, config.decode, output
+        self._config = config
+        self._limits = config.decode
+        self._output = output
 
-    def work(self, unit: Drawings) -> Iterator[str]:
-        """The URL of each file that was written."""
+    def work(self, unit: DrawingTask) -> Iterator[str]:
+        """Writes the task's files, and yields the URL of each."""
         try:
             index = sandboxed(self._limits, probe, unit.source)
             frames = all_frames(unit.source, index)
-        except (GwmError, UnitError):  # an earlier run may have reached a place that this one does not
+        except (GwmError, UnitError):  # an earlier run may have had access to storage that this one lacks
             return
         with closing_video(self._limits), suppress(UnitError):
             video = VideoMasks(self._output, unit.files.entries, self._limits)
             if not unit.frames:
-                ownership.write_bytes(unit.files.scene, encode_jpeg(self._scene(video, frames), JPEG_QUALITY))
-                yield unit.files.scene
-            for number, has_clip in unit.frames:
-                shards = (self._output.read_shard(entry.unit) for entry in video.shards_around(number))
-                rows = [
-                    row
-                    for shard in shards
-                    for row in mask_rows(shard)
-                    if (row.frame_index or 0) < len(frames)
-                ]
-                if number >= len(frames):  # the file was replaced meanwhile
+                scene = self._draw_scene(video, frames)
+                ownership.write_bytes(unit.files.scene_url, encode_jpeg(scene, JPEG_QUALITY))
+                yield unit.files.scene_url
+            for frame, needs_clip in unit.frames:
+                if frame >= len(frames):  # the file was replaced meanwhile
                     break
-                numbers = [row.frame_index or 0 for row in rows]
-                place = numbers.index(number)
-                if has_clip:
-                    step_s = index.clock(numbers).step_s  # a time-lapse stays one
-                    reach = max(2, round(CLIP_S / 2 / step_s))
-                    around = rows[max(0, place - reach) : place + reach]
-                    picture = self._clip(unit, index, around, number)
-                    yield unit.files.clip(number)
+                rows = [
+                    row for row in self._rows_around(video, frame) if (row.frame_index or 0) < len(frames)
+                ]
+                frame_numbers = [row.frame_index or 0 for row in rows]
+                position = frame_numbers.index(frame)
+                if needs_clip:
+                    step_s = index.clock(frame_numbers).step_s  # the true one, so that a time-lapse stays one
+                    margin = max(2, round(CLIP_S / 2 / step_s))
+                    image = self._write_clip(
+                        unit, index, rows[max(0, position - margin) : position + margin], frame
+                    )
+                    yield unit.files.clip_url(frame)
                 else:
-                    frame = self._frame(video, frames, number, PICTURE_PX)
-                    picture = draw_mask(frame, rows[place], self._output.record.classes)
-                ownership.write_bytes(unit.files.picture(number), encode_jpeg(picture, JPEG_QUALITY))
-                yield unit.files.picture(number)
+                    decoded = self._decode_frame(video, frames, frame, EVENT_IMAGE_PX)
+                    image = draw_mask(decoded, rows[position], self._output.record.classes)
+                ownership.write_bytes(unit.files.image_url(frame), encode_jpeg(image, JPEG_QUALITY))
+                yield unit.files.image_url(frame)
 
-    def _frame(self, video: VideoMasks, frames: FrameList, number: int, side_px: int) -> Image:
-        return next(frames.pick([number]).stream(picture_size(*video.size_px, side_px), self._limits))
+    def _rows_around(self, video: VideoMasks, frame: int) -> Iterator[MaskRow]:
+        """Yields the rows of the shard that has a frame, and of the shards before and after it."""
+        for entry in video.shards_around(frame):
+            yield from mask_rows(self._output.read_shard(entry.unit))
 
-    def _clip(self, unit: Drawings, index: VideoIndex, rows: list[MaskRow], number: int) -> Image:
-        """Writes the clip of these rows, and returns one of its frames."""
-        height_px, width_px = picture_size(index.height_px, index.width_px, PICTURE_PX)
-        small, drawn = replace(index, height_px=height_px, width_px=width_px, has_sound=False), {}
+    def _decode_frame(self, video: VideoMasks, frames: FrameList, frame: int, side_px: int) -> Image:
+        """Decodes one frame at a size for the report."""
+        return next(frames.pick([frame]).stream(picture_size(*video.size_px, side_px), self._limits))
+
+    def _write_clip(self, unit: DrawingTask, index: VideoIndex, rows: list[MaskRow], frame: int) -> Image:
+        """Writes a small, silent overlay video of these rows, and returns its image of the event's clearest `frame`."""
+        height_px, width_px = picture_size(index.height_px, index.width_px, EVENT_IMAGE_PX)
+        small_index = replace(index, height_px=height_px, width_px=width_px, has_sound=False)
+        drawn_by_frame = {}
 
         def draw(image: Image, row: MaskRow) -> Image:
-            drawn[row.frame_index] = picture = draw_mask(image, row, self._output.record.classes)
-            return picture
+            drawn = draw_mask(image, row, self._output.record.classes)
+            drawn_by_frame[row.frame_index] = drawn
+            return drawn
 
-        with ownership.open_write(unit.files.clip(number)) as file:
-            for _ in VideoRenderer(file.name, unit.source, small, self._limits).write([rows], draw):
+        with ownership.open_write(unit.files.clip_url(frame)) as file:
+            for _ in VideoRenderer(file.name, unit.source, small_index, self._limits).write([rows], draw):
                 pass
-        return drawn[number]
+        return drawn_by_frame[frame]
 
-    def _scene(self, video: VideoMasks, frames: FrameList) -> Image:
-        """The first frame, with the region of interest and the paths of the objects' boxes."""
-        picture = self._frame(video, frames, 0, SCENE_PX)
-        size_px = picture.shape[0], picture.shape[1]
-        if (
-            watched := RegionsOfInterest.of(self._output).watched(video.name, video.size_px, size_px)
-        ) is not None:
-            picture = overlay(picture, watched, colour=WATCHED_COLOUR)
+    def _draw_scene(self, video: VideoMasks, frames: FrameList) -> Image:
+        """Draws the region of interest and the paths of the tracked objects on the video's first frame."""
+        image = self._decode_frame(video, frames, 0, SCENE_IMAGE_PX)
+        size_px = image.shape[0], image.shape[1]
+        roi = RegionsOfInterest.of(self._output).watched(video.name, video.size_px, size_px)
+        if roi is not None:
+            image = overlay(image, roi, colour=ROI_COLOUR)
         elif self._config.write_objects:  # so that paths stand out
-            picture = cv2.transform(picture, DARKER_AND_GREYER)
+            image = cv2.transform(image, DARKER_AND_GREYER)
         if self._config.write_objects:
-            self._draw_paths(picture, video)
-        return picture
+            self._draw_paths(image, video)
+        return image
 
-    def _draw_paths(self, picture: Image, video: VideoMasks) -> None:
+    def _draw_paths(self, image: Image, video: VideoMasks) -> None:
         """Draws a line along the centres of each track's boxes, with a dot where it begins."""
-        scale = picture.shape[1] / video.size_px[1]
+        scale = image.shape[1] / video.size_px[1]
         colours = (voc_palette() * 1.8 + 25).clip(0, 255).tolist()
         last_centres: dict[int, tuple[int, int]] = {}
         shards = video.rows(["height_px", "width_px", *columns_to_read(self._output)])
@@ -207,6 +225,6 @@ class DrawEvents(Stage[Drawings, str]):
                 centre = round(scale * (left + right) / 2), round(scale * (top + bottom) / 2)
                 colour = colours[palette_index(record)]
                 if record.id not in last_centres:
-                    cv2.circle(picture, centre, 3, colour, -1, cv2.LINE_AA)
-                cv2.line(picture, last_centres.get(record.id, centre), centre, colour, 1, cv2.LINE_AA)
+                    cv2.circle(image, centre, 3, colour, -1, cv2.LINE_AA)
+                cv2.line(image, last_centres.get(record.id, centre), centre, colour, 1, cv2.LINE_AA)
                 last_centres[record.id] = centre

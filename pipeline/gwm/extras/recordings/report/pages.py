@@ -1,4 +1,7 @@
-"""Lays out the timelines of any number of videos: on the first page if they fit, and else on pages in report/."""
+"""Lays out the timelines of any number of videos: on the report's first page if they fit, and else on pages in report/.
+
+A timeline's `moments` are its events, and `Recordings` is what one page shows of the videos.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,123 +16,186 @@ from gwm.formats.side_files import PAGES, remove_pages
 from gwm.io import storage
 from gwm.report.page import NAME, Report, update_report
 
-ON_THE_FIRST_PAGE, ON_A_PAGE = 48, 200
-"""Videos and events together."""
-MOST_DOUBTS, MOST_DAYS, MOST_REGIONS = 12, 124, 12
-"""On the first page; another has all."""
-MOST_CAMERAS = 16
-"""More share one table of days."""
-MOST_HOURS = 24 * 366
-"""Of one video; its time stamps may jump by years."""
+MAX_FIRST_PAGE_ITEMS = 48
+"""The first page shows the timelines if their videos and events together are at most this many."""
+MAX_PAGE_ITEMS = 200
+"""Otherwise, each further page shows at most this many videos and events."""
+MAX_FIRST_PAGE_DOUBTS = 12
+"""The first page lists at most this many doubtful videos. With more, another page has them all."""
+MAX_FIRST_PAGE_DAYS = 124
+"""The first page's tables have at most this many days, of all cameras together. With more, another page has all."""
+MAX_FIRST_PAGE_REGIONS = 12
+"""The first page shows the regions of interest of at most this many cameras."""
+MAX_CAMERA_TABLES = 16
+"""Up to this many cameras each get a table of days. More share one."""
+MAX_HOURS = 24 * 366
+"""One video fills at most this many cells of a table, because its time stamps may jump by years."""
 HOUR = timedelta(hours=1)
+FIRST_PAGE = ""
+"""Stands for the path of report.html."""
 
 
 def with_recordings(report: Report, timelines: Sequence[Timeline], output: str) -> Report:
-    """The first page, beginning with what was found. Writes the other pages that have changed."""
-    fits = sum(1 + len(each.moments) for each in timelines) <= ON_THE_FIRST_PAGE
-    paged = {f"{PAGES}/{number}.html": own for number, own in enumerate(_paginated(timelines), 1)}
-    paged = {"": next(iter(paged.values()))} if fits else paged
-    days, doubts, pages = _days(paged), [each for each in timelines if each.reason], dict[str, Report]()
-    first = Recordings(doubts=doubts[:MOST_DOUBTS], days=_latest(days), timelines=paged.get("", ()))
-    if doubts[MOST_DOUBTS:]:
-        first = replace(first, all_doubts=f"{PAGES}/doubts.html")
-        pages[first.all_doubts] = _page("All doubtful videos", Recordings(doubts=doubts))
-    if first.days != days:
-        first = replace(first, all_days=f"{PAGES}/days.html")
-        pages[first.all_days] = _page("All days", Recordings(days=days))
-    if not fits:
-        paths = [*paged]
-        for before, path, after in zip(["", *paths], paths, [*paths[1:], ""], strict=False):
-            near = {each: text for each, text in ((before, "Earlier"), (after, "Later")) if each}
-            pages[path] = _page(_title(paged[path]), Recordings(timelines=paged[path], pages=near))
-        samples = replace(_page("Samples", Recordings()), samples=report.samples, ranked_by=report.ranked_by)
-        pages[f"{PAGES}/samples.html"] = replace(samples, about_samples=report.lead)
-        regions = {each.camera: each for each in timelines if each.has_region and each.scene}
-        titles = {path: page.title for path, page in pages.items()}
-        first = replace(first, pages=titles, regions=[*regions.values()][:MOST_REGIONS])
+    """Returns the first page with the videos' events at its top. It also writes any further pages that have changed."""
+    fits_first_page = sum(1 + len(timeline.moments) for timeline in timelines) <= MAX_FIRST_PAGE_ITEMS
+    paginated = list(_paginate(timelines))
+    if fits_first_page:
+        timelines_by_page = {FIRST_PAGE: paginated[0]}
+    else:
+        timelines_by_page = {f"{PAGES}/{number}.html": page for number, page in enumerate(paginated, 1)}
+    days = _day_tables(timelines_by_page)
+    doubtful = [timeline for timeline in timelines if timeline.reason]
+    overview = Recordings(
+        doubts=doubtful[:MAX_FIRST_PAGE_DOUBTS],
+        days=_latest_days(days),
+        timelines=timelines_by_page.get(FIRST_PAGE, ()),
+    )
+
+    pages: dict[str, Report] = {}
+    if len(doubtful) > MAX_FIRST_PAGE_DOUBTS:
+        overview = replace(overview, all_doubts=f"{PAGES}/doubts.html")
+        pages[overview.all_doubts] = _subpage("All doubtful videos", Recordings(doubts=doubtful))
+    if overview.days != days:
+        overview = replace(overview, all_days=f"{PAGES}/days.html")
+        pages[overview.all_days] = _subpage("All days", Recordings(days=days))
+    if not fits_first_page:
+        pages |= _timeline_pages(timelines_by_page)
+        pages[f"{PAGES}/samples.html"] = replace(
+            _subpage("Samples", Recordings()),
+            samples=report.samples,
+            ranked_by=report.ranked_by,
+            about_samples=report.lead,
+        )
         report = replace(report, samples=(), links=())
-    _write(pages, output)
-    shown = [each.scene for each in (*first.timelines, *first.regions)]
-    shown += [each.picture for line in first.timelines for each in line.moments]
-    embedded = {path: storage.read_bytes(storage.join(output, path)) for path in shown if path}
+        with_region = {
+            timeline.camera: timeline for timeline in timelines if timeline.has_region and timeline.scene
+        }
+        titles = {path: page.title for path, page in pages.items()}
+        overview = replace(
+            overview, pages=titles, regions=list(with_region.values())[:MAX_FIRST_PAGE_REGIONS]
+        )
+    _write_subpages(pages, output)
+
+    image_paths = [timeline.scene for timeline in (*overview.timelines, *overview.regions)]
+    image_paths += [moment.picture for timeline in overview.timelines for moment in timeline.moments]
+    embedded = {path: storage.read_bytes(storage.join(output, path)) for path in image_paths if path}
     return replace(
         report,
         title=f"{counted(_num_events(timelines), 'event')} in {counted(len(timelines), 'video')}",
-        lead=_found(timelines),
+        lead=_summary_sentences(timelines),
         about_samples=report.lead,
-        recordings=replace(first, embedded=embedded),
+        recordings=replace(overview, embedded=embedded),
     )
 
 
-def _page(title: str, content: Recordings) -> Report:
-    return Report(
-        title=title, lead="", recordings=replace(content, up="../", pages={NAME: "Overview", **content.pages})
-    )
+def _timeline_pages(timelines_by_page: Mapping[str, Sequence[Timeline]]) -> dict[str, Report]:
+    """Builds the pages of timelines by their paths, each with links to the one before and the one after it."""
+    paths = list(timelines_by_page)
+    pages = {}
+    for index, (path, timelines) in enumerate(timelines_by_page.items()):
+        links = {}
+        if index > 0:
+            links[paths[index - 1]] = "Earlier"
+        if index + 1 < len(paths):
+            links[paths[index + 1]] = "Later"
+        pages[path] = _subpage(_page_title(timelines), Recordings(timelines=timelines, pages=links))
+    return pages
 
 
-def _write(pages: Mapping[str, Report], output: str) -> None:
+def _subpage(title: str, content: Recordings) -> Report:
+    """Builds a page for the folder report/, with a link back to the first page."""
+    links = {NAME: "Overview", **content.pages}
+    return Report(title=title, lead="", recordings=replace(content, up="../", pages=links))
+
+
+def _write_subpages(pages: Mapping[str, Report], output: str) -> None:
+    """Writes the pages whose content has changed, and removes the pages of earlier runs that are not among them."""
     urls = {storage.join(output, path): page for path, page in pages.items()}
     for url, page in urls.items():
         update_report(url, digest({"content": repr(page), "version": version()}), partial(replace, page))
     remove_pages(output, but=urls)
 
 
-def _paginated(timelines: Sequence[Timeline]) -> Iterator[list[Timeline]]:
-    """A video with more events than a page holds goes on in the next."""
-    page, room = list[Timeline](), ON_A_PAGE
-    for line in timelines:
-        for at in range(0, len(line.moments) or 1, ON_A_PAGE - 1):
-            part = replace(line, moments=line.moments[at : at + ON_A_PAGE - 1], num_events=len(line.moments))
-            if room <= len(part.moments):
+def _paginate(timelines: Sequence[Timeline]) -> Iterator[list[Timeline]]:
+    """Yields the timelines page by page. A video with more events than one page holds continues on the next."""
+    max_events = MAX_PAGE_ITEMS - 1  # the video itself is an item too
+    page: list[Timeline] = []
+    room = MAX_PAGE_ITEMS
+    for timeline in timelines:
+        num_events = len(timeline.moments)
+        for first in range(0, max(1, num_events), max_events):
+            part = replace(
+                timeline, moments=timeline.moments[first : first + max_events], num_events=num_events
+            )
+            num_items = 1 + len(part.moments)
+            if num_items > room:
                 yield page
-                page, room = [], ON_A_PAGE
+                page = []
+                room = MAX_PAGE_ITEMS
             page.append(part)
-            room -= 1 + len(part.moments)
+            room -= num_items
     yield page
 
 
-def _days(paged: Mapping[str, Sequence[Timeline]]) -> Days:
-    """Each hour in which something was recorded leads to its first event, or else to its first video."""
+def _day_tables(timelines_by_page: Mapping[str, Sequence[Timeline]]) -> Days:
+    """Builds the tables of days by hours. Each recorded hour links to its first event, or else to its first video."""
     days = defaultdict[str, defaultdict[str, dict[int, Hour]]](lambda: defaultdict(dict))
-    is_apart = len({line.camera for own in paged.values() for line in own if line.began}) <= MOST_CAMERAS
-    for path, own in paged.items():
-        for place, line in enumerate(own, 1):
-            camera = line.camera * is_apart
-            for day, hour in _hours(line.began, line.ended):
-                cell = days[camera][day].setdefault(hour, Hour(page=path, anchor=f"v{place}"))
-                cell.is_in_doubt |= bool(line.reason)
-            for number, moment in enumerate(line.moments, 1):
-                for day, hour in _hours(moment.began, moment.ended):
+    cameras = {timeline.camera for page in timelines_by_page.values() for timeline in page if timeline.began}
+    for path, timelines in timelines_by_page.items():
+        for video_number, timeline in enumerate(timelines, 1):
+            camera = timeline.camera if len(cameras) <= MAX_CAMERA_TABLES else ""
+            for day, hour in _hours_between(timeline.began, timeline.ended):
+                cell = days[camera][day].setdefault(hour, Hour(page=path, anchor=f"v{video_number}"))
+                cell.is_in_doubt |= bool(timeline.reason)
+            for event_number, moment in enumerate(timeline.moments, 1):
+                for day, hour in _hours_between(moment.began, moment.ended):
                     cell = days[camera][day].setdefault(hour, Hour(page=path, anchor=""))
                     if not cell.events:
-                        cell.page, cell.anchor = path, f"v{place}-{number}"
+                        cell.page = path
+                        cell.anchor = f"v{video_number}-{event_number}"
                     cell.events.add(moment.number)
-    return {camera: dict(sorted(own.items())) for camera, own in days.items()}
+    return {camera: dict(sorted(table.items())) for camera, table in days.items()}
 
 
-def _hours(began: datetime | None, ended: datetime | None) -> Iterator[tuple[str, int]]:
-    if began and ended:
-        first = began.replace(minute=0, second=0, microsecond=0)
-        for number in range(min(MOST_HOURS, max(1, -((first - ended) // HOUR)))):
-            yield (at := first + number * HOUR).strftime("%Y-%m-%d %a"), at.hour
+def _hours_between(began: datetime | None, ended: datetime | None) -> Iterator[tuple[str, int]]:
+    """Yields the day's label and the hour for each hour that a span of time touches, and nothing if it is unknown."""
+    if not (began and ended):
+        return
+    first_hour = began.replace(minute=0, second=0, microsecond=0)
+    num_hours = -((first_hour - ended) // HOUR)  # rounded up
+    for index in range(min(MAX_HOURS, max(1, num_hours))):
+        time = first_hour + index * HOUR
+        yield time.strftime("%Y-%m-%d %a"), time.hour
 
 
-def _latest(days: Days) -> Days:
-    return {camera: dict([*own.items()][-(MOST_DAYS // len(days)) :]) for camera, own in days.items()}
+def _latest_days(days: Days) -> Days:
+    """Keeps each camera's latest days, with an equal share of MAX_FIRST_PAGE_DAYS for each."""
+    if not days:
+        return {}
+    days_per_camera = MAX_FIRST_PAGE_DAYS // len(days)
+    return {camera: dict(list(table.items())[-days_per_camera:]) for camera, table in days.items()}
 
 
-def _title(page: Sequence[Timeline]) -> str:
-    line = page[0]
-    start = f"{line.camera} {line.began:%Y-%m-%d %H:%M}".strip() if line.began else line.video
-    return f"From {start}: {counted(_num_events(page), 'event')}"
+def _page_title(timelines: Sequence[Timeline]) -> str:
+    """Names a page by its first video's camera and time, or else by that video's name, and counts its events."""
+    first = timelines[0]
+    start = f"{first.camera} {first.began:%Y-%m-%d %H:%M}".strip() if first.began else first.video
+    return f"From {start}: {counted(_num_events(timelines), 'event')}"
 
 
-def _found(timelines: Sequence[Timeline]) -> str:
-    counts = Counter(each.status for each in timelines)
-    words = {"events": "with events"} | {each: each for each in ("empty", "doubtful", "failed", "unfinished")}
-    videos = ", ".join(f"{counts[status]:,} {word}" for status, word in words.items() if counts[status])
-    return f"Videos: {videos}. Together they last {duration(sum(each.length_s for each in timelines))}."
+def _summary_sentences(timelines: Sequence[Timeline]) -> str:
+    """Says how many videos have each status, and how long all of them last."""
+    counts = Counter(timeline.status for timeline in timelines)
+    labels = {"events": "with events"}
+    videos = ", ".join(
+        f"{counts[status]:,} {labels.get(status, status)}"
+        for status in ("events", "empty", "doubtful", "failed", "unfinished")
+        if counts[status]
+    )
+    length_s = sum(timeline.length_s for timeline in timelines)
+    return f"Videos: {videos}. Together they last {duration(length_s)}."
 
 
 def _num_events(timelines: Sequence[Timeline]) -> int:
-    return len({each.number for line in timelines for each in line.moments})
+    """Counts the events of these timelines. One that continues through several files counts once."""
+    return len({moment.number for timeline in timelines for moment in timeline.moments})
